@@ -43,6 +43,7 @@ use crate::mvcc::Revision;
 
 const KEY: &str = "key";
 const LEASE: &str = "lease";
+const MEMBERS: &str = "members";
 const META: &str = "meta";
 const CONSISTENT_INDEX: &str = "consistent_index";
 const AUTH: &str = "auth";

@@ -9,8 +9,8 @@ use serde_json::json;
 
 use super::bolt::Writer;
 use super::{
-    AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, META, ROLES, SCHEDULED,
-    TOMBSTONE, USERS, revision_key, text,
+    AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS, META, ROLES,
+    SCHEDULED, TOMBSTONE, USERS, revision_key, text,
 };
 use crate::mvcc::{Revision, SnapshotSource, Version};
 use crate::pb::etcdserverpb::Member;
@@ -49,7 +49,7 @@ pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) ->
         .map(|version| version.map(pair).map_err(io::Error::other));
     writer.bucket(KEY, versions)?;
     writer.bucket(LEASE, source.unversioned_records(keys::leases()).map(lease))?;
-    writer.bucket("members", sorted(origin.members.iter().map(member)))?;
+    writer.bucket(MEMBERS, sorted(origin.members.iter().map(member)))?;
     writer.bucket(
         "members_removed",
         sorted(source.unversioned_records(keys::removed_members()).map(removed)),

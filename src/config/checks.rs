@@ -119,7 +119,16 @@ impl Values {
 
     fn data_dir(&self, name: &str) -> PathBuf {
         match self.get("data-dir") {
-            "" => PathBuf::from(format!("{name}.pontoon")),
+            "" => {
+                // Where an etcd ran without the setting, its data must not be passed over.
+                let [ours, etcds] =
+                    ["pontoon", "etcd"].map(|ending| PathBuf::from(format!("{name}.{ending}")));
+                if !ours.exists() && etcds.exists() {
+                    etcds
+                } else {
+                    ours
+                }
+            }
             dir => PathBuf::from(dir),
         }
     }

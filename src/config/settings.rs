@@ -65,7 +65,7 @@ pub const SETTINGS: &[Setting] = &[
     served(
         "data-dir",
         "",
-        "Directory for all data of this member [default: NAME.pontoon]",
+        "Directory for all data of this member [default: NAME.pontoon, or NAME.etcd if only that exists]",
     ),
     served(
         "wal-dir",

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::auth::jwt::Jwt;
 use super::bootstrap::{self, BootstrapConfig, StartupStatus, dns_discovery};
-use super::data_dir::{DataDir, force_new_cluster};
+use super::data_dir::{DataDir, etcd_takeover, force_new_cluster};
 use super::environment::Environment;
 use super::listen::bind::{BoundListener, Socket, bind};
 use super::listen::certificates::Certificates;
@@ -149,6 +149,7 @@ async fn find_cluster(
         let is_member = data_dir.cluster_id()? != 0;
         config.initial_cluster = dns_discovery::members(discovery, is_member, &status).await;
     }
+    etcd_takeover::adopt_members(config, data_dir)?;
     wiring::take_restored_cluster(config, data_dir)?;
     let bootstrap = wiring::bootstrap_config(config, data_dir, feature_level, status)?;
     bootstrap::join_existing(data_dir, &bootstrap, wiring::timing(config), tls).await?;

@@ -289,6 +289,46 @@ async fn the_data_of_an_etcd_is_taken_over() {
     machine.stop().await;
 }
 
+/// etcd forgives these once it has data: the first member names itself alone and the second one joins, as kubeadm leaves
+/// them; the third names no cluster at all. And none has a `--data-dir`, as in Patroni's compose file.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcds_with_outdated_settings_are_taken_over_as_one_cluster() {
+    let mut machine = Machine::new(3).await;
+    let Some(etcd) = Etcd::find() else {
+        return println!("skipped: no etcd on this machine");
+    };
+    let urls = [0, 1, 2].map(|member| format!("m{member}={}", machine.peer_url(member)));
+    let first = |count: usize| format!("--initial-cluster={}", urls[..count].join(","));
+    for member in 0..3 {
+        let like_ours = machine.etcd(member, &[&format!("--name=m{member}"), &first(3)]);
+        let mut command = Command::new(&etcd);
+        command.args(like_ours.get_args()).current_dir(machine.dir.path());
+        machine.start(&mut command);
+    }
+    machine.put("of etcd").await;
+    for member in 0..3 {
+        assert_eq!(machine.value(member).await, "of etcd");
+    }
+    machine.stop().await;
+
+    let outdated: [&[&str]; 3] = [
+        &["--name=m0", &first(1)],
+        &["--name=m1", &first(2), "--initial-cluster-state=existing"],
+        &["--name=m2"],
+    ];
+    for (before, after) in [("of etcd", "taken over"), ("taken over", "restarted")] {
+        for (member, flags) in outdated.iter().enumerate() {
+            machine.start(&mut machine.etcd(member, flags));
+        }
+        assert_eq!(machine.value(0).await, before);
+        machine.put(after).await;
+        for member in 0..3 {
+            assert_eq!(machine.value(member).await, after);
+        }
+        machine.stop().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_are_understood_as_scripts_write_them() {
     let mut machine = Machine::new(1).await;

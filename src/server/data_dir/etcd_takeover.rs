@@ -4,10 +4,15 @@
 use std::fs::{File, TryLockError};
 use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 
+use super::DataDir;
 use super::member_file::MemberFile;
 use super::restore::Restore;
+use crate::backup::Backup;
+use crate::config::Config;
+
+const DATABASE: &str = "member/snap/db";
 
 /// Whether there is an etcd's data here that no member has taken over yet.
 pub(super) fn is_pending(path: &Path) -> bool {
@@ -24,8 +29,38 @@ pub(super) fn run(path: &Path, name: &str) -> anyhow::Result<()> {
     })
 }
 
+/// Until the new cluster exists, its members are those that etcd's had in the end.
+///
+/// etcd ignores `initial-cluster` and its state once it has data, so they are often out of date: kubeadm's first member
+/// names itself alone, and later ones say `existing`. Members that followed such settings would each found a cluster.
+pub fn adopt_members(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
+    let file = data_dir.join(DATABASE);
+    if data_dir.pending_restore().is_none() || !file.exists() {
+        return Ok(());
+    }
+    let voters = Backup::open(&file, true).and_then(|database| Ok(database.voters()?));
+    let voters = voters.with_context(|| file.display().to_string())?;
+    let names = voters.keys().cloned().collect::<Vec<_>>().join(", ");
+    if !voters.contains_key(&config.name) {
+        // A lone member may have got another name.
+        ensure!(
+            voters.len() <= 1 && !config.initial_cluster_existing,
+            "--name {} was no voter of the etcd in --data-dir: start those ({names}), then add this one with an empty \
+             directory and --join",
+            config.name
+        );
+        return Ok(());
+    }
+    config.initial_cluster_existing = false;
+    if config.discovery.is_none() && !voters.keys().eq(config.initial_cluster.keys()) {
+        tracing::info!(members = ?names, "--initial-cluster is out of date: going on with the members that etcd had");
+        config.initial_cluster = voters;
+    }
+    Ok(())
+}
+
 fn take_over(path: &Path, name: &str) -> anyhow::Result<()> {
-    let file = path.join("member/snap/db");
+    let file = path.join(DATABASE);
     let database = File::open(&file).with_context(|| file.display().to_string())?;
     // Held while this member reads: a running etcd has it locked.
     match database.try_lock() {

@@ -18,7 +18,7 @@
 //! existing one a cluster of its own.
 
 mod durable_fs;
-mod etcd_takeover;
+pub mod etcd_takeover;
 pub mod force_new_cluster;
 mod member_file;
 pub mod restore;
