@@ -1,5 +1,7 @@
 //! The Lease service. Leases are granted and revoked through Raft; renewals are answered by the leader, without a log entry.
 
+use std::sync::Arc;
+
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
@@ -40,19 +42,20 @@ fn keep_alive_responses(
     who: Credentials,
     requests: Streaming<LeaseKeepAliveRequest>,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> {
-    let renewing = server.clone();
+    let caller = Arc::new((server.clone(), who));
     let answers = requests.map(move |request| {
-        let (server, who) = (renewing.clone(), who.clone());
-        async move { renew(&server, &who, request.map_err(rewrite_limit_status)?).await }
+        let caller = caller.clone();
+        async move { renew(&caller.0, &caller.1, request.map_err(rewrite_limit_status)?).await }
     });
     let answers = Box::pin(answers.buffered(MAX_CONCURRENT_RENEWALS));
-    futures::stream::unfold(Some((server, answers)), |open| async {
-        let (server, mut answers) = open?;
+    let stopping = Box::pin(async move { server.wait_stopping().await });
+    futures::stream::unfold(Some((stopping, answers)), |open| async {
+        let (mut stopping, mut answers) = open?;
         let answer = tokio::select! {
             answer = answers.next() => answer?,
-            () = server.wait_stopping() => Err(status(Error::Stopped)),
+            () = &mut stopping => Err(status(Error::Stopped)),
         };
-        let open = answer.is_ok().then_some((server, answers));
+        let open = answer.is_ok().then_some((stopping, answers));
         Some((answer, open))
     })
 }
