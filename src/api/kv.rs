@@ -10,6 +10,7 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use super::deferred_ranges::DeferredRanges;
 use super::{Api, credentials, header, range_stream, read_error, status, unexpected};
 use crate::error::Error;
 use crate::pb::etcdserverpb::kv_server::Kv as Service;
@@ -20,7 +21,7 @@ use crate::pb::etcdserverpb::{
 use crate::pb::pontoon::command::command::Op;
 use crate::pb::pontoon::command::reply;
 use crate::server::auth::Credentials;
-use crate::state::{self, EncodedRange, GcPace, ReadError, Reader};
+use crate::state::{self, EncodedRange, GcPace, ReadError, ReadSize, Reader};
 use crate::transport::grpc_frame::PREFIX_LEN;
 
 /// How often a physical compaction checks whether the space is reclaimed.
@@ -74,12 +75,13 @@ impl Api {
         if !request.serializable {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
         }
-        if !self.server.reader().is_long_range(&request) {
+        let size = self.server.reader().range_size(&request);
+        if size == ReadSize::Short {
             return self.read_range(&who, &request, read).await;
         }
         let api = self.clone();
         let range = async move { api.read_range(&who, &request, read).await };
-        self.server.long_work().run(range).await.map_err(status)?
+        self.server.long_work().read(size, range).await.map_err(status)?
     }
 
     /// An encoded range, behind room for the length prefix, and the response header.
@@ -105,6 +107,22 @@ impl Api {
         self.server.metrics().ranges.add(counts.ranges);
         self.server.metrics().txns.add(counts.txns);
         answer.map_err(|error| read_error(&self.server, error))
+    }
+
+    async fn write_txn(&self, who: &Credentials, mut request: TxnRequest) -> Result<TxnResponse, Status> {
+        let deferred = DeferredRanges::take(self.server.reader(), &mut request);
+        let reply = self.server.propose_as(who, Op::Txn(request)).await;
+        let reply::Response::Txn(response) = reply.map_err(status)? else {
+            return Err(unexpected());
+        };
+        let Some(deferred) = deferred else {
+            return Ok(response);
+        };
+        let reader = self.server.reader().clone();
+        let read = async move { deferred.read(&reader, response) };
+        let read = self.server.long_work().read(ReadSize::Bulk, read).await;
+        read.map_err(status)?
+            .map_err(|error| read_error(&self.server, error))
     }
 
     async fn wait_reclaimed(&self, revision: i64) {
@@ -210,19 +228,11 @@ impl Service for Api {
             if !state::all_serializable(&request) {
                 self.server.barrier().wait_linearizable().await.map_err(status)?;
             }
-            let api = self.clone();
+            let (api, size) = (self.clone(), self.server.reader().txn_size(&request));
             let txn = async move { api.read_txn(&who, &request).await };
-            self.server.long_work().run(txn).await.map_err(status)??
+            self.server.long_work().read(size, txn).await.map_err(status)??
         } else {
-            match self
-                .server
-                .propose_as(&who, Op::Txn(request))
-                .await
-                .map_err(status)?
-            {
-                reply::Response::Txn(response) => response,
-                _ => return Err(unexpected()),
-            }
+            self.write_txn(&who, request).await?
         };
         response.header = self.complete(response.header);
         Ok(maybe_large(response))

@@ -17,6 +17,7 @@
 mod auth;
 mod cluster;
 mod concurrency;
+mod deferred_ranges;
 mod discovery;
 mod kv;
 mod learner;

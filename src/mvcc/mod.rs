@@ -81,6 +81,11 @@ pub trait Versions {
     /// Calls `visit` with each key of the range that exists at a main revision, in key order.
     fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta));
 
+    /// How many keys `find` may visit, up to `max`: for a caller to allocate before, and not under the store's lock.
+    fn size_hint(&self, _range: &KeyRange, _max: usize) -> usize {
+        0
+    }
+
     /// Calls `visit` with the pair of each of these versions, in the same order. They must come from `find`.
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()>;
 
@@ -358,12 +363,16 @@ impl Store {
         )
     }
 
-    /// Whether a range has more than `count` keys, including deleted ones that are not collected yet.
-    pub fn has_more_keys(&self, range: &KeyRange, count: usize) -> bool {
-        let inner = self.read();
+    /// The keys of a range in the index, deleted ones included; counted up to `max`.
+    pub fn count_keys(&self, range: &KeyRange, max: usize) -> usize {
         range
             .bounds()
-            .is_some_and(|bounds| inner.index.range(bounds).nth(count).is_some())
+            .map_or(0, |bounds| self.read().index.count(bounds, max))
+    }
+
+    /// The revision that readers see.
+    pub fn published_revision(&self) -> i64 {
+        self.read().published.revision
     }
 
     /// Whether a range has any unversioned record.

@@ -22,6 +22,9 @@ use crate::storage::{Engine, Error, Result, keys};
 /// Versions looked up per acquisition of the lock, so that a large range does not block the writer.
 const VERSIONS_PER_LOCK: usize = 200;
 
+/// Who loads more versions than this scans the store, and would only push what others need out of the cache.
+pub(super) const MAX_CACHED_READ: usize = 10_000;
+
 /// Versions that are looked up and prefetched before the first of them is visited.
 const PREFETCHED: usize = 16;
 /// Bytes of a cache line, and the number of lines of a value to prefetch: the processor continues by itself.
@@ -43,6 +46,7 @@ impl Store {
         visit: &mut dyn FnMut(&KeyValue),
     ) -> Result<()> {
         let mut loaded = Loaded::new();
+        let is_scan = revisions.len() > MAX_CACHED_READ;
         while !revisions.is_empty() {
             let (next, rest) = revisions.split_at(revisions.len().min(VERSIONS_PER_LOCK));
             let visited = self.visit_in_memory(&lock(), next, &mut loaded, visit);
@@ -54,6 +58,12 @@ impl Store {
             // A version leaves memory only after it is persisted, so the engine has it.
             let missing = self.missing(&lock(), &next[visited..]);
             loaded = self.read_blocks(missing)?;
+            if !is_scan {
+                let mut cache = self.cache();
+                loaded
+                    .iter()
+                    .for_each(|(revision, pair)| cache.insert_pair(*revision, pair));
+            }
         }
         Ok(())
     }
@@ -104,12 +114,7 @@ impl Store {
         let engine = self.engine();
         let mut blocks = BlockReader::new(&*engine);
         let find = |revision: &Revision| Ok((*revision, blocks.find(*revision)?.kv));
-        let loaded: Loaded = revisions.iter().map(find).collect::<Result<_>>()?;
-        let mut cache = self.cache();
-        for (revision, pair) in &loaded {
-            cache.insert_pair(*revision, pair);
-        }
-        Ok(loaded)
+        revisions.iter().map(find).collect()
     }
 
     /// The pair of a version, for a scan that reads everything once: it does not enter the cache.

@@ -18,6 +18,8 @@ use crate::storage::Result;
 
 /// Keys visited per acquisition of the lock, so that a large range does not block the writer.
 pub(super) const KEYS_PER_LOCK: usize = 1000;
+/// Counting so many keys holds the lock for about a millisecond.
+const MAX_SIZE_HINT: usize = 500_000;
 
 impl Store {
     /// Pins the published revision.
@@ -97,12 +99,29 @@ impl Versions for View {
         }
     }
 
+    fn size_hint(&self, range: &KeyRange, max: usize) -> usize {
+        match range.single_key() {
+            Some(_) => max.min(1),
+            None => self.store.count_keys(range, max.min(MAX_SIZE_HINT)),
+        }
+    }
+
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
         self.store.load_each(|| self.store.read(), revisions, visit)
     }
 }
 
 impl View {
+    /// A view of all that this one has, and of the revisions that were published since.
+    pub fn extended(&self) -> View {
+        *self.store.pins().entry(self.compacted).or_default() += 1;
+        View {
+            store: self.store.clone(),
+            revision: self.store.published_revision(),
+            compacted: self.compacted,
+        }
+    }
+
     /// A page of up to `count` keys that exist at a main revision, in key order, and the range that is left, if there
     /// may be more.
     pub fn page(

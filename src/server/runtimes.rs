@@ -1,13 +1,14 @@
 //! The runtimes of a member: what waits for what.
 //!
 //! A runtime runs its tasks in turns, so each waits for the turns of the others. What a client asks for decides how long
-//! its turns are. So there are three, apart from the threads that write the log, apply entries and send events:
+//! its turns are. So there are four, apart from the threads that write the log, apply entries and send events:
 //!
 //! | runtime | runs | must not wait for |
 //! |---|---|---|
 //! | [`ConsensusRuntime`] | openraft, and the connections between members | anything that a client sends |
 //! | that of the process | clients' connections and small requests, and the member's own tasks | long reads |
-//! | [`LongWork`] | long reads, and the conversion of what they return | |
+//! | [`LongWork`] | long reads, and the conversion of what they return | bulk reads |
+//! | its second one | bulk reads: those of a large part of the store ([`ReadSize`]) | |
 //!
 //! Of the requests between members only those of Raft itself run with consensus;
 //! [`PeerService`](crate::raft::peer_service::PeerService) passes the others on. Whether nothing holds up consensus can be
@@ -20,10 +21,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::error::Error;
 use crate::metrics::Metrics;
+use crate::state::ReadSize;
 use crate::threads;
 
 /// Between two measurements. A delay is missed by this much at most.
@@ -34,7 +37,10 @@ pub struct ConsensusRuntime(OwnedRuntime);
 
 /// Runs long work of clients. Cheap to clone.
 #[derive(Clone)]
-pub struct LongWork(Arc<OwnedRuntime>);
+pub struct LongWork {
+    long: Arc<OwnedRuntime>,
+    bulk: Arc<OwnedRuntime>,
+}
 
 /// A runtime that can be dropped in a task of another one, which may not wait for its threads.
 struct OwnedRuntime {
@@ -60,6 +66,16 @@ impl OwnedRuntime {
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
         })
+    }
+
+    /// Runs a task, and waits for its result. If the caller gives up before, the task leaves the queue.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let mut task = JoinSet::new();
+        task.spawn_on(work, &self.handle);
+        task.join_next().await.and_then(Result::ok).ok_or(Error::Stopped)
     }
 }
 
@@ -95,11 +111,14 @@ impl ConsensusRuntime {
 }
 
 impl LongWork {
-    /// Starts its threads: one for each core, as more would only hold more results in memory.
+    /// Starts its threads: one for each core, as more would only hold more results in memory. Bulk reads get half as
+    /// many, so that they leave cores to everything else.
     pub fn start() -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let runtime = OwnedRuntime::start("long work", cores)?;
-        Ok(LongWork(Arc::new(runtime)))
+        Ok(LongWork {
+            long: Arc::new(OwnedRuntime::start("long work", cores)?),
+            bulk: Arc::new(OwnedRuntime::start("bulk reads", (cores / 2).max(1))?),
+        })
     }
 
     /// Runs a task there, and waits for its result.
@@ -107,18 +126,67 @@ impl LongWork {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, Error> {
-        self.0.handle.spawn(work).await.map_err(|_| Error::Stopped)
+        self.long.run(work).await
+    }
+
+    /// Runs a read with those of its size.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        size: ReadSize,
+        read: impl Future<Output = T> + Send + 'static,
+    ) -> Result<T, Error> {
+        match size {
+            ReadSize::Short => Ok(read.await),
+            ReadSize::Long => self.long.run(read).await,
+            ReadSize::Bulk => self.bulk.run(read).await,
+        }
     }
 
     /// Runs a task there.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.0.handle.spawn(work);
+        self.long.handle.spawn(work);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::RwLock;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn bulk_reads_hold_up_no_others_and_leave_with_their_callers() {
+        const READS: usize = 1000;
+        let caller = Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .expect("a runtime");
+        let work = LongWork::start().expect("threads");
+        let is_served = |size| {
+            let read =
+                async { tokio::time::timeout(Duration::from_secs(30), work.read(size, async {})).await };
+            caller.block_on(read).is_ok()
+        };
+        let (gate, begun) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+        let closed = gate.write().expect("no panic");
+        let mut waiting = Vec::new();
+        for _ in 0..READS {
+            let (gate, begun) = (gate.clone(), begun.clone());
+            let mut read = Box::pin(work.read(ReadSize::Bulk, async move {
+                begun.fetch_add(1, Ordering::SeqCst);
+                drop(gate.read());
+            }));
+            assert!(read.as_mut().now_or_never().is_none());
+            waiting.push(read);
+        }
+        assert!(is_served(ReadSize::Short) && is_served(ReadSize::Long));
+        drop((waiting, closed));
+        assert!(is_served(ReadSize::Bulk));
+        assert!(begun.load(Ordering::SeqCst) <= work.bulk.handle.metrics().num_workers());
+    }
 
     #[tokio::test]
     async fn a_task_that_holds_the_thread_shows_as_a_delay() {

@@ -36,6 +36,7 @@ mod intervals;
 mod lease;
 mod outcome;
 mod range;
+mod read_size;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -58,6 +59,7 @@ pub use self::counts::OpCounts;
 pub use self::feature_level::{FEATURE_LEVEL, FIRST_LEVEL, USER_KEYS_LEVEL};
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
 pub use self::range::{EncodedRange, ReadError};
+pub use self::read_size::ReadSize;
 pub use self::reader::Reader;
 
 use self::apply::{apply_op, token_change};

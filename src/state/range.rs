@@ -128,7 +128,8 @@ fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> Selection 
         false => keys_to_collect(request, limit),
     };
     let needs_key = request.keys_only && !is_by_value(request);
-    let (mut found, mut count) = (Vec::new(), 0_i64);
+    let capacity = source.size_hint(&keys, max_found.unwrap_or(usize::MAX));
+    let (mut found, mut count) = (Vec::with_capacity(capacity), 0_i64);
     source.find(&keys, at, &mut |name, meta| {
         count += 1;
         if max_found.is_none_or(|max_found| found.len() < max_found) && matches_filter(request, meta) {

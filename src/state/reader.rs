@@ -13,16 +13,14 @@ use super::chunks::RangeChunks;
 use super::counts::OpCounts;
 use super::outcome::{Lease, header};
 use super::range::{EncodedRange, ReadError};
+use super::read_size::{self, ReadSize};
 use super::{alarm, cluster, feature_level, lease, range, txn};
 use crate::error::Error;
-use crate::mvcc::{GcPace, KeyRange, Store, Versions, View};
+use crate::mvcc::{GcPace, Store, Versions, View};
 use crate::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use crate::pb::pontoon::command::MemberRecord;
 use crate::pb::pontoon::command::command::Op;
 use crate::storage::{self, keys};
-
-/// Reading more keys than this takes longer than some tens of microseconds.
-const LONG_RANGE: usize = 64;
 
 /// Reads the published state. Cheap to clone, and remains valid when a snapshot is installed.
 #[derive(Clone)]
@@ -43,7 +41,7 @@ impl Reader {
     }
 
     pub fn revision(&self) -> i64 {
-        self.view().revision()
+        self.current.load().published_revision()
     }
 
     /// Older revisions can't be read; −1 before any compaction.
@@ -51,10 +49,14 @@ impl Reader {
         self.view().compacted()
     }
 
-    /// Whether a range takes long to read. Its limit is irrelevant, as all keys are counted.
-    pub fn is_long_range(&self, request: &RangeRequest) -> bool {
-        let keys = KeyRange::new(&request.key, &request.range_end);
-        !request.range_end.is_empty() && self.current.load().has_more_keys(&keys, LONG_RANGE)
+    /// How long a range takes to read.
+    pub fn range_size(&self, request: &RangeRequest) -> ReadSize {
+        read_size::of_range(&self.current.load(), request)
+    }
+
+    /// The same of a read-only transaction.
+    pub fn txn_size(&self, request: &TxnRequest) -> ReadSize {
+        read_size::of_txn(&self.current.load(), request)
     }
 
     /// Reads a range. The response's header has only the revision.
@@ -67,7 +69,15 @@ impl Reader {
         Ok(response)
     }
 
-    /// The same in encoded form, with its pairs appended to `kvs`; also returns the revision for the header.
+    /// The same at any revision since `pinned` was taken, even if it has been compacted. The response has no header.
+    pub fn pinned_range(&self, pinned: &View, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
+        let view = Some(pinned.extended()).filter(|view| view.revision() >= request.revision);
+        // Or else a snapshot has replaced that store.
+        let view = view.unwrap_or_else(|| self.view());
+        Ok(range::range(&view, request, range::revision_of(request, &view)?)?)
+    }
+
+    /// A range in encoded form, with its pairs appended to `kvs`; also returns the revision for the header.
     pub fn encoded_range(
         &self,
         request: &RangeRequest,

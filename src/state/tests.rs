@@ -638,6 +638,91 @@ fn alarms_reject_the_documented_commands() {
 }
 
 #[test]
+fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
+    let mut member = Member::blank();
+    let reader = member.state.reader();
+    let pinned = reader.view();
+    let put = |value: &'static str| {
+        Op::Put(PutRequest {
+            key: "k".into(),
+            value: value.into(),
+            ..PutRequest::default()
+        })
+    };
+    let compact = Op::Compact(crate::pb::etcdserverpb::CompactionRequest {
+        revision: 4,
+        physical: false,
+    });
+    applied(&mut member, vec![put("2"), put("3"), put("4"), compact]);
+    let persister = member.state.persister();
+    persister.save().expect("saved");
+    while persister.gc_step(100).expect("collected") {}
+    let request = RangeRequest {
+        key: "k".into(),
+        revision: 2,
+        ..RangeRequest::default()
+    };
+    assert!(reader.range(&request).is_err());
+    assert_eq!(
+        reader.pinned_range(&pinned, &request).expect("retained").kvs[0].value,
+        "2"
+    );
+}
+
+#[test]
+fn bulk_reads_are_those_that_load_very_many_keys() {
+    use crate::pb::etcdserverpb::{RequestOp, TxnRequest, range_request, request_op};
+
+    let mut member = Member::blank();
+    let put = |at: usize| {
+        Op::Put(PutRequest {
+            key: Bytes::from(format!("k{at:05}")),
+            ..PutRequest::default()
+        })
+    };
+    applied(&mut member, (0..10_001).map(put).collect());
+    let reader = member.state.reader();
+    let until = |end: &'static str| RangeRequest {
+        key: "k".into(),
+        range_end: end.into(),
+        ..RangeRequest::default()
+    };
+    let page = RangeRequest {
+        limit: 500,
+        ..until("l")
+    };
+    let count = RangeRequest {
+        count_only: true,
+        ..until("l")
+    };
+    let sorted = RangeRequest {
+        sort_order: range_request::SortOrder::Descend.into(),
+        ..page.clone()
+    };
+    for long in [until("k1"), page, count] {
+        assert_eq!(reader.range_size(&long), ReadSize::Long, "{long:?}");
+    }
+    for bulk in [until("l"), sorted] {
+        assert_eq!(reader.range_size(&bulk), ReadSize::Bulk, "{bulk:?}");
+    }
+    let twice = |range| TxnRequest {
+        success: vec![
+            RequestOp {
+                request: Some(request_op::Request::RequestRange(range))
+            };
+            2
+        ],
+        ..TxnRequest::default()
+    };
+    assert_eq!(reader.txn_size(&twice(until("k00010"))), ReadSize::Short);
+    assert_eq!(
+        reader.txn_size(&twice(until("k06"))),
+        ReadSize::Bulk,
+        "ranges add up"
+    );
+}
+
+#[test]
 fn long_ranges_are_those_with_many_keys() {
     let mut member = Member::blank();
     let put = |at: usize| {
@@ -648,12 +733,13 @@ fn long_ranges_are_those_with_many_keys() {
     };
     applied(&mut member, (0..65).map(put).collect());
     let is_long_range = |key: &'static str, range_end: &'static str| {
-        member.state.reader().is_long_range(&RangeRequest {
-            key: Bytes::from_static(key.as_bytes()),
-            range_end: Bytes::from_static(range_end.as_bytes()),
-            limit: 1,
-            ..RangeRequest::default()
-        })
+        ReadSize::Long
+            == member.state.reader().range_size(&RangeRequest {
+                key: Bytes::from_static(key.as_bytes()),
+                range_end: Bytes::from_static(range_end.as_bytes()),
+                limit: 1,
+                ..RangeRequest::default()
+            })
     };
     assert!(is_long_range("k", "l"), "all are counted, whatever the limit");
     assert!(is_long_range("k", "\0"));

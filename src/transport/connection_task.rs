@@ -131,11 +131,21 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
                 return Poll::Pending;
             }
             if self.flush_handle.is_turn_over() {
-                break;
+                yield_to_io(task);
+                return Poll::Pending;
             }
         }
         task.wake_by_ref();
         Poll::Pending
+    }
+}
+
+/// Has the task polled again once the runtime has looked for requests on other connections. A task that wakes itself gets
+/// some sixty turns before that happens.
+fn yield_to_io(task: &Waker) {
+    let yielded = std::pin::pin!(tokio::task::yield_now());
+    if yielded.poll(&mut Context::from_waker(task)).is_ready() {
+        task.wake_by_ref();
     }
 }
 

@@ -18,8 +18,8 @@ use super::coalescing_writer::CoalescingWriter;
 
 /// The maximum size of the held back data, in bytes.
 const MAX_HELD: usize = 64 << 10;
-/// Bytes that a connection may write in one turn; one more write may exceed it. They take some tenths of a millisecond.
-const TURN_BYTES: usize = 512 << 10;
+/// Bytes that a connection may write in one turn; one more write may exceed it. They take a tenth of a millisecond.
+const TURN_BYTES: usize = 128 << 10;
 
 struct Inner<S> {
     stream: CoalescingWriter<S>,

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, TxnRequest};
+use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest, TxnRequest};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
@@ -12,18 +13,18 @@ use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http;
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
-use crate::support::rpc::{Client, Request, everything, op, put_request};
+use crate::support::rpc::{Client, Request, Response, everything, op, put_request};
 
 /// Enough keys that one worker thread would need several heartbeats to answer a range of them.
 const KEYS: usize = 100_000;
 const PUTS_PER_TXN: usize = 100;
 
-async fn fill(client: &Client) {
+async fn fill(client: &Client, keys: usize) {
     let mut writers = Vec::new();
-    for first in (0..KEYS).step_by(KEYS / 8) {
+    for first in (0..keys).step_by(keys / 8) {
         let mut client = client.clone();
         writers.push(tokio::spawn(async move {
-            for from in (first..first + KEYS / 8).step_by(PUTS_PER_TXN) {
+            for from in (first..first + keys / 8).step_by(PUTS_PER_TXN) {
                 let put = |number| {
                     op(Op::RequestPut(put_request(
                         format!("{number:07}").as_bytes(),
@@ -53,7 +54,7 @@ async fn large_requests_cost_nobody_the_lead() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (mut client, url) = (cluster.client(leader), &cluster.members[leader].client_url);
-    fill(&client).await;
+    fill(&client, KEYS).await;
     let before = term(&cluster).await;
 
     let range = r#"{"key":"AA==","range_end":"AA=="}"#;
@@ -81,6 +82,66 @@ async fn large_requests_cost_nobody_the_lead() {
     };
     client.call(Request::Delete(delete)).await.expect("deleted");
     assert_eq!(term(&cluster).await, before, "nobody campaigned meanwhile");
+    assert_eq!(consensus_stalls(url).await, 0);
+}
+
+/// How often a member's consensus thread was held for longer than an election timeout.
+async fn consensus_stalls(url: &str) -> u64 {
+    let metrics = http::get(url, "/metrics").await;
+    let bucket = |line: &str| -> Option<(f64, u64)> {
+        let (bound, count) = line
+            .strip_prefix("pontoon_consensus_delay_seconds_bucket{le=\"")?
+            .split_once("\"} ")?;
+        Some((bound.parse().ok()?, count.parse().ok()?))
+    };
+    let buckets: Vec<_> = metrics
+        .text()
+        .lines()
+        .filter_map(bucket)
+        .filter(|(bound, _)| *bound >= 1.0)
+        .collect();
+    assert!(
+        buckets.len() > 1 && buckets[0].1 > 0,
+        "delays are measured: {buckets:?}"
+    );
+    buckets[buckets.len() - 1].1 - buckets[0].1
+}
+
+/// Such ranges are read after the transaction, or in its place if they stand between its writes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bulk_ranges_of_a_transaction_see_the_writes_before_them_and_no_others() {
+    const STORED: usize = 10_400;
+    let cluster = Cluster::start(3).await;
+    let mut client = cluster.client(cluster.follower().await);
+    fill(&client, STORED).await;
+    let earlier = client.put("a", "").await.expect("written") - 1;
+    let all = |revision| {
+        op(Op::RequestRange(RangeRequest {
+            revision,
+            ..everything()
+        }))
+    };
+    let put = |key: &[u8]| op(Op::RequestPut(put_request(key, b"")));
+    let txn = TxnRequest {
+        success: vec![all(0), put(b"b"), all(0), put(b"c"), all(0), all(earlier)],
+        failure: vec![all(1)],
+        ..TxnRequest::default()
+    };
+    let Ok(Response::Txn(response)) = client.call(Request::Txn(txn)).await else {
+        panic!("the transaction is answered");
+    };
+    let ranges = response.responses.into_iter().filter_map(|op| match op.response {
+        Some(OpAnswer::ResponseRange(range)) => Some(range),
+        _ => None,
+    });
+    let new_keys = ranges.map(|range| {
+        assert_eq!((range.count, range.more), (range.kvs.len() as i64, false));
+        range.kvs[STORED..]
+            .iter()
+            .map(|pair| char::from(pair.key[0]))
+            .collect::<String>()
+    });
+    assert_eq!(new_keys.collect::<Vec<_>>(), ["a", "ab", "abc", ""]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

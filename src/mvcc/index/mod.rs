@@ -21,7 +21,7 @@ pub mod leaf;
 pub mod split_key;
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 
 use self::key_versions::KeyVersions;
 use self::leaf::{IndexLeaf, LEAF_KEYS};
@@ -125,10 +125,19 @@ impl Index {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
-    pub fn range<'a>(
+    /// The number of keys in a range, or `max` if there are more. It visits leaves, not keys.
+    pub fn count(&self, bounds: Bounds<'_>, max: usize) -> usize {
+        let add = |count: usize, (_, keys): (_, Range<usize>)| {
+            Some(count + keys.len()).filter(|count| *count < max)
+        };
+        self.leaves_in(bounds).try_fold(0, add).unwrap_or(max)
+    }
+
+    /// The leaves of a range, each with the positions of its keys that are in it.
+    fn leaves_in<'a>(
         &'a self,
         (start, end): Bounds<'a>,
-    ) -> impl Iterator<Item = (SplitKey<'a>, &'a KeyVersions)> {
+    ) -> impl Iterator<Item = (&'a IndexLeaf, Range<usize>)> {
         let (first, leaf) = self.leaf(lower_bound(&start));
         // Leaves that start after the end are skipped.
         let last = match end {
@@ -139,7 +148,11 @@ impl Index {
         let from = keys_before(leaf, &start);
         let first = std::iter::once((from, leaf));
         let leaves = first.chain(later.map(|(_, leaf)| (0, leaf)));
-        leaves.flat_map(move |(from, leaf)| leaf.items(from..keys_up_to(leaf, &end).max(from)))
+        leaves.map(move |(from, leaf)| (leaf, from..keys_up_to(leaf, &end).max(from)))
+    }
+
+    pub fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (SplitKey<'a>, &'a KeyVersions)> {
+        self.leaves_in(bounds).flat_map(|(leaf, keys)| leaf.items(keys))
     }
 
     /// The same, with mutable versions.
@@ -290,6 +303,7 @@ mod tests {
             let expected: Vec<_> = upto.map(|(key, main)| (key.clone(), *main)).collect();
             let found = |(key, versions): (SplitKey<'_>, &KeyVersions)| (key.to_key(), main(versions));
             assert!(index.range((start, end)).map(found).eq(expected.clone()));
+            assert_eq!(index.count((start, end), 50), expected.len().min(50));
             let changeable = index.range_mut((start, end));
             assert!(
                 changeable

@@ -20,15 +20,18 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::cache::ClockCache;
 use super::pair;
+use crate::mvcc::version_reader::MAX_CACHED_READ;
 use crate::mvcc::{Revision, Versions, View};
+use crate::pb::mvccpb::KeyValue;
 use crate::storage::Result;
 
 /// Versions in a segment, on average; few in tests, so that there are many segments.
 const SEGMENT_VERSIONS: u64 = if cfg!(test) { 4 } else { 32 };
 /// Typical bytes of a segment.
 const SEGMENT_BYTES: usize = 4 << 10;
-/// Upper bound of bytes reserved ahead.
-const MAX_RESERVE: usize = 1 << 20;
+/// Upper bound of bytes reserved ahead. What stays unused costs nothing, while a buffer that grows is copied under the
+/// store's lock.
+const MAX_RESERVE: usize = 256 << 20;
 /// Bytes reserved for the other fields of a response.
 const RESPONSE_TAIL: usize = 64;
 
@@ -51,6 +54,11 @@ fn begins_segment(revision: &Revision) -> bool {
 impl View {
     /// Appends the pairs of versions that `find` returned, in the same order, as `kvs` of a `RangeResponse`.
     pub fn encode(&self, revisions: &[Revision], out: &mut BytesMut) -> Result<()> {
+        if revisions.len() > MAX_CACHED_READ {
+            // An allocation of this size can take milliseconds, so it is made before the lock is taken.
+            let size = encoded_size(&self.load(revisions[0])?);
+            reserve(out, size, size.saturating_mul(revisions.len()));
+        }
         let (mut at, mut encoded) = (0, 0);
         for segment in revisions.chunk_by(|_, next| !begins_segment(next)) {
             let end = at + segment.len();
@@ -87,11 +95,15 @@ impl View {
                 starts.push((at, out.len()));
             }
             // Pairs of one range are often alike in size.
-            let size = pair::OVERHEAD + pair.key.len() + pair.value.len();
+            let size = encoded_size(pair);
             reserve(out, size, size.saturating_mul(revisions.len() - at));
             pair::encode_in_range(pair, out);
             at += 1;
         })?;
+        if out.len() > self.store.options.encoded_range_bytes {
+            // Its end would push its beginning out.
+            return Ok(());
+        }
         if revisions.get(range.end).is_some_and(begins_segment) {
             starts.push((range.end, out.len()));
         }
@@ -111,6 +123,11 @@ impl View {
                 encoded: Bytes::copy_from_slice(encoded),
             });
     }
+}
+
+/// An upper bound.
+fn encoded_size(pair: &KeyValue) -> usize {
+    pair::OVERHEAD + pair.key.len() + pair.value.len()
 }
 
 /// Makes sure that `size` bytes fit; when the buffer grows, it grows by all that is expected.
