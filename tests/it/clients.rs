@@ -1,8 +1,9 @@
 //! Clients that nobody here wrote, on three members whose leader is killed while they work: `tests/clients/over_json.py`
-//! over the JSON gateway, `tests/clients/over_grpc.py` over gRPC, and `tests/clients/rust` with Rust's `etcd-client`.
+//! over the JSON gateway, `tests/clients/over_grpc.py` over gRPC, and beside them programs with Rust's `etcd-client`, Go's
+//! `clientv3`, Java's `jetcd` and Node.js's `etcd3`.
 //!
 //! Their libraries come from the package indexes into `target/clients`; where that can't be done the cases say so and
-//! end. `etcd-client` needs protoc and its include files.
+//! end. `etcd-client` needs protoc and its include files; `clientv3` is that of Debian's `golang-etcd-server-dev`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -33,20 +34,81 @@ fn succeeds(command: &mut Command) -> bool {
 }
 
 /// The program in `tests/clients/rust`, built where there is protoc.
-fn rust_client() -> Option<PathBuf> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let target = root.join("target/clients/rust");
+fn rust_client() -> Option<Command> {
+    let (source, target) = places("rust");
     let mut build = Command::new("cargo");
     build
         .args(["build", "--locked", "--quiet"])
-        .current_dir(root.join("tests/clients/rust"))
+        .current_dir(source)
         .env("CARGO_TARGET_DIR", &target);
-    let has_protoc = succeeds(Command::new("protoc").arg("--version"));
-    if !has_protoc || !succeeds(&mut build) {
-        println!("skipped: Rust's etcd-client can't be built here");
+    let is_built = succeeds(Command::new("protoc").arg("--version")) && succeeds(&mut build);
+    is_built.then(|| Command::new(target.join("debug/over-rust")))
+}
+
+/// Where the program in a language is, and where its libraries go.
+fn places(language: &str) -> (PathBuf, PathBuf) {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    (
+        root.join("tests/clients").join(language),
+        root.join("target/clients").join(language),
+    )
+}
+
+fn go_client() -> Option<Command> {
+    const LIBRARIES: &str = "/usr/share/gocode";
+    if !Path::new(LIBRARIES).join("src/go.etcd.io/etcd/clientv3").exists()
+        || !succeeds(Command::new("go").arg("version"))
+    {
         return None;
     }
-    Some(target.join("debug/over-rust"))
+    let (source, target) = places("go");
+    let mut build = Command::new("go");
+    build
+        .args(["build", "-o"])
+        .args([target.join("over-go"), source.join("main.go")]);
+    build
+        .envs([("GO111MODULE", "off"), ("GOPATH", LIBRARIES)])
+        .env("GOCACHE", target.join("cache"));
+    assert!(succeeds(&mut build), "the Go client is built");
+    Some(Command::new(target.join("over-go")))
+}
+
+fn java_client() -> Option<Command> {
+    let (source, target) = places("java");
+    let mut install = Command::new("mvn");
+    install
+        .args(["-B", "-q", "dependency:copy-dependencies"])
+        .arg(format!("-DoutputDirectory={}", target.display()));
+    let mut client = Command::new("java");
+    client
+        .args(["-ea", "-cp"])
+        .args([target.join("*"), source.join("Main.java")]);
+    succeeds(install.current_dir(source)).then_some(client)
+}
+
+fn node_client() -> Option<Command> {
+    let (source, target) = places("node");
+    let mut install = Command::new("npm");
+    install.args([
+        "install",
+        "etcd3@1.1.2",
+        "--ignore-scripts",
+        "--fetch-retries=0",
+        "--fetch-timeout=20000",
+        "--prefix",
+    ]);
+    let mut client = Command::new("node");
+    client
+        .arg(source.join("main.js"))
+        .env("NODE_PATH", target.join("node_modules"));
+    succeeds(install.arg(target)).then_some(client)
+}
+
+async fn run_if_available(library: &str, client: fn() -> Option<Command>) {
+    match tokio::task::block_in_place(client) {
+        Some(client) => run(library, client).await,
+        None => println!("skipped: {library} is not to be had here"),
+    }
 }
 
 /// A Python that has the libraries.
@@ -135,7 +197,20 @@ async fn aetcd_works_over_grpc_while_the_leader_dies() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_client_works_while_the_leader_dies() {
-    if let Some(client) = tokio::task::block_in_place(rust_client) {
-        run("etcd-client", Command::new(client)).await;
-    }
+    run_if_available("etcd-client", rust_client).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clientv3_works_while_the_leader_dies() {
+    run_if_available("clientv3", go_client).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jetcd_works_while_the_leader_dies() {
+    run_if_available("jetcd", java_client).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd3_works_while_the_leader_dies() {
+    run_if_available("etcd3", node_client).await;
 }

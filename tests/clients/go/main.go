@@ -1,0 +1,98 @@
+// Go's clientv3 on a cluster of three whose leader is killed half way.
+//
+// Run by tests/it/clients.rs as `over-go URL,URL,URL`: prints `kill N` when member N is to be killed, and goes on when a
+// line comes back.
+package main
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"log"
+	"os"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/clientv3"
+	"go.etcd.io/etcd/clientv3/concurrency"
+)
+
+const writes = 20
+
+func must[T any](value T, err error) T {
+	expect(err == nil, err)
+	return value
+}
+
+func expect(holds bool, what any) {
+	if !holds {
+		log.Panic(what)
+	}
+}
+
+// The place in urls of the member that leads.
+func leader(ctx context.Context, client *clientv3.Client, urls []string) int {
+	for place, url := range urls {
+		if status := must(client.Status(ctx, url)); status.Leader == status.Header.MemberId {
+			return place
+		}
+	}
+	panic("nobody leads")
+}
+
+// Writes a key once, however often it has to try.
+func create(ctx context.Context, client *clientv3.Client, key string) {
+	isNew := clientv3.Compare(clientv3.Version(key), "=", 0)
+	for {
+		_, err := client.Txn(ctx).If(isNew).Then(clientv3.OpPut(key, "x")).Commit()
+		if err == nil {
+			return
+		}
+		expect(ctx.Err() == nil, err)
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+func main() {
+	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Minute)
+	defer cancel()
+	urls := strings.Split(os.Args[1], ",")
+	client := must(clientv3.New(clientv3.Config{Endpoints: urls}))
+
+	must(client.Put(ctx, "go/a", "first"))
+	swapped := must(concurrency.NewSTM(client, func(stm concurrency.STM) error {
+		stm.Put("go/a", stm.Get("go/a")+", second")
+		return nil
+	}))
+	found := must(client.Get(ctx, "go/", clientv3.WithPrefix()))
+	expect(string(found.Kvs[0].Value) == "first, second", found)
+
+	mutex := concurrency.NewMutex(must(concurrency.NewSession(client, concurrency.WithTTL(30))), "go/gate")
+	expect(mutex.Lock(ctx) == nil, "the lock is free")
+
+	// This watch is at the leader, so the library has to resume it elsewhere.
+	led := leader(ctx, client, urls)
+	watcher := must(clientv3.New(clientv3.Config{Endpoints: urls[led : led+1]}))
+	from := clientv3.WithRev(swapped.Header.Revision)
+	watch := watcher.Watch(ctx, "go/w/", clientv3.WithPrefix(), from, clientv3.WithCreatedNotify())
+	expect((<-watch).Created, "the watch begins")
+	watcher.SetEndpoints(urls...)
+
+	fmt.Println("kill", led)
+	must(bufio.NewReader(os.Stdin).ReadString('\n'))
+
+	for number := 0; number < writes; number++ {
+		create(ctx, client, fmt.Sprint("go/w/", number))
+	}
+	for seen := 0; seen < writes; {
+		response, isOpen := <-watch
+		expect(isOpen && response.Err() == nil, response)
+		for _, event := range response.Events {
+			expect(string(event.Kv.Key) == fmt.Sprint("go/w/", seen), event)
+			seen++
+		}
+	}
+	expect(must(client.Txn(ctx).If(mutex.IsOwner()).Commit()).Succeeded, "the lock outlives the leader")
+	expect(mutex.Unlock(ctx) == nil, "the lock is released")
+	fmt.Println("done")
+}
