@@ -56,7 +56,17 @@ impl Authority {
     /// The same, for these addresses and names. Its serial number is made of the common name.
     pub fn sign_for(&self, name: &str, hosts: &[&str]) -> Files {
         let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
-        let mut params = CertificateParams::new(hosts).expect("parameters");
+        self.issue(name, CertificateParams::new(hosts).expect("parameters"))
+    }
+
+    /// One that is valid in this year alone, as a machine with a wrong clock would find every certificate.
+    pub fn sign_for_year(&self, year: i32) -> Files {
+        let mut params = CertificateParams::new(["127.0.0.1".to_string()]).expect("parameters");
+        (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year, 12, 31));
+        self.issue(&year.to_string(), params)
+    }
+
+    fn issue(&self, name: &str, mut params: CertificateParams) -> Files {
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial(name));
         let key = KeyPair::generate().expect("a key");

@@ -45,8 +45,32 @@ async fn both_sides_of_a_refused_connection_name_the_cause() {
     let in_the_clear = encrypted.replace("https", "http");
     let encrypted_to_plain = plain.replace("http", "https");
     let by_another_name = encrypted.replace("127.0.0.1", "localhost");
+    let [expired, early] = [2001, 3001].map(|year| ours.sign_for_year(year));
+    let [expired, early] = [&expired, &early].map(|files| {
+        vec![
+            encrypted.as_str(),
+            "--cacert",
+            ca,
+            "--cert",
+            text(&files.cert),
+            "--key",
+            text(&files.key),
+        ]
+    });
     // What is wrong; what the client reads, and what is in the member's log, if it can know.
-    let cases: [(&str, Vec<&str>, &str, &str); 6] = [
+    let cases: [(&str, Vec<&str>, &str, &str); 8] = [
+        (
+            "a certificate of the past",
+            expired,
+            "certificate",
+            "has expired, or a clock is wrong",
+        ),
+        (
+            "a certificate of the future",
+            early,
+            "certificate",
+            "not valid yet, or a clock is wrong",
+        ),
         (
             "plain speech to a TLS port",
             vec![&in_the_clear],
