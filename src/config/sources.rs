@@ -222,6 +222,7 @@ pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String>
 /// Variables set by Kubernetes for a service named `etcd`, or by images of etcd.
 fn is_set_by_platform(rest: &str) -> bool {
     rest == "VERSION"
+        || rest == "UNSUPPORTED_ARCH"
         || rest == "PORT"
         || rest.starts_with("PORT_")
         || rest.contains("SERVICE_HOST")

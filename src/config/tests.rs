@@ -326,6 +326,7 @@ fn variables_that_look_like_settings_and_are_none_are_told_without_their_values(
         "ETCD_PORT_2379_TCP_ADDR",
         "ETCD_CLIENT_PORT_2379_TCP",
         "ETCD_VERSION",
+        "ETCD_UNSUPPORTED_ARCH",
     ];
     let warnings = unknown_variables(variables.iter().map(ToString::to_string));
     assert_eq!(

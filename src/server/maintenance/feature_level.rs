@@ -36,7 +36,10 @@ pub async fn raise(server: Server, peer_info: PeerInfo) {
                 .propose(Op::SetFeatureLevel(SetFeatureLevel { level }))
                 .await
             {
-                Ok(_) => tracing::info!(level, "all members know the commands of this feature level"),
+                Ok(_) => tracing::info!(
+                    feature_level = level,
+                    "all members know the commands of this feature level"
+                ),
                 Err(error) => tracing::debug!(%error, "cannot raise the feature level yet"),
             }
         }
