@@ -17,12 +17,12 @@ impl World {
                     Some(leader) => planned.fault.aimed_at(leader, self.members.len()),
                     None => planned.fault,
                 };
-                self.tell(&format!("begins: {fault:?}"));
+                self.record(&format!("begins: {fault:?}"));
                 self.begin(&fault);
                 self.schedule(planned.lasts, Due::End(fault));
             }
             Due::End(fault) => {
-                self.tell(&format!("ends: {fault:?}"));
+                self.record(&format!("ends: {fault:?}"));
                 self.end(&fault);
             }
             Due::Start(number) => self.start(number),
@@ -119,11 +119,11 @@ impl World {
     pub(super) fn end_while_writing(&mut self, number: usize) {
         match self.cuts_power[number] {
             true => {
-                self.tell(&format!("m{number} loses power"));
+                self.record(&format!("m{number} loses power"));
                 self.members[number].cut_power(&mut self.rng);
             }
             false => {
-                self.tell(&format!("m{number} is killed"));
+                self.record(&format!("m{number} is killed"));
                 self.members[number].kill();
             }
         }

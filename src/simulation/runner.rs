@@ -177,6 +177,8 @@ fn run_all(
                 let summary = summary.unwrap_or_default().to_string();
                 passed.lock().expect("no panic").push(summary);
             } else {
+                // At once, as the others may take an hour more.
+                println!("seed {}: {}", run.seed, reason(&ended));
                 failed.lock().expect("no panic").push((run, ended));
             }
         }
@@ -288,9 +290,6 @@ fn simulated_clusters_keep_their_promises() {
     let took = began.elapsed().as_secs();
     println!("{} runs passed in {took} s, from seed {start} on", passed.len());
     print_shares(&passed);
-    for (run, ended) in &failed {
-        println!("seed {}: {}", run.seed, reason(ended));
-    }
     if let Some((run, _)) = failed.into_iter().next() {
         let smallest = run.shrunk(&entropy);
         let variables = smallest.variables().into_iter();

@@ -27,11 +27,11 @@ impl Story {
         println!("{line}");
     }
 
-    pub fn tell(&mut self, now: Duration, what: &str) {
+    pub fn record(&mut self, now: Duration, what: &str) {
         self.print(&format!("{:9.3} s  {what}", now.as_secs_f64()));
     }
 
-    pub fn tell_plan(&mut self, plan: &Plan) {
+    pub fn record_plan(&mut self, plan: &Plan) {
         let Plan {
             seed,
             members,
@@ -63,7 +63,7 @@ impl Story {
         let last = records.last().map_or(after, |record| record.seq);
         self.read.insert(member, (journal.run_id(), last));
         for record in records {
-            self.tell(now, &format!("m{member}: {}", record.says));
+            self.record(now, &format!("m{member}: {}", record.says));
         }
     }
 

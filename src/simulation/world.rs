@@ -87,7 +87,7 @@ impl World {
             (network, Clients::start(&plan))
         };
         let mut story = Story::default();
-        story.tell_plan(&plan);
+        story.record_plan(&plan);
         let begin = |planned: &Planned| (planned.at, Due::Begin(planned.clone()));
         let agenda = plan.faults.iter().map(begin).collect();
         World {
@@ -110,8 +110,8 @@ impl World {
         }
     }
 
-    pub(super) fn tell(&mut self, what: &str) {
-        self.story.tell(self.now, what);
+    pub(super) fn record(&mut self, what: &str) {
+        self.story.record(self.now, what);
     }
 
     /// Has this happen after `delay`.
@@ -218,24 +218,24 @@ impl World {
         match ended {
             Ok(()) if std::mem::take(&mut self.is_to_flip[number]) => {
                 self.flipped[number] = self.members[number].flip_bit(&mut self.rng);
-                self.tell(&format!(
+                self.record(&format!(
                     "{name} has stopped; a bit flips in {:?}",
                     self.flipped[number]
                 ));
             }
-            Ok(()) => self.tell(&format!("{name} has stopped")),
+            Ok(()) => self.record(&format!("{name} has stopped")),
             Err(error) => {
-                self.tell(&format!("{name} has failed: {error:#}"));
+                self.record(&format!("{name} has failed: {error:#}"));
                 let damaged = self.flipped[number].take();
                 let is_removed = error.is::<Removed>();
                 if is_removed && !self.is_replaced[number] {
                     return Err(format!("{name} was removed, which nobody asked for"));
                 }
                 if is_removed {
-                    self.tell(&format!("{name} joins again with an empty disk"));
+                    self.record(&format!("{name} joins again with an empty disk"));
                     self.members[number].join_again();
                 } else if damaged.is_some() {
-                    self.tell(&format!("{name} gets an empty disk"));
+                    self.record(&format!("{name} gets an empty disk"));
                     self.members[number].replace_disk();
                 } else if format!("{error:#}").contains("corrupt") {
                     return Err(format!("{name} takes its log for corrupt: {error:#}"));
@@ -269,7 +269,7 @@ impl World {
     /// Nothing is broken any more: every member serves soon.
     fn recover(&mut self) -> Result<(), String> {
         self.end_all_faults();
-        self.tell("all faults are over");
+        self.record("all faults are over");
         let limit = self.now + RECOVERY_LIMIT;
         for mut command in std::mem::take(&mut self.operators) {
             if self.wait(limit, &mut command)?.is_none() {
@@ -293,7 +293,7 @@ impl World {
                 }
             }
         }
-        self.tell("all members serve");
+        self.record("all members serve");
         Ok(())
     }
 
@@ -325,8 +325,8 @@ impl World {
         let uses = self.clients.check_users()?;
         self.wait_until_equal()?;
         let newest = self.ledger.revision();
-        let told = self.clients.finish_watchers(RECOVERY_LIMIT, newest);
-        let mut watchers = self.spawn(told);
+        let finished = self.clients.finish_watchers(RECOVERY_LIMIT, newest);
+        let mut watchers = self.spawn(finished);
         let Some(watchers) = self.wait(limit + RECOVERY_LIMIT, &mut watchers)? else {
             return Err("a watcher did not receive everything".to_string());
         };
