@@ -20,7 +20,7 @@
 //!
 //! **A linearizable get**:
 //!
-//! 1. `api::range` and `api::kv` check the request, and call [`ReadBarrier::wait_linearizable`](server::read_barrier::ReadBarrier::wait_linearizable).
+//! 1. `api::kv::range` and `api::kv` check the request, and call [`ReadBarrier::wait_linearizable`](server::read_barrier::ReadBarrier::wait_linearizable).
 //! 2. The barrier gets the read index from the leader, which first confirms its leadership with a majority
 //!    ([`ReadIndexBatcher::read_index`](raft::read_index::ReadIndexBatcher::read_index)), and waits until this member has applied that entry.
 //! 3. [`Server::read_as`](server::Server::read_as) checks the permissions, and [`Reader::encoded_range`](state::Reader::encoded_range) reads a

@@ -5,10 +5,9 @@
 //!
 //! | file | |
 //! |---|---|
-//! | `kv`, `range`, `watch`, `lease`, `cluster`, `maintenance`, `auth` | one etcd service each; `range` is the fast path of KV's most frequent method |
-//! | `range_stream` | KV's RangeStream |
+//! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth` | one etcd service each |
 //! | `concurrency` | the Lock and Election services |
-//! | `user_keys`, `discovery` | Pontoon's own services |
+//! | `auth::user_keys`, `discovery` | Pontoon's own services |
 //! | `policy` | who may call which method |
 //! | `services` | all of them as one service |
 //! | `learner`, `require_leader` | refuse requests that a learner, or a member without a leader, can't serve |
@@ -17,7 +16,6 @@
 mod auth;
 mod cluster;
 mod concurrency;
-mod deferred_ranges;
 mod discovery;
 mod kv;
 mod learner;
@@ -25,12 +23,9 @@ mod lease;
 mod maintenance;
 mod message_size_error;
 mod policy;
-mod range;
-mod range_stream;
 mod require_leader;
 mod services;
 mod terminable_body;
-mod user_keys;
 mod watch;
 
 use std::convert::Infallible;

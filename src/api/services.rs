@@ -12,7 +12,8 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
-use super::{Api, ResponseFuture, credentials_in, policy, range, status};
+use super::kv::range;
+use super::{Api, ResponseFuture, credentials_in, policy, status};
 use crate::error::Error;
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");

@@ -252,7 +252,7 @@ fn commands(mut whole: Command) -> String {
     }
     page += &format!("\n## Common options\n\n{COMMON_TEXT}\n");
     page += &head(&["option", "environment", "meaning"]);
-    for arg in whole.get_arguments().filter(is_told) {
+    for arg in whole.get_arguments().filter(is_listed) {
         let variable = variable("PONTOONCTL_", arg.get_long().unwrap_or_default());
         page += &row(&[&spelled(arg), &variable, &described(arg)]);
     }
@@ -329,7 +329,7 @@ fn shared(group: &Command, known: &[String]) -> Vec<String> {
 /// A row for each argument of a verb, and then for each option. Those of `serve` that are settings have their own page.
 fn rows(verb: &Command) -> Vec<String> {
     let is_setting = |arg: &Arg| SETTINGS.iter().any(|setting| setting.name == arg.get_id());
-    let is_own = |arg: &&Arg| is_told(arg) && !(verb.get_name() == "serve" && is_setting(arg));
+    let is_own = |arg: &&Arg| is_listed(arg) && !(verb.get_name() == "serve" && is_setting(arg));
     let (arguments, options): (Vec<&Arg>, Vec<&Arg>) = verb
         .get_arguments()
         .filter(is_own)
@@ -338,7 +338,7 @@ fn rows(verb: &Command) -> Vec<String> {
     all.map(|arg| row(&[&spelled(arg), &described(arg)])).collect()
 }
 
-fn is_told(arg: &&Arg) -> bool {
+fn is_listed(arg: &&Arg) -> bool {
     use ArgAction::{Help, HelpLong, HelpShort, Version};
     !arg.is_hide_set() && !matches!(arg.get_action(), Help | HelpLong | HelpShort | Version)
 }

@@ -4,7 +4,7 @@
 //!
 //! | path | |
 //! |---|---|
-//! | `/v3/…`, `/v3beta/…` | etcd's JSON gateway ([`gateway`]), also as a [`websocket`] |
+//! | `/v3/…`, `/v3beta/…` | etcd's JSON gateway ([`gateway`]), also as a [`gateway::websocket`] |
 //! | `/kv/…` | keys and values without JSON or base64, for curl ([`kv`]) |
 //! | `/health`, `/livez`, `/readyz`, `/version` | health checks ([`health`]) |
 //! | `/metrics` | metrics for Prometheus ([`metrics`]) |
@@ -23,16 +23,12 @@ mod debug_vars;
 mod gateway;
 mod grpc;
 mod health;
-mod json_fields;
-mod json_pieces;
 mod kv;
 mod metrics;
 mod page;
-mod protobuf_json;
 mod query;
 mod response;
 mod startup;
-mod websocket;
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -159,7 +155,7 @@ impl Http {
             .headers()
             .get(header::ORIGIN)
             // Through a WebSocket anything can be written, and browsers open them to any host.
-            .filter(|_| !is_read_only(request) || websocket::is_upgrade(request))
+            .filter(|_| !is_read_only(request) || gateway::websocket::is_upgrade(request))
         else {
             return false;
         };
@@ -184,8 +180,8 @@ impl Http {
             return response;
         }
         if let (Some(gateway), Some(path)) = (&self.gateway, gateway_path(&path)) {
-            return match websocket::is_upgrade(&request) {
-                true => websocket::respond(gateway.clone(), path, request),
+            return match gateway::websocket::is_upgrade(&request) {
+                true => gateway::websocket::respond(gateway.clone(), path, request),
                 false => gateway.respond(&path, request).await,
             };
         }

@@ -16,7 +16,7 @@
 //! | `outcome` | what a command results in: response, lease changes, errors |
 //! | `apply` | runs one command |
 //! | `reader` | reads of the published state |
-//! | `range`, `chunks` | range requests, whole and streamed |
+//! | `range` | range requests, whole and streamed, and their sizes |
 //! | `txn` | put, delete and transactions |
 //! | `check`, `intervals` | validation of requests without the state; sets of keys |
 //! | `lease`, `alarm`, `cluster`, [`auth`] | leases, alarms, members, users and roles |
@@ -28,7 +28,6 @@ mod alarm;
 mod apply;
 pub mod auth;
 mod check;
-mod chunks;
 mod cluster;
 mod counts;
 mod feature_level;
@@ -36,7 +35,6 @@ mod intervals;
 mod lease;
 mod outcome;
 mod range;
-mod read_size;
 mod reader;
 #[cfg(test)]
 mod tests;
@@ -53,13 +51,13 @@ pub use self::check::{
     all_serializable, check_delete_range, check_put, check_range, check_txn, is_read_only, is_short,
     nesting_depth, quota_cost,
 };
-pub use self::chunks::{RangeChunks, is_in_key_order};
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
 pub use self::feature_level::{FEATURE_LEVEL, FIRST_LEVEL, USER_KEYS_LEVEL};
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
+pub use self::range::chunks::{RangeChunks, is_in_key_order};
+pub use self::range::read_size::ReadSize;
 pub use self::range::{EncodedRange, ReadError};
-pub use self::read_size::ReadSize;
 pub use self::reader::Reader;
 
 use self::apply::{apply_op, token_change};

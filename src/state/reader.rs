@@ -9,11 +9,11 @@ use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 
 use super::auth::Auth;
-use super::chunks::RangeChunks;
 use super::counts::OpCounts;
 use super::outcome::{Lease, header};
+use super::range::chunks::RangeChunks;
+use super::range::read_size::{self, ReadSize};
 use super::range::{EncodedRange, ReadError};
-use super::read_size::{self, ReadSize};
 use super::{alarm, cluster, feature_level, lease, range, txn};
 use crate::error::Error;
 use crate::mvcc::{GcPace, Store, Versions, View};

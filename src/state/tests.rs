@@ -7,9 +7,10 @@ use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{EntryPosition, FIRST_LEVEL, Options, Persister, ReadError, State};
+use super::{EntryPosition, FIRST_LEVEL, Options, Persister, ReadError, ReadSize, State};
 use crate::error::Error;
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
+use crate::pb::etcdserverpb::range_request::SortOrder;
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
@@ -649,7 +650,7 @@ fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
             ..PutRequest::default()
         })
     };
-    let compact = Op::Compact(crate::pb::etcdserverpb::CompactionRequest {
+    let compact = Op::Compact(CompactionRequest {
         revision: 4,
         physical: false,
     });
@@ -671,8 +672,6 @@ fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
 
 #[test]
 fn bulk_reads_are_those_that_load_very_many_keys() {
-    use crate::pb::etcdserverpb::{RequestOp, TxnRequest, range_request, request_op};
-
     let mut member = Member::blank();
     let put = |at: usize| {
         Op::Put(PutRequest {
@@ -696,7 +695,7 @@ fn bulk_reads_are_those_that_load_very_many_keys() {
         ..until("l")
     };
     let sorted = RangeRequest {
-        sort_order: range_request::SortOrder::Descend.into(),
+        sort_order: SortOrder::Descend.into(),
         ..page.clone()
     };
     for long in [until("k1"), page, count] {
@@ -708,7 +707,7 @@ fn bulk_reads_are_those_that_load_very_many_keys() {
     let twice = |range| TxnRequest {
         success: vec![
             RequestOp {
-                request: Some(request_op::Request::RequestRange(range))
+                request: Some(Request::RequestRange(range))
             };
             2
         ],

@@ -13,11 +13,9 @@ pub mod lease;
 pub mod lock;
 pub mod maintenance;
 pub mod member;
-pub mod queue;
 pub mod shell_words;
 pub mod snapshot;
 pub mod txn;
-pub mod user_keys;
 pub mod watch;
 
 use std::path::Path;
@@ -56,7 +54,7 @@ pub fn commands(command: Command) -> Command {
         maintenance::commands(),
         vec![snapshot::command()],
         auth::commands(),
-        vec![user_keys::login_proof_command()],
+        vec![auth::user_keys::login_proof_command()],
         mirror::commands(),
         vec![import::command()],
         check::commands(),
@@ -139,7 +137,7 @@ async fn dispatch(context: &Context, verb: &str, matches: &ArgMatches) -> Result
         "alarm" | "defrag" | "move-leader" | "downgrade" => maintenance::run(context, verb, matches).await,
         "snapshot" => snapshot::run(context, matches).await,
         "auth" | "user" | "role" => auth::run(context, verb, matches).await,
-        "login-proof" => user_keys::print_login_proof(context)
+        "login-proof" => auth::user_keys::print_login_proof(context)
             .await
             .map(|()| ExitCode::SUCCESS),
         "import" => import::run(context, matches).await,

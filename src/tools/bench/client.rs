@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tonic::Status;
 
-use super::call_timeout::CallTimeout;
-use super::connection::{Method, SharedConnection};
 use super::fan_out::FanOut;
+use super::grpc_client::call_timeout::CallTimeout;
+use super::grpc_client::connection::{Method, SharedConnection};
+use super::grpc_client::wire::FieldCounter;
 use super::grpc_client::{BidiStream, GrpcClient};
 use super::keys::{DataGenerator, ValuePool};
 use super::plan::{Plan, Workload};
 use super::schedule::Schedule;
 use super::stats::{LoadStats, Outcome};
-use super::wire::FieldCounter;
 use super::workers::lock;
 use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::etcdserverpb::request_op::Request as Op;

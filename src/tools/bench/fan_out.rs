@@ -12,11 +12,11 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use super::connection::Method;
+use super::grpc_client::connection::Method;
+use super::grpc_client::wire::for_each_field;
 use super::grpc_client::{BidiStream, GrpcClient};
 use super::schedule::Interval;
 use super::stats::{LoadStats, Outcome};
-use super::wire::for_each_field;
 use super::workers::lock;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};

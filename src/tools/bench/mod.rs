@@ -10,16 +10,14 @@
 //! ```
 //!
 //! A load generator that needs as much CPU time as the servers on the same machine distorts the results. So this one
-//! has its own gRPC client on h2, without tonic's layers ([`connection`], [`grpc_client`]). It scans responses instead
-//! of decoding them ([`wire`]), and its threads share nothing ([`workers`]).
+//! has its own gRPC client on h2, without tonic's layers ([`grpc_client::connection`], [`grpc_client`]). It scans responses instead
+//! of decoding them ([`grpc_client::wire`]), and its threads share nothing ([`workers`]).
 //!
 //! Memory depends on the number of clients and threads, not on the number of operations. Only `txn` keeps a revision
 //! for each key.
 
 pub mod args;
-pub mod call_timeout;
 pub mod client;
-pub mod connection;
 pub mod fan_out;
 pub mod grpc_client;
 pub mod keys;
@@ -30,7 +28,6 @@ pub mod processes;
 pub mod report;
 pub mod schedule;
 pub mod stats;
-pub mod wire;
 pub mod workers;
 
 use std::process::ExitCode;

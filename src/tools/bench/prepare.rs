@@ -6,10 +6,10 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 
-use super::call_timeout::CallTimeout;
 use super::client::Shared;
-use super::connection::{Method, SharedConnection};
 use super::grpc_client::GrpcClient;
+use super::grpc_client::call_timeout::CallTimeout;
+use super::grpc_client::connection::{Method, SharedConnection};
 use super::keys::DataGenerator;
 use super::plan::{Plan, Preload, Workload};
 use super::workers::Workers;

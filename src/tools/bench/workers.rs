@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::metadata::AsciiMetadataValue;
 
-use super::connection::SharedConnection;
+use super::grpc_client::connection::SharedConnection;
 use super::plan::{Plan, Workload};
 use super::stats::LoadStats;
 use crate::terminal::context::Context;

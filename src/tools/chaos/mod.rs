@@ -9,7 +9,7 @@
 //! Every wait is for a condition, with a time limit. A round repairs what it broke, however it ends.
 //!
 //! - Faults: [`fault`] lists them. [`fault_injector`] makes them, through `pontoon cluster` or by commands
-//!   ([`template`], [`shell`]).
+//!   ([`fault_injector::template`], [`fault_injector::shell`]).
 //! - Load: [`load`], with the keys of [`keys`]. [`write_history`] records what was acknowledged.
 //! - Rounds: [`round`], with [`members`] (who leads, who has caught up) and [`interrupts`] (waiting, Ctrl-C).
 //! - Results: [`failover_times`] from the members' journals, [`check`] for lost writes, [`summary`] and [`report`].
@@ -24,9 +24,7 @@ pub mod load;
 pub mod members;
 pub mod report;
 pub mod round;
-pub mod shell;
 pub mod summary;
-pub mod template;
 pub mod write_history;
 
 use std::process::ExitCode;
@@ -38,13 +36,13 @@ use clap::{Arg, ArgMatches, Command};
 
 use self::fault::{FAULTS, Fault};
 use self::fault_injector::FaultInjector;
+use self::fault_injector::template::Template;
 use self::interrupts::{Aborted, Interrupts};
 use self::keys::Keys;
 use self::load::{Load, WRITERS};
 use self::members::Members;
 use self::report::{ConsistencyResult, Report};
 use self::round::{Round, RoundContext};
-use self::template::Template;
 use self::write_history::WriteHistory;
 use super::cluster::DATA_DIR;
 use super::cluster::control_client::ControlClient;

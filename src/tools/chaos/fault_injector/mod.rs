@@ -1,13 +1,15 @@
 //! Injects faults into members and undoes them, through `pontoon cluster` or by the user's commands.
 
+pub mod shell;
+pub mod template;
+
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use serde_json::json;
 
+use self::template::Template;
 use super::fault::FaultKind;
-use super::shell;
-use super::template::Template;
 use crate::tools::cluster::control_client::ControlClient;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,11 +1,12 @@
 //! `auth`, `user`, `role`: access control.
 
+pub mod user_keys;
+
 use std::process::ExitCode;
 
 use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command};
 
-use super::user_keys;
 use crate::pb::authpb::permission::Type;
 use crate::pb::authpb::{Permission, UserAddOptions};
 use crate::pb::etcdserverpb::*;

@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::server::{Grpc, NamedService, UnaryService};
 use tonic::{Request, Response, Status};
 
-use super::{Api, ResponseFuture};
+use crate::api::{Api, ResponseFuture};
 use crate::pb::etcdserverpb::kv_server::KvServer;
 use crate::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::state::EncodedRange;
@@ -24,14 +24,14 @@ use crate::transport::codec::ProtobufCodec;
 use crate::transport::grpc_frame::{ok_trailers, write_length_prefix};
 
 /// Whether `path` is that of the Range method.
-pub(super) fn is_range(path: &str) -> bool {
+pub fn is_range(path: &str) -> bool {
     let path = path.strip_prefix('/');
     let method = path.and_then(|path| path.strip_prefix(KvServer::<Api>::NAME));
     method == Some("/Range")
 }
 
 /// Handles one call. `limit` is the maximum size of the request, in bytes.
-pub(super) fn call<B>(api: Arc<Api>, limit: usize, request: http::Request<B>) -> ResponseFuture
+pub fn call<B>(api: Arc<Api>, limit: usize, request: http::Request<B>) -> ResponseFuture
 where
     B: HttpBody<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send> + Send + 'static,
 {

@@ -1,5 +1,7 @@
 //! The Auth service: users, roles and login.
 
+pub mod user_keys;
+
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, status};

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::{header, read_error};
+use crate::api::{header, read_error};
 use crate::pb::etcdserverpb::{RangeResponse, RangeStreamResponse};
 use crate::server::Server;
 use crate::state::RangeChunks;
@@ -21,7 +21,7 @@ const MAX_STALL: Duration = Duration::from_secs(60);
 type Chunk = Result<RangeStreamResponse, Status>;
 
 /// Starts to read the chunks, and returns them as they come.
-pub(super) fn stream(server: Server, mut chunks: RangeChunks) -> impl Stream<Item = Chunk> {
+pub fn stream(server: Server, mut chunks: RangeChunks) -> impl Stream<Item = Chunk> {
     let (to, from) = mpsc::channel(1);
     let long_work = server.long_work().clone();
     let next = move || match chunks.next_chunk() {

@@ -20,9 +20,9 @@ use tokio_tungstenite::tungstenite::{self, Utf8Bytes};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::gateway::{Gateway, Route, error_response, stream_error};
 use super::protobuf_json::from_json;
-use super::response::text_response;
+use super::{Gateway, Route, error_response, stream_error};
+use crate::http::response::text_response;
 use crate::transport::upgrade::AfterUpgrade;
 
 /// Requests that were received and are not taken yet.

@@ -11,7 +11,7 @@ use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, Seq
 use serde_json::{Map, Value};
 
 /// Reads a value of this type: a message, or a list of them.
-pub(super) struct KnownFields<'a>(pub &'a MessageDescriptor);
+pub struct KnownFields<'a>(pub &'a MessageDescriptor);
 
 impl<'de> DeserializeSeed<'de> for KnownFields<'_> {
     type Value = Value;

@@ -6,6 +6,8 @@
 //! with it the lock or the leadership. If it ends in order, also by Ctrl-C, it revokes the lease, and the next in the
 //! queue need not wait.
 
+pub mod queue;
+
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::ExitStatusExt;
@@ -17,7 +19,6 @@ use clap::{Arg, ArgMatches, Command};
 use rustix::process::{Pid, kill_process};
 use tokio::process::Child;
 
-use super::queue;
 use crate::client::{ClientError, Session, retry};
 use crate::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::pb::v3electionpb::LeaderRequest;

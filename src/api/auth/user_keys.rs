@@ -2,7 +2,7 @@
 
 use tonic::{Request, Response, Status};
 
-use super::{Api, credentials, status};
+use crate::api::{Api, credentials, status};
 use crate::error::Error;
 use crate::pb::authpb::PublicKey;
 use crate::pb::etcdserverpb::ResponseHeader;

@@ -14,7 +14,7 @@ use crate::state::{ReadError, ReadSize, Reader, View};
 /// Ranges, by their position in a branch.
 type Ranges = Vec<(usize, RangeRequest)>;
 
-pub(super) struct DeferredRanges {
+pub struct DeferredRanges {
     success: Ranges,
     failure: Ranges,
     /// From before the transaction: what that sees is retained, whatever is compacted next.

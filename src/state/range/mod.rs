@@ -1,5 +1,8 @@
 //! Range requests: selection, order and limit.
 
+pub mod chunks;
+pub mod read_size;
+
 use std::cmp::Ordering;
 
 use crate::error::Error;

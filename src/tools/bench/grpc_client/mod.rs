@@ -5,6 +5,10 @@
 //!   ◄──   HEADERS  DATA …  HEADERS (grpc-status)
 //! ```
 
+pub mod call_timeout;
+pub mod connection;
+pub mod wire;
+
 use std::future::poll_fn;
 use std::sync::Arc;
 
@@ -15,8 +19,8 @@ use http::{HeaderMap, StatusCode};
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::connection::{ActiveConnection, Method, SharedConnection, connection_error};
-use super::wire::{GRPC_PREFIX_LEN, MessageDecoder, Sink};
+use self::connection::{ActiveConnection, Method, SharedConnection, connection_error};
+use self::wire::{GRPC_PREFIX_LEN, MessageDecoder, Sink};
 
 /// Sends one call at a time, or streams, on a shared connection.
 pub struct GrpcClient {
@@ -250,7 +254,7 @@ mod tests {
     use super::*;
     use crate::client::Options;
     use crate::pb::etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse};
-    use crate::tools::bench::call_timeout::CallTimeout;
+    use crate::tools::bench::grpc_client::call_timeout::CallTimeout;
 
     const REQUEST: LeaseGrantRequest = LeaseGrantRequest { ttl: 60, id: 0 };
     const LEASE: i64 = 0x1234_5678_9abc;

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::Reader;
-use super::outcome::header;
-use super::range::{ReadError, has_filter, load_pair, revision_of};
+use super::{ReadError, has_filter, load_pair, revision_of};
 use crate::error::Error;
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::{KeyRange, Versions, View};
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::state::Reader;
+use crate::state::outcome::header;
 
 /// Target size of a chunk in bytes; one more pair may exceed it.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -46,7 +46,7 @@ pub struct RangeChunks {
 }
 
 impl RangeChunks {
-    pub(super) fn new(reader: Reader, request: &RangeRequest) -> Result<RangeChunks, ReadError> {
+    pub fn new(reader: Reader, request: &RangeRequest) -> Result<RangeChunks, ReadError> {
         let view = reader.view();
         Ok(RangeChunks {
             at: revision_of(request, &view)?,

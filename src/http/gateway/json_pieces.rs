@@ -25,11 +25,7 @@ const SHORT: usize = 16 << 10;
 const PIECE_BYTES: usize = 64 << 10;
 
 /// The message `encoded` as the body of a response.
-pub(super) async fn json_body(
-    long_work: &LongWork,
-    of: &MessageDescriptor,
-    encoded: Bytes,
-) -> Result<Body, Status> {
+pub async fn json_body(long_work: &LongWork, of: &MessageDescriptor, encoded: Bytes) -> Result<Body, Status> {
     if encoded.len() <= SHORT {
         return Ok(Body::new(Full::from(to_json(&decode(of, encoded)?)?)));
     }
@@ -41,7 +37,7 @@ pub(super) async fn json_body(
 }
 
 /// The message `encoded` as one text, made where it does no harm.
-pub(super) async fn json_text(
+pub async fn json_text(
     long_work: &LongWork,
     of: &MessageDescriptor,
     encoded: Bytes,

@@ -60,7 +60,7 @@ impl Keys {
     }
 }
 
-pub(super) fn of_range(store: &Store, request: &RangeRequest) -> ReadSize {
+pub fn of_range(store: &Store, request: &RangeRequest) -> ReadSize {
     if request.range_end.is_empty() {
         return ReadSize::Short;
     }
@@ -70,7 +70,7 @@ pub(super) fn of_range(store: &Store, request: &RangeRequest) -> ReadSize {
 }
 
 /// Of a read-only transaction. Both branches count, as it is not known yet which one runs.
-pub(super) fn of_txn(store: &Store, request: &TxnRequest) -> ReadSize {
+pub fn of_txn(store: &Store, request: &TxnRequest) -> ReadSize {
     let mut keys = Keys::default();
     for compare in &request.compare {
         keys.add(

@@ -14,6 +14,11 @@
 //! of the body half-closes the stream: a watch continues, a keep-alive ends. An error before the first response determines the HTTP status; a
 //! later one is sent as a line.
 
+pub mod json_fields;
+pub mod json_pieces;
+pub mod protobuf_json;
+pub mod websocket;
+
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
@@ -32,9 +37,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{MetadataKey, MetadataMap, MetadataValue};
 
+use self::json_pieces::{json_body, json_text};
+use self::protobuf_json::{DynamicCodec, JsonObjectSplitter, from_json};
 use super::grpc::Grpc;
-use super::json_pieces::{json_body, json_text};
-use super::protobuf_json::{DynamicCodec, JsonObjectSplitter, from_json};
 use super::response::{read_body, status_code, text_response};
 use crate::pb;
 use crate::server::runtimes::LongWork;
@@ -46,7 +51,7 @@ const FIRST_OBJECT: Duration = Duration::from_secs(30);
 const JSON_OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// The gRPC method for a path.
-pub(super) struct Route {
+pub struct Route {
     method: PathAndQuery,
     pub request_type: MessageDescriptor,
     response_type: MessageDescriptor,
@@ -63,7 +68,7 @@ pub struct Gateway {
     limit: usize,
 }
 
-pub(super) type Requests = Pin<Box<dyn Stream<Item = DynamicMessage> + Send>>;
+pub type Requests = Pin<Box<dyn Stream<Item = DynamicMessage> + Send>>;
 
 impl Gateway {
     /// Serves `grpc`.
@@ -111,17 +116,17 @@ impl Gateway {
     }
 
     /// The route of a path.
-    pub(super) fn route(&self, path: &str) -> Option<&Route> {
+    pub fn route(&self, path: &str) -> Option<&Route> {
         self.routes.get(path)
     }
 
     /// How long a message can be as JSON, where bytes are base64.
-    pub(super) fn json_limit(&self) -> usize {
+    pub fn json_limit(&self) -> usize {
         self.limit / 3 * 4 + JSON_OVERHEAD_BYTES
     }
 
     /// The response to requests that are parsed. If the method answers with a stream, each frame of the body is a line.
-    pub(super) async fn answer(
+    pub async fn answer(
         &self,
         route: &Route,
         headers: &HeaderMap,
@@ -311,7 +316,7 @@ fn success(body: Body) -> Response<Body> {
 const JSON: http::HeaderValue = http::HeaderValue::from_static("application/json");
 
 /// An error as JSON. Older clients read `error`, newer ones `message`.
-pub(super) fn error_response(status: &Status) -> Response<Body> {
+pub fn error_response(status: &Status) -> Response<Body> {
     let text = status.message();
     let body = json!({"error": text, "code": status.code() as i32, "message": text});
     let mut response = Response::new(Body::new(http_body_util::Full::from(body.to_string())));
@@ -321,7 +326,7 @@ pub(super) fn error_response(status: &Status) -> Response<Body> {
 }
 
 /// An error within a stream, as a line.
-pub(super) fn stream_error(status: &Status) -> Vec<u8> {
+pub fn stream_error(status: &Status) -> Vec<u8> {
     let http = status_code(status.code());
     let error = json!({"error": {
         "grpc_code": status.code() as i32,

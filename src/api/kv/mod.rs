@@ -2,6 +2,13 @@
 //!
 //! Writes are proposed to Raft. Reads wait for the read barrier, unless they are serializable, and then read a view of the local store. Reads
 //! that may take long run apart from small requests ([`LongWork`](crate::server::runtimes::LongWork)).
+//!
+//! [`range`] is the fast path of the most frequent method, [`range_stream`] is RangeStream, and [`deferred_ranges`] keeps bulk
+//! reads out of transactions that write.
+
+pub mod deferred_ranges;
+pub mod range;
+pub mod range_stream;
 
 use std::time::Duration;
 
@@ -10,8 +17,8 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::deferred_ranges::DeferredRanges;
-use super::{Api, credentials, header, range_stream, read_error, status, unexpected};
+use self::deferred_ranges::DeferredRanges;
+use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::error::Error;
 use crate::pb::etcdserverpb::kv_server::Kv as Service;
 use crate::pb::etcdserverpb::{
@@ -85,7 +92,7 @@ impl Api {
     }
 
     /// An encoded range, behind room for the length prefix, and the response header.
-    pub(super) async fn encoded_range(
+    pub async fn encoded_range(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<(ResponseHeader, EncodedRange), Status> {
