@@ -234,7 +234,7 @@ const CONSTANTS: [(&str, &str, &str); 17] = [
     ("Time to live", "state/lease.rs", "MAX_TTL"),
     (
         "Time in which a client takes nothing",
-        "api/range_stream.rs",
+        "api/kv/range_stream.rs",
         "MAX_STALL",
     ),
     (
