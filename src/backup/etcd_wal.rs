@@ -3,6 +3,9 @@
 //! etcd writes to its log first, and to the database in batches. After a good stop the database has everything. After a
 //! crash the end of the log has writes that the database file does not: a restore must not pass them over.
 //!
+//! etcd 3.4 notes the index in its database only when keys, users or roles change. So after a good stop a last grant of a
+//! lease, or a delete of nothing, looks like such a write. A put behind it removes the doubt.
+//!
 //! ```text
 //! file   = record …, then zeros           named SEQUENCE-INDEX.wal, hexadecimal; INDEX: that of its first entry
 //! record = length i64 | protobuf | padding to 8 bytes
@@ -20,6 +23,8 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 /// The type of a record with an entry.
 const ENTRY: i64 = 2;
+/// Fields of requests that log in, or read users and roles. They go through the log too.
+const AUTH_READS: [u32; 6] = [1012, 1013, 1102, 1106, 1107, 1202];
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
@@ -119,7 +124,7 @@ fn is_write(mut request: &[u8]) -> bool {
     }
     // 3 is a range, 10 an alarm, 11 a checkpoint of leases; from 1300 on it is about the members and their version. A
     // request of API v2 has many fields.
-    matches!(does[..], [4..=9 | 1000..=1299])
+    matches!(does[..], [tag @ (4..=9 | 1000..=1299)] if !AUTH_READS.contains(&tag))
 }
 
 #[cfg(test)]
@@ -173,6 +178,15 @@ mod tests {
         // A new leader had another entry for 6, and none for 7.
         write("0000000000000002-0000000000000006.wal", &[request(6, 3)]);
         assert_eq!([after(2), after(3)], [1, 0]);
+    }
+
+    #[test]
+    fn logins_and_lists_of_users_are_no_writes() {
+        let (login, list, add) = (1012, 1106, 1100);
+        assert_eq!(
+            [login, list, add].map(|field| is_write(&request(1, field).data)),
+            [false, false, true]
+        );
     }
 
     #[test]

@@ -66,8 +66,8 @@ impl Restore {
             let missing = etcd_wal::writes_after(&log, backup.consistent_index().with_context(path)?)?;
             ensure!(
                 missing == 0,
-                "the log of that etcd has {missing} writes that its database lacks, as it was not stopped in good order: \
-                 start it once more, stop it, and try again"
+                "the log of that etcd has {missing} writes that its database lacks, or does not account for: start it \
+                 once more, put any key, stop it in good order, and try again"
             );
         }
         let (revision, versions) = backup.revision().with_context(path)?;
