@@ -4,13 +4,15 @@
 //! doubled: it has to answer or refuse, and must not panic or hang.
 //!
 //! Each input follows from a number, which a failure prints. `PONTOON_FUZZ=NUMBER` tries that one alone, and
-//! `PONTOON_FUZZ_SECONDS=3600` goes on for an hour, from a number of its own.
+//! `PONTOON_FUZZ_SECONDS=3600` goes on for an hour, from a number of its own, and prints how far it came.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
+use rustix::time::{ClockId, clock_gettime};
 
 /// Inputs of each test, if nothing else is asked for.
 const QUICK: u64 = 5000;
@@ -27,59 +29,89 @@ pub fn fuzz(samples: &[impl AsRef<[u8]>], parse: impl Fn(&[u8])) {
         Some(end) => Instant::now() < end,
         None => number < QUICK,
     };
+    let mut tried = 0_u64;
     for number in (start..).take_while(|number| goes_on(*number)) {
         let input = damaged(samples, number);
         let outcome = catch_unwind(AssertUnwindSafe(|| parse(&input)));
         assert!(outcome.is_ok(), "to see it again: PONTOON_FUZZ={number}");
+        tried += 1;
     }
+    let (test, cpu) = (
+        std::thread::current(),
+        clock_gettime(ClockId::ThreadCPUTime).tv_sec,
+    );
+    println!(
+        "{}: {tried} inputs in {cpu} s of CPU",
+        test.name().unwrap_or_default()
+    );
 }
 
 fn damaged(samples: &[impl AsRef<[u8]>], number: u64) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(number);
     let mut bytes = samples[rng.random_range(0..samples.len())].as_ref().to_vec();
+    // A format with pages or offsets refuses at its first check what has moved.
+    let may_move = rng.random();
     for _ in 0..rng.random_range(1..8) {
-        damage(&mut bytes, samples, &mut rng);
+        let at = place(&bytes, &mut rng);
+        match may_move && rng.random_bool(0.7) {
+            true => insert_or_remove(&mut bytes, at, samples, &mut rng),
+            false => overwrite(&mut bytes, at, &mut rng),
+        }
     }
     bytes
 }
 
-fn damage(bytes: &mut Vec<u8>, samples: &[impl AsRef<[u8]>], rng: &mut StdRng) {
-    let at = rng.random_range(0..=bytes.len());
-    let end = (at + rng.random_range(0..64)).min(bytes.len());
-    match rng.random_range(0..8) {
-        0 => bytes.truncate(at),
-        1 => drop(bytes.drain(at..end)),
-        2 => {
-            let again = bytes[at..end].to_vec();
-            bytes.splice(at..at, again);
+/// A place for damage; seldom one in the zeros that fill a page.
+fn place(bytes: &[u8], rng: &mut StdRng) -> usize {
+    let is_padding = |at: usize| bytes[at.saturating_sub(8)..].starts_with(&[0; 16]);
+    loop {
+        let at = rng.random_range(0..=bytes.len());
+        if !is_padding(at) || rng.random_bool(0.01) {
+            return at;
         }
+    }
+}
+
+fn insert_or_remove(bytes: &mut Vec<u8>, at: usize, samples: &[impl AsRef<[u8]>], rng: &mut StdRng) {
+    let end = (at + rng.random_range(0..64)).min(bytes.len());
+    let (removed, inserted) = match rng.random_range(0..6) {
+        0 => (at..bytes.len(), Vec::new()),
+        1 => (at..end, Vec::new()),
+        2 => (at..at, bytes[at..end].to_vec()),
         3 => {
             let other = samples[rng.random_range(0..samples.len())].as_ref();
-            let from = rng.random_range(0..=other.len());
-            bytes.splice(at.., other[from..].iter().copied());
+            (
+                at..bytes.len(),
+                other[rng.random_range(0..=other.len())..].to_vec(),
+            )
         }
-        // Lengths and numbers at their limits.
-        4 | 5 => {
-            let limits = [
-                0,
-                1,
-                0x7f,
-                0xff,
-                0xffff,
-                0x7fff_ffff,
-                0xffff_ffff,
-                u64::MAX,
-                bytes.len() as u64,
-            ];
-            let limit = limits[rng.random_range(0..limits.len())].to_le_bytes();
-            let width = [1, 2, 4, 8][rng.random_range(0..4)].min(bytes.len() - at);
-            bytes[at..at + width].copy_from_slice(&limit[..width]);
+        4 => {
+            let digits = bytes[at..]
+                .iter()
+                .take_while(|byte| byte.is_ascii_digit())
+                .count();
+            (at..at + digits, extreme(bytes, rng).to_string().into_bytes())
         }
-        6 => bytes.splice(at..at, [rng.random()]).for_each(drop),
-        _ => {
-            if let Some(byte) = bytes.get_mut(at) {
-                *byte ^= 1 << rng.random_range(0..8);
-            }
-        }
+        _ => (at..at, vec![rng.random()]),
+    };
+    bytes.splice(removed, inserted);
+}
+
+fn overwrite(bytes: &mut [u8], at: usize, rng: &mut StdRng) {
+    let Some(byte) = bytes.get(at) else { return };
+    let (number, width) = match rng.random_range(0..4) {
+        0 => (u64::from(byte ^ (1 << rng.random_range(0..8))), 1),
+        1 => (rng.random(), 1),
+        _ => (extreme(bytes, rng), 1 << rng.random_range(0..4)),
+    };
+    let width = (bytes.len() - at).min(width);
+    bytes[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
+}
+
+/// A length or number at a limit.
+fn extreme(bytes: &[u8], rng: &mut StdRng) -> u64 {
+    match [0, 1, 7, 8, 16, 31, 32, 63, 64].choose(rng) {
+        Some(bits) if rng.random_bool(0.9) => u64::MAX.unbounded_shr(64 - bits),
+        _ => bytes.len() as u64,
     }
 }

@@ -1,6 +1,7 @@
 //! A restored backup equals the store it was taken from.
 
 use std::io::BufWriter;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -37,9 +38,8 @@ fn store() -> Arc<Store> {
         .0
 }
 
-/// Random changes; some persisted, some collected, some only in memory.
-fn fill(store: &Arc<Store>, rng: &mut StdRng) {
-    let persister = store.persister();
+/// Leases, a user and a role.
+fn add_records(store: &Store) {
     let mut write = store.write();
     for id in [-5, 7, i64::MAX] {
         let lease = LeaseRecord {
@@ -57,6 +57,12 @@ fn fill(store: &Arc<Store>, rng: &mut StdRng) {
     write.set_record(keys::user("root"), Some(Bytes::from_static(b"\n\x04root")));
     write.set_record(keys::role("reader"), Some(Bytes::from_static(b"\n\x06reader")));
     write.finish();
+}
+
+/// Random changes; some persisted, some collected, some only in memory.
+fn fill(store: &Arc<Store>, rng: &mut StdRng) {
+    let persister = store.persister();
+    add_records(store);
     for _ in 0..300 {
         let mut write = store.write();
         for _ in 0..rng.random_range(1..4) {
@@ -90,15 +96,15 @@ fn write(store: &Arc<Store>, path: &Path) {
     std::fs::write(path, bytes).expect("written");
 }
 
+fn restore(backup: &Backup) -> anyhow::Result<Arc<Store>> {
+    let (revision, _) = backup.revision()?;
+    let unversioned = backup.unversioned_records()?;
+    let records = snapshot_records(revision, backup.compacted()?, unversioned, backup.versions()?);
+    Ok(Store::restore(Arc::new(MemoryEngine::default()), Options::default(), records)?.0)
+}
+
 fn restored(backup: &Backup) -> Arc<Store> {
-    let (revision, _) = backup.revision().expect("read");
-    let compacted = backup.compacted().expect("read");
-    let versions = backup.versions().expect("read");
-    let unversioned = backup.unversioned_records().expect("read");
-    let records = snapshot_records(revision, compacted, unversioned, versions);
-    Store::restore(Arc::new(MemoryEngine::default()), Options::default(), records)
-        .expect("restored")
-        .0
+    restore(backup).expect("restored")
 }
 
 #[test]
@@ -237,4 +243,35 @@ fn inconsistent_versions_are_rejected() {
     // `etcdutl` leaves this where it raised the revision; but a tombstone without a key would bring the key back.
     assert_eq!(read(at(5), Default::default()).expect("nothing"), []);
     assert!(read(Bytes::from([&at(5)[..], b"t"].concat()), Default::default()).is_err());
+}
+
+/// As with `--skip-hash-check`, and with the database of an etcd, which has no checksum.
+#[test]
+fn damaged_backups_are_refused_or_can_be_read_once_restored() {
+    let (store, file) = (store(), tempfile::NamedTempFile::new().expect("a file"));
+    add_records(&store);
+    for key in ["a", "b", "a", "c", "a"].map(Bytes::from) {
+        let mut write = store.write();
+        match write.meta(&key) {
+            Some(_) => write.delete(&key),
+            None => write.put(key, "value".into(), 7),
+        }
+        write.finish();
+    }
+    let mut compaction = store.write();
+    compaction.compact(3);
+    compaction.finish();
+    store.publish(Bytes::new());
+    write(&store, file.path());
+    crate::fuzz::fuzz(&[std::fs::read(file.path()).expect("read")], |bytes| {
+        file.as_file().write_all_at(bytes, 0).expect("written");
+        file.as_file().set_len(bytes.len() as u64).expect("cut");
+        let Ok(backup) = Backup::open(file.path(), true) else {
+            return;
+        };
+        let _ = (backup.status(), backup.voters(), backup.consistent_index());
+        if let Ok(restored) = restore(&backup) {
+            restored.view().hash(i64::MAX).expect("readable");
+        }
+    });
 }
