@@ -32,6 +32,9 @@ impl fmt::Display for Origin {
     }
 }
 
+/// As in etcd. Much longer ones can't be added to a time.
+const MAX_DURATION: Duration = Duration::from_nanos(i64::MAX as u64);
+
 /// The value of each setting as text, with its source.
 pub struct Values {
     values: BTreeMap<&'static str, (String, Origin)>,
@@ -155,6 +158,9 @@ impl Values {
                 self.label(name)
             );
         }
+        if duration > MAX_DURATION {
+            bail!("{}: at most 292 years", self.label(name));
+        }
         Ok(duration)
     }
 
@@ -228,4 +234,33 @@ fn is_set_by_platform(rest: &str) -> bool {
         || rest.contains("SERVICE_HOST")
         || rest.contains("SERVICE_PORT")
         || rest.contains("_PORT_")
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::tests::gather;
+
+    use super::*;
+
+    #[test]
+    fn damaged_values_are_refused() {
+        let samples = [
+            "heartbeat-interval=1s\nelection-timeout=9s\nquota-backend-bytes=8GiB\nauth-token-ttl=300",
+            "name=a\ninitial-cluster=a=http://[::1]:1,b=unix://b:2\nlisten-peer-urls=http://0.0.0.0:1",
+            "auto-compaction-mode=periodic\nauto-compaction-retention=1h30m\nmax-request-bytes=1.5MB",
+            "feature-gates=InitialCorruptCheck=true\ntls-min-version=TLS1.3\nlog-level=warn",
+            "enable-log-rotation=yes\nlog-outputs=a\nlog-rotation-config-json={\"maxsize\":1,\"maxage\":2}",
+        ];
+        let defaults = gather(&[], &[]).expect("valid").values;
+        crate::fuzz::fuzz(&samples, |bytes| {
+            let (text, mut values) = (String::from_utf8_lossy(bytes), defaults.clone());
+            for (name, given) in text.lines().filter_map(|line| line.split_once('=')) {
+                if let Some(value) = values.get_mut(name) {
+                    *value = (given.to_string(), Origin::Flag);
+                }
+            }
+            let values = Values { values };
+            let _ = (values.config(), values.logging());
+        });
+    }
 }

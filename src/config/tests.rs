@@ -337,3 +337,9 @@ fn variables_that_look_like_settings_and_are_none_are_told_without_their_values(
         ]
     );
 }
+
+#[test]
+fn a_duration_that_no_clock_can_add_is_refused() {
+    let refusal = refusal(&["--heartbeat-interval", "18446744073709551615s"]);
+    assert!(refusal.contains("at most 292 years"), "{refusal}");
+}
