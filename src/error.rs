@@ -85,6 +85,8 @@ errors! {
     PasswordTooLong = InvalidArgument "bcrypt: password length exceeds 72 bytes",
     /// Names of users and roles have at most 32,768 bytes, as longer ones have no place in a backup.
     NameTooLong = InvalidArgument "pontoon: the name is longer than 32768 bytes",
+    /// A response has at most 4 GiB, as a message of gRPC can't say that it is longer.
+    ResponseTooLarge = ResourceExhausted "pontoon: the response is larger than 4 GiB",
     /// A login by key counts once, and only if it was signed later than the last one with that key: sign a new one.
     LoginProofUsed = InvalidArgument "pontoon: this login was signed before the last one with that key",
     /// A login by key must have been signed within the last minute, by the clock of the member that is asked. If it was

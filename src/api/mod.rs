@@ -56,6 +56,7 @@ use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 use crate::state::ReadError;
 use crate::transport::tls::CommonName;
 
+pub use kv::bulk_response::pace_if_bulk;
 pub use learner::VotersOnly;
 pub use message_size_error::rewrite_limit_error;
 pub use require_leader::{RequireLeader, RequireLeaderService};

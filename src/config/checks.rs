@@ -60,11 +60,12 @@ impl Values {
             max_request_bytes: usize::try_from(self.number("max-request-bytes", 1)?)?,
             max_txn_ops: u32::try_from(self.number("max-txn-ops", 1)?).context(self.label("max-txn-ops"))?,
             watch_progress_notify_interval: self.duration("watch-progress-notify-interval")?,
+            bulk_read_cpu_percent: self.number_within("bulk-read-cpu-percent", 1, 100)?,
             max_in_flight: usize::try_from(self.number("max-in-flight", 1)?)?,
             connections: self.connections()?,
             auth_token: self.auth_token()?,
             auth_token_ttl: Duration::from_secs(self.number("auth-token-ttl", 1)?),
-            bcrypt_cost: self.bcrypt_cost()?,
+            bcrypt_cost: self.number_within("bcrypt-cost", 4, 31)?,
             client_cert_auth: self.boolean("client-cert-auth")?,
             lease_checkpoint_interval: self.duration("lease-checkpoint-interval")?,
             auto_compaction: self.retention()?,
@@ -155,11 +156,10 @@ impl Values {
         }
     }
 
-    fn bcrypt_cost(&self) -> anyhow::Result<u32> {
-        let cost = self.number("bcrypt-cost", 4)?;
-        match u32::try_from(cost) {
-            Ok(cost) if cost <= 31 => Ok(cost),
-            _ => bail!("{}: 4 to 31", self.label("bcrypt-cost")),
+    fn number_within(&self, name: &str, least: u64, most: u32) -> anyhow::Result<u32> {
+        match u32::try_from(self.number(name, least)?) {
+            Ok(number) if number <= most => Ok(number),
+            _ => bail!("{}: {least} to {most}", self.label(name)),
         }
     }
 

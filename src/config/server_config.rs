@@ -119,6 +119,8 @@ pub struct Config {
     pub max_txn_ops: u32,
     /// `--watch-progress-notify-interval`.
     pub watch_progress_notify_interval: Duration,
+    /// `--bulk-read-cpu-percent`.
+    pub bulk_read_cpu_percent: u32,
     /// `--max-in-flight`.
     pub max_in_flight: usize,
     /// `--max-concurrent-streams`, `--grpc-keepalive-interval`, `--grpc-keepalive-timeout`.

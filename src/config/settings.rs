@@ -172,6 +172,11 @@ pub const SETTINGS: &[Setting] = &[
         "How often an idle watch that asks for progress notifications gets one",
     ),
     served(
+        "bulk-read-cpu-percent",
+        "12",
+        "Share of all cores for reads of more than 10,000 keys or 16 MiB, while there are other requests; 100: no limit",
+    ),
+    served(
         "max-in-flight",
         "5000",
         "Most writes in progress on this member at once; more are refused with \"too many requests\"",

@@ -107,7 +107,7 @@ where
                 Some(path) if is_nameless_refusal(answer.headers()) => api::unknown_method(&path).into_http(),
                 _ => answer,
             };
-            Ok(Call::wrap_response(call, answer))
+            Ok(Call::wrap_response(call, api::pace_if_bulk(answer)))
         })
     }
 }

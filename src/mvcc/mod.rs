@@ -22,6 +22,7 @@
 //! | `lease_index` | lease → its keys |
 //! | `write` | the changes of one command |
 //! | `view`, `changes`, `version_reader` | reads at a revision, events for watches, loading of values |
+//! | `read_budget` | what one read may take, and its slices |
 //! | `open`, `persist`, `gc`, `defrag` | the engine's side: start, saving in the background, reclaiming space |
 //! | `snapshot` | the whole store as a stream of records, and back |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -34,6 +35,7 @@ mod key_range;
 mod lease_index;
 mod open;
 mod persist;
+mod read_budget;
 mod revision;
 mod snapshot;
 mod version_reader;
@@ -63,6 +65,7 @@ pub use self::defrag::DefragResult;
 pub use self::gc::GcPace;
 pub use self::key_range::KeyRange;
 pub use self::persist::Persister;
+pub use self::read_budget::{ReadBudget, SLICE_BYTES};
 pub use self::revision::{NEVER_COMPACTED, Revision};
 pub use self::snapshot::{
     SnapshotRecord, SnapshotSource, snapshot_records, unversioned_record, with_raft_meta,

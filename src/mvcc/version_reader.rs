@@ -20,10 +20,10 @@ use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Engine, Error, Result, keys};
 
 /// Versions looked up per acquisition of the lock, so that a large range does not block the writer.
-const VERSIONS_PER_LOCK: usize = 200;
+pub(super) const VERSIONS_PER_LOCK: usize = 200;
 
 /// Who loads more versions than this scans the store, and would only push what others need out of the cache.
-pub(super) const MAX_CACHED_READ: usize = 10_000;
+const MAX_CACHED_READ: usize = 10_000;
 
 /// Versions that are looked up and prefetched before the first of them is visited.
 const PREFETCHED: usize = 16;
@@ -36,6 +36,22 @@ type Loaded = BTreeMap<Revision, KeyValue>;
 /// Versions, where they are in memory.
 type LookedUp<'a> = SmallVec<[Option<&'a Version>; PREFETCHED]>;
 
+/// Whether pairs from the engine enter the cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caching {
+    Fill,
+    Bypass,
+}
+
+impl Caching {
+    pub(super) fn of(revisions: &[Revision]) -> Caching {
+        match revisions.len() > MAX_CACHED_READ {
+            true => Caching::Bypass,
+            false => Caching::Fill,
+        }
+    }
+}
+
 impl Store {
     /// Calls `visit` with the pairs of versions, in the given order. `lock` gives access to the versions in memory: a
     /// reader's lock, or the writer's own.
@@ -43,10 +59,10 @@ impl Store {
         &self,
         lock: impl Fn() -> G,
         mut revisions: &[Revision],
+        caching: Caching,
         visit: &mut dyn FnMut(&KeyValue),
     ) -> Result<()> {
         let mut loaded = Loaded::new();
-        let is_scan = revisions.len() > MAX_CACHED_READ;
         while !revisions.is_empty() {
             let (next, rest) = revisions.split_at(revisions.len().min(VERSIONS_PER_LOCK));
             let visited = self.visit_in_memory(&lock(), next, &mut loaded, visit);
@@ -58,7 +74,7 @@ impl Store {
             // A version leaves memory only after it is persisted, so the engine has it.
             let missing = self.missing(&lock(), &next[visited..]);
             loaded = self.read_blocks(missing)?;
-            if !is_scan {
+            if caching == Caching::Fill {
                 let mut cache = self.cache();
                 loaded
                     .iter()

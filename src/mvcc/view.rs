@@ -6,15 +6,19 @@
 use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::{Key, SplitKey};
+use super::read_budget::in_slices;
+use super::version_reader::{Caching, VERSIONS_PER_LOCK};
 use super::versions::block::Version;
-use super::{KeyRange, Revision, Store, Versions};
+use super::versions::pair;
+use super::{KeyRange, ReadBudget, Revision, Store, Versions};
 use crate::pb::mvccpb::KeyValue;
-use crate::storage::Result;
+use crate::storage::{Error, Result};
 
 /// Keys visited per acquisition of the lock, so that a large range does not block the writer.
 pub(super) const KEYS_PER_LOCK: usize = 1000;
@@ -31,6 +35,8 @@ impl Store {
             store: self.clone(),
             revision: inner.published.revision,
             compacted: inner.published.compacted,
+            budget: ReadBudget::default(),
+            loaded_bytes: AtomicU64::new(0),
         }
     }
 
@@ -44,6 +50,8 @@ pub struct View {
     pub(super) store: Arc<Store>,
     pub(super) revision: i64,
     pub(super) compacted: i64,
+    budget: ReadBudget,
+    loaded_bytes: AtomicU64,
 }
 
 impl fmt::Debug for View {
@@ -96,6 +104,8 @@ impl Versions for View {
                 Some(last) => rest = rest.rest_after(last),
                 None => return,
             }
+            drop(inner);
+            self.end_slice(0);
         }
     }
 
@@ -107,11 +117,50 @@ impl Versions for View {
     }
 
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
-        self.store.load_each(|| self.store.read(), revisions, visit)
+        let caching = match self.is_bulk() {
+            true => Caching::Bypass,
+            false => Caching::of(revisions),
+        };
+        in_slices(revisions, VERSIONS_PER_LOCK, |slice| {
+            self.check_budget()?;
+            let mut bytes = 0;
+            self.store
+                .load_each(|| self.store.read(), slice, caching, &mut |pair| {
+                    bytes += pair::max_encoded_len(pair);
+                    visit(pair);
+                })?;
+            self.end_slice(bytes);
+            Ok(bytes)
+        })
     }
 }
 
 impl View {
+    pub fn with_budget(mut self, budget: ReadBudget) -> View {
+        self.budget = budget;
+        self
+    }
+
+    pub(super) fn is_bulk(&self) -> bool {
+        self.budget.pause.is_some()
+    }
+
+    pub(super) fn check_budget(&self) -> Result<()> {
+        match self.budget.max_bytes {
+            Some(max) if self.loaded_bytes.load(Ordering::Relaxed) > max => Err(Error::OverBudget),
+            _ => Ok(()),
+        }
+    }
+
+    /// To be called without a lock.
+    pub(super) fn end_slice(&self, loaded_bytes: usize) {
+        self.loaded_bytes
+            .fetch_add(loaded_bytes as u64, Ordering::Relaxed);
+        if let Some(pause) = &self.budget.pause {
+            pause();
+        }
+    }
+
     /// A view of all that this one has, and of the revisions that were published since.
     pub fn extended(&self) -> View {
         *self.store.pins().entry(self.compacted).or_default() += 1;
@@ -119,6 +168,8 @@ impl View {
             store: self.store.clone(),
             revision: self.store.published_revision(),
             compacted: self.compacted,
+            budget: ReadBudget::default(),
+            loaded_bytes: AtomicU64::new(0),
         }
     }
 

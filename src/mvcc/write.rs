@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::{Key, SplitKey};
+use super::version_reader::Caching;
 use super::versions::block::Version;
 use super::{Inner, KeyRange, Revision, Store, Versions};
 use crate::pb::mvccpb::KeyValue;
@@ -190,6 +191,7 @@ impl Versions for Write<'_> {
     }
 
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
-        self.store.load_each(|| &*self.inner, revisions, visit)
+        self.store
+            .load_each(|| &*self.inner, revisions, Caching::of(revisions), visit)
     }
 }

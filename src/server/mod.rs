@@ -187,6 +187,7 @@ impl Server {
     /// Writes through the log on behalf of a client. If users or roles change meanwhile, its credentials are
     /// checked again.
     pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
+        self.long_work.throttle().note_other_request();
         self.quota_guard.admit(&op).await?;
         if !self.reader().auth().enabled() {
             return self.proposer.propose_for(Caller::default().who(), op).await;
@@ -203,27 +204,36 @@ impl Server {
     }
 
     /// Reads the state on this member, if the caller may. If users or roles change meanwhile, permissions are
-    /// checked and the data is read again, so that nobody sees what was written after a permission was revoked.
+    /// checked again, so that nobody sees what was written after a permission was revoked.
     pub async fn read_as<T, E: From<Error>>(
         &self,
         credentials: &Credentials,
         permit: impl Fn(&Auth, &Principal<'_>) -> Result<(), Error>,
-        read: impl Fn(&Reader) -> Result<T, E>,
+        read: impl FnOnce(&Reader) -> Result<T, E>,
     ) -> Result<T, E> {
-        let reader = self.reader();
+        let auth = self.authorize(credentials, &permit).await?;
+        let answer = read(self.reader());
+        if !Arc::ptr_eq(&auth, &self.reader().auth()) {
+            self.authorize(credentials, &permit).await?;
+        }
+        answer
+    }
+
+    /// Checks a caller's permission by the present users and roles, and returns those.
+    async fn authorize(
+        &self,
+        credentials: &Credentials,
+        permit: &impl Fn(&Auth, &Principal<'_>) -> Result<(), Error>,
+    ) -> Result<Arc<Auth>, Error> {
         for _ in 0..MAX_AUTH_ATTEMPTS {
-            let auth = reader.auth();
+            let auth = self.reader().auth();
             let caller = self.authenticator.identify(credentials).await?;
             match permit(&auth, &caller.who()) {
-                Err(Error::AuthOldRevision) => continue,
-                permitted => permitted?,
-            }
-            let answer = read(reader);
-            if Arc::ptr_eq(&auth, &reader.auth()) {
-                return answer;
+                Err(Error::AuthOldRevision) => {}
+                permitted => return permitted.map(|()| auth),
             }
         }
-        Err(Error::AuthOldRevision.into())
+        Err(Error::AuthOldRevision)
     }
 
     /// Refuses unauthenticated callers while authentication is enabled.

@@ -128,7 +128,7 @@ impl Member {
             cluster_monitor: ClusterMonitor::start(replica.clone()),
             metrics,
             certificates: certificates.presented(),
-            long_work: LongWork::start().context("cannot start a thread")?,
+            long_work: LongWork::start(config.bulk_read_cpu_percent).context("cannot start a thread")?,
             replica,
         };
         Ok(Member {

@@ -25,7 +25,7 @@ use prost::Message;
 use crate::error::Error;
 use crate::mvcc::{Store, Write};
 use crate::pb::pontoon::command::{ClaimMember, MemberRecord, SetMember, UpdateMember};
-use crate::storage::keys;
+use crate::storage::{self, keys};
 
 /// A member in Raft's membership, as far as the state needs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -129,6 +129,15 @@ pub fn members(state: &Store) -> Vec<MemberRecord> {
     records.into_iter().map(|(_, value)| decode(value)).collect()
 }
 
+/// Fails if a store that was just opened has a member that can't be decoded.
+pub fn check_records(store: &Store) -> storage::Result<()> {
+    for (_, record) in store.records(keys::members()) {
+        MemberRecord::decode(record)
+            .map_err(|error| storage::Error::Corrupt(format!("a member: {error}")))?;
+    }
+    Ok(())
+}
+
 pub fn is_removed(state: &Store, id: u64) -> bool {
     let key = keys::removed(id);
     let after = Bytes::from([&key[..], &[0]].concat());
@@ -149,7 +158,7 @@ fn store(write: &mut Write<'_>, record: &MemberRecord) {
 }
 
 fn decode(value: Bytes) -> MemberRecord {
-    MemberRecord::decode(value).expect("members' records are written by `store` alone")
+    MemberRecord::decode(value).expect("checked when the state was opened, or written by `store`")
 }
 
 #[cfg(test)]

@@ -24,6 +24,14 @@ pub struct OpCounts {
 }
 
 impl OpCounts {
+    /// Of a range outside a transaction.
+    pub fn of_one_range() -> OpCounts {
+        OpCounts {
+            ranges: 1,
+            ..OpCounts::default()
+        }
+    }
+
     pub fn range(&mut self) {
         self.ranges += 1;
         self.in_pass += 1;

@@ -68,8 +68,8 @@ use crate::pb::pontoon::command::Command;
 use crate::storage::{self, Engine, ValuePointer};
 
 pub use crate::mvcc::{
-    Changes, DefragResult, GcPace, Options, Persister, SnapshotRecord, SnapshotSource, View,
-    snapshot_records, with_raft_meta,
+    Changes, DefragResult, GcPace, Options, Persister, ReadBudget, SLICE_BYTES, SnapshotRecord,
+    SnapshotSource, View, snapshot_records, with_raft_meta,
 };
 
 /// The state, owned by the task that applies commands.
@@ -85,7 +85,7 @@ impl State {
     /// Opens the engine's state, with Raft's metadata if any state was persisted.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> storage::Result<(State, Option<Bytes>)> {
         let (store, raft_meta) = Store::open(engine, options)?;
-        Ok((State::from_store(store), raft_meta))
+        Ok((State::from_store(store)?, raft_meta))
     }
 
     /// Rebuilds the state in an empty engine from the records of a [`SnapshotSource`]. Also returns Raft's metadata.
@@ -95,7 +95,7 @@ impl State {
         records: impl Iterator<Item = std::io::Result<Bytes>>,
     ) -> storage::Result<(State, Bytes)> {
         let (store, raft_meta) = Store::restore(engine, options, records)?;
-        Ok((State::from_store(store), raft_meta))
+        Ok((State::from_store(store)?, raft_meta))
     }
 
     /// The same for a snapshot on this disk ([`Store::restore_linked`]).
@@ -106,17 +106,18 @@ impl State {
         records: impl Iterator<Item = std::io::Result<(Bytes, Option<ValuePointer>)>>,
     ) -> storage::Result<(State, Bytes)> {
         let (store, raft_meta) = Store::restore_linked(engine, options, files, records)?;
-        Ok((State::from_store(store), raft_meta))
+        Ok((State::from_store(store)?, raft_meta))
     }
 
-    fn from_store(store: Arc<Store>) -> State {
-        let auth = Arc::new(Auth::load(&store));
-        State {
+    fn from_store(store: Arc<Store>) -> storage::Result<State> {
+        cluster::check_records(&store)?;
+        let auth = Arc::new(Auth::load(&store)?);
+        Ok(State {
             current: Arc::new(ArcSwap::new(store.clone())),
             current_auth: Arc::new(ArcSwap::new(auth.clone())),
             store,
             auth,
-        }
+        })
     }
 
     /// Applies one committed command. Readers see nothing of it before [`State::publish`].
@@ -198,6 +199,7 @@ impl State {
         Reader {
             current: self.current.clone(),
             auth: self.current_auth.clone(),
+            budget: ReadBudget::default(),
         }
     }
 

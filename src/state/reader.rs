@@ -16,7 +16,7 @@ use super::range::read_size::{self, ReadSize};
 use super::range::{EncodedRange, ReadError};
 use super::{alarm, cluster, feature_level, lease, range, txn};
 use crate::error::Error;
-use crate::mvcc::{GcPace, Store, Versions, View};
+use crate::mvcc::{GcPace, ReadBudget, Store, Versions, View};
 use crate::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use crate::pb::pontoon::command::MemberRecord;
 use crate::pb::pontoon::command::command::Op;
@@ -27,12 +27,21 @@ use crate::storage::{self, keys};
 pub struct Reader {
     pub(super) current: Arc<ArcSwap<Store>>,
     pub(super) auth: Arc<ArcSwap<Auth>>,
+    pub(super) budget: ReadBudget,
 }
 
 impl Reader {
+    /// A reader whose reads are refused with [`Error::ResponseTooLarge`] once they have spent this, each for itself.
+    pub fn with_budget(&self, budget: ReadBudget) -> Reader {
+        Reader {
+            budget,
+            ..self.clone()
+        }
+    }
+
     /// The store at the present revision, which is pinned while the view exists.
     pub fn view(&self) -> View {
-        self.current.load_full().view()
+        self.current.load_full().view().with_budget(self.budget.clone())
     }
 
     /// Users and roles. Call it after taking the view that it protects: then it is as new as the data, or newer.
@@ -73,7 +82,9 @@ impl Reader {
     pub fn pinned_range(&self, pinned: &View, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
         let view = Some(pinned.extended()).filter(|view| view.revision() >= request.revision);
         // Or else a snapshot has replaced that store.
-        let view = view.unwrap_or_else(|| self.view());
+        let view = view
+            .unwrap_or_else(|| self.view())
+            .with_budget(self.budget.clone());
         Ok(range::range(&view, request, range::revision_of(request, &view)?)?)
     }
 

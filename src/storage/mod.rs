@@ -41,6 +41,9 @@ pub enum Error {
     /// It was written by a newer version.
     #[error("{0}")]
     Newer(String),
+    /// The one exception, which only those meet who gave a read a budget: it is spent.
+    #[error("a read is over its budget")]
+    OverBudget,
 }
 
 pub type Result<T> = std::result::Result<T, Error>;

@@ -8,6 +8,8 @@
 use http::{HeaderMap, HeaderValue};
 use tonic::Status;
 
+use crate::error::Error;
+
 /// The size of the prefix of a message: one byte for the compression flag, and four for the length.
 pub const PREFIX_LEN: usize = 5;
 
@@ -15,9 +17,13 @@ pub const PREFIX_LEN: usize = 5;
 ///
 /// Fails with `RESOURCE_EXHAUSTED` if the message is too long for the length field.
 pub fn write_length_prefix(framed: &mut [u8]) -> Result<(), Status> {
-    let length = framed.len() - PREFIX_LEN;
-    let encoded = u32::try_from(length)
-        .map_err(|_| Status::resource_exhausted(format!("an answer of {length} bytes: 4 GiB is the most")))?;
+    write_prefix_before(framed, 0)
+}
+
+/// The same for the first piece of a message, of which `rest` more bytes follow.
+pub fn write_prefix_before(framed: &mut [u8], rest: usize) -> Result<(), Status> {
+    let encoded = u32::try_from(framed.len() - PREFIX_LEN + rest)
+        .map_err(|_| Status::resource_exhausted(Error::ResponseTooLarge.text()))?;
     framed[0] = 0;
     framed[1..PREFIX_LEN].copy_from_slice(&encoded.to_be_bytes());
     Ok(())

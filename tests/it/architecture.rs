@@ -152,7 +152,8 @@ fn libraries_are_named_where_they_belong() {
         let pure = ["storage", "mvcc", "state"]
             .iter()
             .any(|ring| file.starts_with(ring));
-        let is_test = name.ends_with("sim.rs") || name.ends_with("tests.rs");
+        let is_test =
+            name.ends_with("sim.rs") || name.ends_with("tests.rs") || name.starts_with("state/tests/");
         for line in code(&text) {
             let says = |word: &str| line.contains(word);
             let openraft = says("openraft::") && !file.starts_with("raft");

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
 use pontoon::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest, TxnRequest};
@@ -105,6 +106,56 @@ async fn consensus_stalls(url: &str) -> u64 {
         "delays are measured: {buckets:?}"
     );
     buckets[buckets.len() - 1].1 - buckets[0].1
+}
+
+/// By their keys they are a short read. It is made again as a long one, and then as a bulk read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_few_very_large_values_come_whole_through_every_door() {
+    let cluster = Cluster::start(1).await;
+    let (mut client, url) = (cluster.client(0), &cluster.members[0].client_url);
+    let values: Vec<String> = ('a'..'u')
+        .map(|letter| letter.to_string().repeat(1_000_000))
+        .collect();
+    for value in &values {
+        client.put(&value[..1], value).await.expect("written");
+    }
+    let Ok(Response::Range(range)) = client.call(Request::Range(everything())).await else {
+        panic!("the range is answered");
+    };
+    assert!(range.kvs.iter().map(|pair| &pair.value).eq(&values) && range.count == 20);
+
+    let lines = values.iter().map(|value| format!("{}\t{value}", &value[..1]));
+    assert!(http::get(url, "/kv/?prefix").await.text().lines().eq(lines));
+
+    let txn = r#"{"success":[{"request_range":{"key":"AA==","range_end":"AA=="}}]}"#;
+    let txn = http::post(url, "/v3/kv/txn", txn).await.json();
+    let pairs = txn["responses"][0]["response_range"]["kvs"]
+        .as_array()
+        .expect("pairs");
+    let encoded = values.iter().map(|value| BASE64_STANDARD.encode(value));
+    assert!(pairs.iter().filter_map(|pair| pair["value"].as_str()).eq(encoded));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_read_ends_however_often_roles_change_meanwhile() {
+    let cluster = Cluster::start(1).await;
+    let (mut client, url) = (cluster.client(0), &cluster.members[0].client_url);
+    fill(&client, 20_000).await;
+    let change = async {
+        for name in 0..u64::MAX {
+            let added = http::post(url, "/v3/auth/role/add", &format!(r#"{{"name":"{name}"}}"#)).await;
+            assert!(added.json()["header"].is_object());
+        }
+    };
+    let read = async {
+        for _ in 0..5 {
+            client.call(Request::Range(everything())).await.expect("read");
+        }
+    };
+    tokio::select! {
+        () = change => {}
+        () = read => {}
+    }
 }
 
 /// Such ranges are read after the transaction, or in its place if they stand between its writes.

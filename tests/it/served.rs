@@ -228,7 +228,12 @@ fn limits_that_are_settings_are_told_with_their_defaults() {
 }
 
 /// Limits that are no settings: the row of the table, and the constant that it is about.
-const CONSTANTS: [(&str, &str, &str); 17] = [
+const CONSTANTS: [(&str, &str, &str); 18] = [
+    (
+        "Size of a response",
+        "state/range/read_size.rs",
+        "MAX_RESPONSE_GIB",
+    ),
     ("Message from a client", "server/mod.rs", "GRPC_OVERHEAD_BYTES"),
     ("Transactions inside", "server/proposals/mod.rs", "MAX_TXN_DEPTH"),
     ("Time to live", "state/lease.rs", "MAX_TTL"),

@@ -4,12 +4,14 @@
 //! that may take long run apart from small requests ([`LongWork`](crate::server::runtimes::LongWork)).
 //!
 //! [`range`] is the fast path of the most frequent method, [`range_stream`] is RangeStream, and [`deferred_ranges`] keeps bulk
-//! reads out of transactions that write.
+//! reads out of transactions that write. [`bulk_response`] sends what is very large.
 
+pub mod bulk_response;
 pub mod deferred_ranges;
 pub mod range;
 pub mod range_stream;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -17,6 +19,7 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
+use self::bulk_response::Bulk;
 use self::deferred_ranges::DeferredRanges;
 use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::error::Error;
@@ -28,7 +31,9 @@ use crate::pb::etcdserverpb::{
 use crate::pb::pontoon::command::command::Op;
 use crate::pb::pontoon::command::reply;
 use crate::server::auth::Credentials;
-use crate::state::{self, EncodedRange, GcPace, ReadError, ReadSize, Reader};
+use crate::server::runtimes::BULK_RESPONSE_BYTES;
+use crate::state::auth::{Auth, Principal};
+use crate::state::{self, EncodedRange, GcPace, OpCounts, ReadError, ReadSize, Reader};
 use crate::transport::grpc_frame::PREFIX_LEN;
 
 /// How often a physical compaction checks whether the space is reclaimed.
@@ -37,41 +42,83 @@ const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Larger responses are not compressed, though the client asks for it: other clients would wait for that.
 const MAX_COMPRESSED_BYTES: usize = 1 << 20;
 
-/// A response that may be large.
-fn maybe_large<T: Message>(message: T) -> Response<T> {
-    let is_large = message.encoded_len() > MAX_COMPRESSED_BYTES;
-    let mut response = Response::new(message);
-    if is_large {
-        response.disable_compression();
-    }
-    response
+/// A read, which may have to be made more than once.
+struct Read<R, T> {
+    who: Credentials,
+    request: R,
+    permit: fn(&Auth, &Principal<'_>, &R) -> Result<(), Error>,
+    /// With the operations that it has run, also if it fails.
+    run: fn(&Reader, &R) -> Counted<T>,
 }
 
+type Counted<T> = (Result<T, ReadError>, OpCounts);
+
 impl Api {
-    async fn read_range<T: Send + 'static>(
-        &self,
-        who: &Credentials,
-        request: &RangeRequest,
-        read: fn(&Reader, &RangeRequest) -> Result<T, ReadError>,
-    ) -> Result<T, Status> {
-        let answer = self
-            .server
-            .read_as(
-                who,
-                |auth, who| auth.permit_range(who, request),
-                |reader| Ok::<_, ReadError>(read(reader, request)),
-            )
-            .await
-            .map_err(|error| read_error(&self.server, error))?;
-        self.server.metrics().ranges.increment();
+    /// The response with a message of `len` bytes.
+    fn response<T>(&self, message: T, len: usize) -> Result<Response<T>, Status> {
+        if len as u64 > ReadSize::Bulk.max_bytes() {
+            return Err(status(Error::ResponseTooLarge));
+        }
+        let mut response = Response::new(message);
+        if len > MAX_COMPRESSED_BYTES {
+            response.disable_compression();
+        }
+        if len > BULK_RESPONSE_BYTES {
+            response
+                .extensions_mut()
+                .insert(Bulk(self.server.long_work().clone()));
+        }
+        Ok(response)
+    }
+
+    fn maybe_large<T: Message>(&self, message: T) -> Result<Response<T>, Status> {
+        let len = message.encoded_len();
+        self.response(message, len)
+    }
+
+    /// Runs a read with those of its size, which is at least `size`.
+    async fn read<R, T>(&self, mut size: ReadSize, read: Read<R, T>) -> Result<T, Status>
+    where
+        R: Send + Sync + 'static,
+        T: Send + 'static,
+    {
+        let (read, long_work) = (Arc::new(read), self.server.long_work());
+        let (answer, counts) = loop {
+            let attempt = match size {
+                ReadSize::Short => self.try_read(size, &read).await,
+                _ => {
+                    let (api, read) = (self.clone(), read.clone());
+                    let attempt = async move { api.try_read(size, &read).await };
+                    long_work.read(size, attempt).await.flatten()
+                }
+            };
+            match (attempt.map_err(status)?, size.next()) {
+                ((Err(ReadError::Refused(Error::ResponseTooLarge)), _), Some(next)) => size = next,
+                (done, _) => break done,
+            }
+        };
+        if size != ReadSize::Bulk {
+            long_work.throttle().note_other_request();
+        }
+        self.server.metrics().ranges.add(counts.ranges);
+        self.server.metrics().txns.add(counts.txns);
         answer.map_err(|error| read_error(&self.server, error))
     }
 
-    /// Reads a range with `read`, after the read barrier if the request is linearizable.
+    async fn try_read<R, T>(&self, size: ReadSize, read: &Read<R, T>) -> Result<Counted<T>, Error> {
+        let run = |reader: &Reader| {
+            let reader = reader.with_budget(self.server.long_work().budget(size));
+            Ok((read.run)(&reader, &read.request))
+        };
+        let permit = |auth: &Auth, who: &Principal<'_>| (read.permit)(auth, who, &read.request);
+        self.server.read_as(&read.who, permit, run).await
+    }
+
+    /// Reads a range with `run`, after the read barrier if the request is linearizable.
     async fn consistent_range<T: Send + 'static>(
         &self,
         request: Request<RangeRequest>,
-        read: fn(&Reader, &RangeRequest) -> Result<T, ReadError>,
+        run: fn(&Reader, &RangeRequest) -> Counted<T>,
     ) -> Result<T, Status> {
         let who = credentials(&request);
         let request = request.into_inner();
@@ -83,12 +130,17 @@ impl Api {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
         }
         let size = self.server.reader().range_size(&request);
-        if size == ReadSize::Short {
-            return self.read_range(&who, &request, read).await;
-        }
-        let api = self.clone();
-        let range = async move { api.read_range(&who, &request, read).await };
-        self.server.long_work().read(size, range).await.map_err(status)?
+        let permit = Auth::permit_range;
+        self.read(
+            size,
+            Read {
+                who,
+                request,
+                permit,
+                run,
+            },
+        )
+        .await
     }
 
     /// An encoded range, behind room for the length prefix, and the response header.
@@ -100,20 +152,16 @@ impl Api {
         Ok((header(&self.server, revision), range))
     }
 
-    async fn read_txn(&self, who: &Credentials, request: &TxnRequest) -> Result<TxnResponse, Status> {
-        let (answer, counts) = self
-            .server
-            .read_as(
-                who,
-                // Read-only: there are no leases to check.
-                |auth, who| auth.permit_txn(who, request, &|_| Vec::new()),
-                |reader| Ok::<_, ReadError>(reader.read_txn(request)),
-            )
-            .await
-            .map_err(|error| read_error(&self.server, error))?;
-        self.server.metrics().ranges.add(counts.ranges);
-        self.server.metrics().txns.add(counts.txns);
-        answer.map_err(|error| read_error(&self.server, error))
+    async fn read_txn(&self, who: Credentials, request: TxnRequest) -> Result<TxnResponse, Status> {
+        let size = self.server.reader().txn_size(&request);
+        let read = Read {
+            who,
+            request,
+            // Read-only: there are no leases to check.
+            permit: |auth, who, request| auth.permit_txn(who, request, &|_| Vec::new()),
+            run: Reader::read_txn,
+        };
+        self.read(size, read).await
     }
 
     async fn write_txn(&self, who: &Credentials, mut request: TxnRequest) -> Result<TxnResponse, Status> {
@@ -125,7 +173,8 @@ impl Api {
         let Some(deferred) = deferred else {
             return Ok(response);
         };
-        let reader = self.server.reader().clone();
+        let budget = self.server.long_work().budget(ReadSize::Bulk);
+        let reader = self.server.reader().with_budget(budget);
         let read = async move { deferred.read(&reader, response) };
         let read = self.server.long_work().read(ReadSize::Bulk, read).await;
         read.map_err(status)?
@@ -141,17 +190,24 @@ impl Api {
 }
 
 /// The revision of the read, and the encoded range behind room for the length prefix.
-fn encoded_range(reader: &Reader, request: &RangeRequest) -> Result<(i64, EncodedRange), ReadError> {
-    reader.encoded_range(request, BytesMut::zeroed(PREFIX_LEN))
+fn encoded_range(reader: &Reader, request: &RangeRequest) -> Counted<(i64, EncodedRange)> {
+    (
+        reader.encoded_range(request, BytesMut::zeroed(PREFIX_LEN)),
+        OpCounts::of_one_range(),
+    )
+}
+
+fn decoded_range(reader: &Reader, request: &RangeRequest) -> Counted<RangeResponse> {
+    (reader.range(request), OpCounts::of_one_range())
 }
 
 #[tonic::async_trait]
 impl Service for Api {
     /// For callers in this process. Calls from the network go through `range.rs`.
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let mut response = self.consistent_range(request, Reader::range).await?;
+        let mut response = self.consistent_range(request, decoded_range).await?;
         response.header = self.complete(response.header);
-        Ok(maybe_large(response))
+        self.maybe_large(response)
     }
 
     type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
@@ -221,7 +277,7 @@ impl Service for Api {
         {
             reply::Response::DeleteRange(mut response) => {
                 response.header = self.complete(response.header);
-                Ok(maybe_large(response))
+                self.maybe_large(response)
             }
             _ => Err(unexpected()),
         }
@@ -235,14 +291,12 @@ impl Service for Api {
             if !state::all_serializable(&request) {
                 self.server.barrier().wait_linearizable().await.map_err(status)?;
             }
-            let (api, size) = (self.clone(), self.server.reader().txn_size(&request));
-            let txn = async move { api.read_txn(&who, &request).await };
-            self.server.long_work().read(size, txn).await.map_err(status)??
+            self.read_txn(who, request).await?
         } else {
             self.write_txn(&who, request).await?
         };
         response.header = self.complete(response.header);
-        Ok(maybe_large(response))
+        self.maybe_large(response)
     }
 
     async fn compact(

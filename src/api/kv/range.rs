@@ -1,16 +1,16 @@
 //! The Range method of the KV service, without the intermediate structures.
 //!
 //! The generated service would copy each key-value pair out of the store into a structure, encode it, and drop it: for a thousand pairs,
-//! thousands of allocations. Here the store writes the pairs in their encoded form into one buffer, which becomes the gRPC message. tonic
-//! still decodes the request and handles errors.
+//! thousands of allocations. Here the store writes the pairs in their encoded form into one buffer, or for a bulk read into pieces, which
+//! become the gRPC message. tonic still decodes the request and handles errors.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use http_body::Body as HttpBody;
-use http_body_util::{BodyExt, Full};
+use http_body::{Body as HttpBody, Frame};
+use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
 use tonic::body::Body;
 use tonic::server::{Grpc, NamedService, UnaryService};
@@ -21,7 +21,7 @@ use crate::pb::etcdserverpb::kv_server::KvServer;
 use crate::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::state::EncodedRange;
 use crate::transport::codec::ProtobufCodec;
-use crate::transport::grpc_frame::{ok_trailers, write_length_prefix};
+use crate::transport::grpc_frame::{ok_trailers, write_prefix_before};
 
 /// Whether `path` is that of the Range method.
 pub fn is_range(path: &str) -> bool {
@@ -50,10 +50,17 @@ where
     })
 }
 
+/// A message with its length prefix.
+struct Encoded {
+    first: Bytes,
+    /// Of a bulk read.
+    rest: Vec<Bytes>,
+}
+
 /// The method as tonic calls it. The encoded response is left in `message`, as tonic would copy it otherwise.
 struct Range<'a> {
     api: &'a Api,
-    message: &'a OnceLock<Bytes>,
+    message: &'a OnceLock<Encoded>,
 }
 
 impl<'a> UnaryService<RangeRequest> for Range<'a> {
@@ -65,14 +72,15 @@ impl<'a> UnaryService<RangeRequest> for Range<'a> {
         Box::pin(async move {
             let (header, range) = api.encoded_range(request).await?;
             let answer = complete(header, range)?;
+            let response = api.response((), answer.first.len() + total_len(&answer.rest));
             message.get_or_init(|| answer);
-            Ok(Response::new(()))
+            response
         })
     }
 }
 
-/// Appends the other fields and writes the length prefix. Protobuf allows fields in any order, so the header can come last.
-fn complete(header: ResponseHeader, range: EncodedRange) -> Result<Bytes, Status> {
+/// Appends the other fields and writes the length prefix. Protobuf allows fields in any order, so they can stand among the pairs.
+fn complete(header: ResponseHeader, range: EncodedRange) -> Result<Encoded, Status> {
     let rest = RangeResponse {
         header: Some(header),
         kvs: Vec::new(),
@@ -82,14 +90,27 @@ fn complete(header: ResponseHeader, range: EncodedRange) -> Result<Bytes, Status
     let mut message = range.kvs;
     message.reserve(rest.encoded_len());
     rest.encode_raw(&mut message);
-    write_length_prefix(&mut message)?;
-    Ok(message.freeze())
+    write_prefix_before(&mut message, total_len(&range.pieces))?;
+    Ok(Encoded {
+        first: message.freeze(),
+        rest: range.pieces,
+    })
+}
+
+fn total_len(pieces: &[Bytes]) -> usize {
+    pieces.iter().map(Bytes::len).sum()
 }
 
 /// A body with one message and the status OK.
-fn body(message: Bytes) -> Body {
+fn body(Encoded { first, rest }: Encoded) -> Body {
     let trailers = std::future::ready(Some(Ok::<_, Infallible>(ok_trailers())));
-    Body::new(Full::new(message).with_trailers(trailers))
+    if rest.is_empty() {
+        return Body::new(Full::new(first).with_trailers(trailers));
+    }
+    let frames = std::iter::once(first)
+        .chain(rest)
+        .map(|piece| Ok(Frame::data(piece)));
+    Body::new(StreamBody::new(futures::stream::iter(frames)).with_trailers(trailers))
 }
 
 #[cfg(test)]
@@ -145,6 +166,7 @@ mod tests {
             }
             let range = EncodedRange {
                 kvs: encoded,
+                pieces: Vec::new(),
                 more,
                 count,
             };

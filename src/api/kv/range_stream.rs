@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use futures::Stream;
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
@@ -13,6 +14,8 @@ use tonic::Status;
 use crate::api::{header, read_error};
 use crate::pb::etcdserverpb::{RangeResponse, RangeStreamResponse};
 use crate::server::Server;
+use crate::server::runtimes::bulk_throttle::timed;
+use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};
 use crate::state::RangeChunks;
 
 /// How long a client may take none of the data.
@@ -32,24 +35,32 @@ pub fn stream(server: Server, mut chunks: RangeChunks) -> impl Stream<Item = Chu
         }),
         Err(error) => Some(Err(read_error(&server, error))),
     };
-    long_work.spawn(send_chunks(next, to, MAX_STALL));
+    long_work.spawn(send_chunks(long_work.clone(), next, to, MAX_STALL));
     receive(from)
 }
 
 async fn send_chunks(
+    long_work: LongWork,
     mut next: impl FnMut() -> Option<Result<RangeResponse, Status>>,
     to: mpsc::Sender<Chunk>,
     max_stall: Duration,
 ) {
+    let mut sent = 0;
     // An error means that the client is gone or takes nothing.
     while let Ok(Ok(room)) = timeout(max_stall, to.reserve()).await {
-        let Some(chunk) = next() else { return };
+        let (Some(chunk), took) = timed(&mut next) else {
+            return;
+        };
+        sent += chunk.as_ref().map_or(0, Message::encoded_len);
         let is_end = chunk.is_err();
         room.send(chunk.map(|range| RangeStreamResponse {
             range_response: Some(range),
         }));
         if is_end {
             return;
+        }
+        if sent > BULK_RESPONSE_BYTES {
+            long_work.throttle().pause_task(took).await;
         }
     }
 }
@@ -87,7 +98,13 @@ mod tests {
         let (to, from) = mpsc::channel(1);
         let endless = || Some(Ok(RangeResponse::default()));
         // Returns, though nobody has taken anything.
-        send_chunks(endless, to, Duration::from_millis(20)).await;
+        send_chunks(
+            LongWork::start(100).expect("threads"),
+            endless,
+            to,
+            Duration::from_millis(20),
+        )
+        .await;
         let mut chunks = Box::pin(receive(from));
         assert!(
             chunks

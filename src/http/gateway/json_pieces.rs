@@ -1,25 +1,25 @@
 //! The JSON of a response, made in pieces.
 //!
 //! A range of some hundred thousand pairs takes seconds to convert, and as JSON it is several times as large as it was. So
-//! a long response stays in its encoded form, and is converted as the client takes it: element by element of its repeated
-//! fields, some at a time, on the threads for [long work](crate::server::runtimes::LongWork).
+//! a long response stays in its encoded form, and is converted as the client takes it: message by message of those
+//! inside it, some at a time, on the threads for [long work](crate::server::runtimes::LongWork).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::{Buf, Bytes};
-use futures::stream;
+use futures::StreamExt;
 use http_body::Frame;
 use http_body_util::{Full, StreamBody};
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::protobuf_json::{decode, to_json};
+use super::protobuf_json::{decode, from_json, to_json};
 use crate::api;
 use crate::server::runtimes::LongWork;
 
-/// Responses of at most this size are converted at once, by the task that sends them.
+/// Messages of at most this size are converted at once, by the task of their connection.
 const SHORT: usize = 16 << 10;
 /// Bytes of JSON in one piece; one more element may exceed it.
 const PIECE_BYTES: usize = 64 << 10;
@@ -29,11 +29,14 @@ pub async fn json_body(long_work: &LongWork, of: &MessageDescriptor, encoded: By
     if encoded.len() <= SHORT {
         return Ok(Body::new(Full::from(to_json(&decode(of, encoded)?)?)));
     }
-    let of = of.clone();
-    let pieces = long_work.run(async move { JsonPieces::new(&of, encoded) }).await;
-    let pieces = pieces.map_err(api::status)??;
-    let state = Some((pieces, long_work.clone()));
-    Ok(Body::new(StreamBody::new(stream::unfold(state, next_frame))))
+    let (of, len) = (of.clone(), encoded.len());
+    let pieces = long_work
+        .run_slice(len, move || JsonPieces::new(&of, encoded))
+        .await;
+    let mut pieces = pieces.map_err(api::status)??;
+    let pieces = long_work.pieces(len, std::iter::from_fn(move || pieces.next()));
+    let frames = pieces.map(|text| Ok::<_, Status>(Frame::data(Bytes::from(text.map_err(api::status)??))));
+    Ok(Body::new(StreamBody::new(frames)))
 }
 
 /// The message `encoded` as one text, made where it does no harm.
@@ -52,29 +55,30 @@ pub async fn json_text(
     text.map_err(api::status)?
 }
 
-type State = Option<(JsonPieces, LongWork)>;
-
-async fn next_frame(state: State) -> Option<(Result<Frame<Bytes>, Status>, State)> {
-    let (mut pieces, long_work) = state?;
-    let next = long_work.run(async move { (pieces.next(), pieces) }).await;
-    match next {
-        Ok((Some(Ok(text)), pieces)) => Some((Ok(Frame::data(text.into())), Some((pieces, long_work)))),
-        Ok((None, _)) => None,
-        Ok((Some(Err(status)), _)) => Some((Err(status), None)),
-        Err(stopped) => Some((Err(api::status(stopped)), None)),
+/// The request in `text`, parsed where it does no harm.
+pub async fn parse_request(
+    long_work: &LongWork,
+    of: &MessageDescriptor,
+    text: Bytes,
+) -> Result<DynamicMessage, Status> {
+    if text.len() <= SHORT {
+        return from_json(of, &text);
     }
+    let of = of.clone();
+    let request = long_work.run(async move { from_json(&of, &text) }).await;
+    request.map_err(api::status)?
 }
 
 /// What is left to convert.
 struct JsonPieces {
-    encoded: Bytes,
     parts: VecDeque<Part>,
 }
 
 enum Part {
     Text(Vec<u8>),
-    /// The elements of a repeated field, by their places in the encoded message.
+    /// The messages of a field, by their places in `encoded`.
     Elements {
+        encoded: Bytes,
         of: MessageDescriptor,
         left: std::vec::IntoIter<Range<usize>>,
         is_first: bool,
@@ -89,14 +93,16 @@ impl JsonPieces {
         let mut separator = b'{';
         for field in of.fields() {
             if let Some(elements) = lists.remove(&field.number()) {
-                let name = format!("{}\"{}\":[", char::from(separator), field.name());
+                let (open, close) = if field.is_list() { ("[", "]") } else { ("", "") };
+                let name = format!("{}\"{}\":{open}", char::from(separator), field.name());
                 parts.push_back(Part::Text(name.into_bytes()));
                 parts.extend(field.kind().as_message().map(|of| Part::Elements {
+                    encoded: encoded.clone(),
                     of: of.clone(),
                     left: elements.into_iter(),
                     is_first: true,
                 }));
-                parts.push_back(Part::Text(b"]".to_vec()));
+                parts.push_back(Part::Text(close.into()));
             } else if others.has_field(&field) {
                 let mut alone = DynamicMessage::new(of.clone());
                 alone.set_field(&field, others.get_field(&field).into_owned());
@@ -115,38 +121,56 @@ impl JsonPieces {
             _ => b"}",
         };
         parts.push_back(Part::Text(end.to_vec()));
-        Ok(JsonPieces { encoded, parts })
+        Ok(JsonPieces { parts })
     }
 
     fn next(&mut self) -> Option<Result<Vec<u8>, Status>> {
         let mut text = Vec::new();
-        while text.len() < PIECE_BYTES
-            && let Some(part) = self.parts.front_mut()
-        {
-            match part {
-                Part::Text(whole) => text.append(whole),
-                Part::Elements { of, left, is_first } => {
-                    if let Some(place) = left.next() {
-                        if !std::mem::take(is_first) {
-                            text.push(b',');
-                        }
-                        match decode(of, self.encoded.slice(place)).and_then(|element| to_json(&element)) {
-                            Ok(element) => text.extend(element),
-                            Err(status) => return Some(Err(status)),
-                        }
-                        continue;
-                    }
-                }
+        while text.len() < PIECE_BYTES && !self.parts.is_empty() {
+            if let Some((of, element)) = self.next_element(&mut text)
+                && let Err(status) = self.convert(&of, element, &mut text)
+            {
+                return Some(Err(status));
             }
-            self.parts.pop_front();
         }
         (!text.is_empty()).then_some(Ok(text))
+    }
+
+    /// Takes one step, which appends to `text`, and may lead to a message.
+    fn next_element(&mut self, text: &mut Vec<u8>) -> Option<(MessageDescriptor, Bytes)> {
+        match self.parts.front_mut()? {
+            Part::Text(whole) => text.append(whole),
+            Part::Elements {
+                encoded,
+                of,
+                left,
+                is_first,
+            } => {
+                if let Some(place) = left.next() {
+                    text.extend((!std::mem::take(is_first)).then_some(b','));
+                    return Some((of.clone(), encoded.slice(place)));
+                }
+            }
+        }
+        self.parts.pop_front();
+        None
+    }
+
+    /// Appends a message. A long one with others inside, such as a range of a transaction, is taken apart instead.
+    fn convert(&mut self, of: &MessageDescriptor, element: Bytes, text: &mut Vec<u8>) -> Result<(), Status> {
+        if element.len() > SHORT && of.fields().any(|field| field.kind().as_message().is_some()) {
+            let later = std::mem::replace(self, JsonPieces::new(of, element)?);
+            self.parts.extend(later.parts);
+        } else {
+            text.extend(to_json(&decode(of, element)?)?);
+        }
+        Ok(())
     }
 }
 
 /// The fields of an encoded message.
 struct Fields {
-    /// The elements of repeated messages, by the field's number.
+    /// The messages inside it, by the field's number.
     lists: BTreeMap<u32, Vec<Range<usize>>>,
     /// All other fields, encoded.
     others: Vec<u8>,
@@ -155,9 +179,9 @@ struct Fields {
 impl Fields {
     fn find(of: &MessageDescriptor, encoded: &Bytes) -> Result<Self, Status> {
         let malformed = || Status::internal("a response is malformed");
-        let is_list = |number| {
+        let is_message = |number| {
             let field = of.get_field(number);
-            field.is_some_and(|field| field.is_list() && field.kind().as_message().is_some())
+            field.is_some_and(|field| !field.is_map() && field.kind().as_message().is_some())
         };
         let (mut lists, mut others) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
         let mut rest = &encoded[..];
@@ -177,7 +201,7 @@ impl Fields {
             let end = body + length.ok_or_else(malformed)?;
             rest = &encoded[end..];
             let number = u32::try_from(tag >> 3).map_err(|_| malformed())?;
-            match tag & 7 == 2 && is_list(number) {
+            match tag & 7 == 2 && is_message(number) {
                 true => lists.entry(number).or_default().push(body..end),
                 false => others.extend_from_slice(&encoded[start..end]),
             }
@@ -192,7 +216,8 @@ mod tests {
 
     use super::*;
     use crate::pb;
-    use crate::pb::etcdserverpb::{RangeResponse, ResponseHeader, TxnResponse};
+    use crate::pb::etcdserverpb::response_op::Response;
+    use crate::pb::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
     use crate::pb::mvccpb::KeyValue;
 
     fn range(pairs: usize) -> RangeResponse {
@@ -222,6 +247,11 @@ mod tests {
         }
         let txn = TxnResponse {
             succeeded: true,
+            responses: [3000, 0, 2000]
+                .map(|pairs| ResponseOp {
+                    response: Some(Response::ResponseRange(range(pairs))),
+                })
+                .into(),
             ..TxnResponse::default()
         };
         messages.push((named("etcdserverpb.TxnResponse"), txn.encode_to_vec()));

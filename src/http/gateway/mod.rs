@@ -37,8 +37,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::{MetadataKey, MetadataMap, MetadataValue};
 
-use self::json_pieces::{json_body, json_text};
-use self::protobuf_json::{DynamicCodec, JsonObjectSplitter, from_json};
+use self::json_pieces::{json_body, json_text, parse_request};
+use self::protobuf_json::{DynamicCodec, JsonObjectSplitter};
 use super::grpc::Grpc;
 use super::response::{read_body, status_code, text_response};
 use crate::pb;
@@ -106,10 +106,23 @@ impl Gateway {
         body: Incoming,
     ) -> Result<Response<Body>, Status> {
         let requests: Requests = match route.is_client_streaming {
-            true => requests(route.request_type.clone(), body, self.json_limit()).await?,
+            true => {
+                requests(
+                    self.long_work.clone(),
+                    route.request_type.clone(),
+                    body,
+                    self.json_limit(),
+                )
+                .await?
+            }
             false => {
                 let body = read_body(body, self.json_limit()).await?;
-                Box::pin(stream::iter([from_json(&route.request_type, &body)?]))
+                Box::pin(stream::iter([parse_request(
+                    &self.long_work,
+                    &route.request_type,
+                    body,
+                )
+                .await?]))
             }
         };
         self.answer(route, headers, requests).await
@@ -241,15 +254,23 @@ pub fn metadata(headers: &HeaderMap) -> MetadataMap {
 
 /// The stream of messages in a body. It waits for the first one, so that an error in it can still determine the HTTP status. A later
 /// message that can't be parsed ends the stream.
-async fn requests(of: MessageDescriptor, body: Incoming, limit: usize) -> Result<Requests, Status> {
+async fn requests(
+    long_work: LongWork,
+    of: MessageDescriptor,
+    body: Incoming,
+    limit: usize,
+) -> Result<Requests, Status> {
     let state = Some((JsonObjectSplitter::default(), body));
     let mut messages = stream::unfold(state, move |state| {
-        let of = of.clone();
+        let (long_work, of) = (long_work.clone(), of.clone());
         async move {
             let (mut objects, mut body) = state?;
             match next_object(&mut objects, &mut body, limit).await {
                 Ok(None) => None,
-                Ok(Some(object)) => Some((from_json(&of, &object), Some((objects, body)))),
+                Ok(Some(object)) => Some((
+                    parse_request(&long_work, &of, object).await,
+                    Some((objects, body)),
+                )),
                 Err(status) => Some((Err(status), None)),
             }
         }

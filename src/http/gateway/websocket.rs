@@ -20,7 +20,7 @@ use tokio_tungstenite::tungstenite::{self, Utf8Bytes};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::protobuf_json::from_json;
+use super::json_pieces::parse_request;
 use super::{Gateway, Route, error_response, stream_error};
 use crate::http::response::text_response;
 use crate::transport::upgrade::AfterUpgrade;
@@ -105,7 +105,7 @@ where
     let (requests, received) = mpsc::channel(MAX_WAITING);
     let refusal = tokio::select! {
         // The client has closed it, or sent what can't be read.
-        refusal = receive(route, &mut messages, requests) => refusal,
+        refusal = receive(gateway, route, &mut messages, requests) => refusal,
         sent = send(gateway, route, headers, received, &mut answers) => return sent,
     };
     if let Err(status) = refusal {
@@ -116,6 +116,7 @@ where
 
 /// Passes on requests until the client closes the socket.
 async fn receive(
+    gateway: &Gateway,
     route: &Route,
     messages: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
     requests: mpsc::Sender<DynamicMessage>,
@@ -124,7 +125,7 @@ async fn receive(
         if !(message.is_text() || message.is_binary()) {
             continue;
         }
-        let request = from_json(&route.request_type, &message.into_data())?;
+        let request = parse_request(&gateway.long_work, &route.request_type, message.into_data()).await?;
         if requests.send(request).await.is_err() {
             // A unary call has its request. What follows is not read by anybody.
             std::future::pending::<()>().await;

@@ -8,6 +8,28 @@ use crate::pb::etcdserverpb::WatchResponse;
 use crate::pb::mvccpb::event::EventType;
 use crate::pb::mvccpb::{Event, KeyValue};
 
+/// Bytes of text that are made at a time; one more line may exceed it.
+pub(super) const PIECE_BYTES: usize = 64 << 10;
+
+/// The lines of a list, in pieces.
+pub(super) fn list_lines(kvs: Vec<KeyValue>, keys_only: bool) -> impl Iterator<Item = String> {
+    let mut kvs = kvs.into_iter();
+    std::iter::from_fn(move || {
+        let mut lines = String::new();
+        while lines.len() < PIECE_BYTES
+            && let Some(kv) = kvs.next()
+        {
+            escape(&kv.key, &mut lines);
+            if !keys_only {
+                lines.push('\t');
+                escape(&kv.value, &mut lines);
+            }
+            lines.push('\n');
+        }
+        (!lines.is_empty()).then_some(lines)
+    })
+}
+
 /// The lines for one watch response: one for each event, or one with the error that ended the watch.
 pub(super) fn watch_lines(response: Result<WatchResponse, Status>, keys_only: bool) -> String {
     let mut lines = String::new();
@@ -56,7 +78,7 @@ fn write_event(event: &Event, keys_only: bool, lines: &mut String) {
 }
 
 /// Appends bytes as escaped text that contains no tabs or line breaks.
-pub(super) fn escape(bytes: &[u8], line: &mut String) {
+fn escape(bytes: &[u8], line: &mut String) {
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
@@ -68,7 +90,10 @@ pub(super) fn escape(bytes: &[u8], line: &mut String) {
             }
         }
         for byte in chunk.invalid() {
-            let _ = write!(line, "\\x{byte:02x}");
+            let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+            line.push_str("\\x");
+            line.push(digit(byte >> 4));
+            line.push(digit(byte & 15));
         }
     }
 }

@@ -29,15 +29,16 @@
 mod lines;
 mod request;
 
-use futures::{StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
+use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use self::lines::{cancel_status, escape, watch_lines};
+use self::lines::{PIECE_BYTES, cancel_status, list_lines, watch_lines};
 use self::request::{KvRequest, prefix_end, range_start};
 use super::grpc::Grpc;
 use super::query::{Query, percent_decode};
@@ -54,7 +55,7 @@ use crate::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
 };
-use crate::server::runtimes::LongWork;
+use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};
 
 /// Serves `/kv/…`.
 pub struct KvEndpoint {
@@ -161,7 +162,14 @@ impl KvEndpoint {
         };
         let (mut kv, range) = (self.kv(), request.message(range));
         // The list may be long.
-        let listed = async move { Ok(list_response(&kv.range(range).await?.into_inner(), keys_only)) };
+        let long_work = self.long_work.clone();
+        let listed = async move {
+            Ok(list_response(
+                &long_work,
+                kv.range(range).await?.into_inner(),
+                keys_only,
+            ))
+        };
         self.long_work.run(listed).await.map_err(status)?
     }
 
@@ -296,10 +304,16 @@ impl KvEndpoint {
             return Err(cancel_status(&created));
         }
         let keys_only = request.query.is_set("keys");
-        let lines =
-            replies.map(move |reply| Ok::<_, Status>(Frame::data(watch_lines(reply, keys_only).into())));
-        let mut response = text_response(StatusCode::OK, "");
-        *response.body_mut() = Body::new(StreamBody::new(lines));
+        let long_work = self.long_work.clone();
+        let response = lines_response(replies.then(move |reply| {
+            let long_work = long_work.clone();
+            async move {
+                match reply.as_ref().map_or(0, Message::encoded_len) > PIECE_BYTES {
+                    true => long_work.run(async move { watch_lines(reply, keys_only) }).await,
+                    false => Ok(watch_lines(reply, keys_only)),
+                }
+            }
+        }));
         Ok(with_revision_header(response, created.header.as_ref()))
     }
 }
@@ -339,23 +353,25 @@ fn kv_status_code(status: &Status) -> StatusCode {
 }
 
 /// One line for each pair.
-fn list_response(reply: &RangeResponse, keys_only: bool) -> Response<Body> {
-    let mut lines = String::new();
-    for kv in &reply.kvs {
-        escape(&kv.key, &mut lines);
-        if !keys_only {
-            lines.push('\t');
-            escape(&kv.value, &mut lines);
-        }
-        lines.push('\n');
-    }
-    let mut response = text_response(StatusCode::OK, lines);
+fn list_response(long_work: &LongWork, reply: RangeResponse, keys_only: bool) -> Response<Body> {
+    let len = reply.encoded_len();
+    let pieces = list_lines(reply.kvs, keys_only);
+    let mut response = match len > BULK_RESPONSE_BYTES {
+        true => lines_response(long_work.pieces(len, pieces)),
+        false => text_response(StatusCode::OK, pieces.collect::<String>()),
+    };
     if reply.more {
         response
             .headers_mut()
             .insert("pontoon-more", HeaderValue::from_static("true"));
     }
     with_revision_header(response, reply.header.as_ref())
+}
+
+/// A response whose lines are sent as they come.
+fn lines_response(lines: impl Stream<Item = Result<String, Error>> + Send + 'static) -> Response<Body> {
+    let frames = lines.map(|lines| lines.map(|lines| Frame::data(lines.into())).map_err(status));
+    text_response(StatusCode::OK, "").map(|_| Body::new(StreamBody::new(frames)))
 }
 
 const LEASE: http::HeaderName = http::HeaderName::from_static("pontoon-lease");

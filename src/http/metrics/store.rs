@@ -11,6 +11,11 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     alarms(page, server);
     watches(page, server);
     leases(page, server.metrics());
+    page.counter(
+        "pontoon_bulk_read_pauses_total",
+        "Pauses of bulk reads, which were over --bulk-read-cpu-percent.",
+        server.long_work().throttle().pauses(),
+    );
 }
 
 fn sizes(page: &mut MetricsText, server: &Server) {

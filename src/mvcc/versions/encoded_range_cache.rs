@@ -20,10 +20,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::cache::ClockCache;
 use super::pair;
-use crate::mvcc::version_reader::MAX_CACHED_READ;
+use crate::mvcc::read_budget::in_slices;
 use crate::mvcc::{Revision, Versions, View};
-use crate::pb::mvccpb::KeyValue;
-use crate::storage::Result;
+use crate::storage::{Error, Result};
 
 /// Versions in a segment, on average; few in tests, so that there are many segments.
 const SEGMENT_VERSIONS: u64 = if cfg!(test) { 4 } else { 32 };
@@ -31,7 +30,9 @@ const SEGMENT_VERSIONS: u64 = if cfg!(test) { 4 } else { 32 };
 const SEGMENT_BYTES: usize = 4 << 10;
 /// Upper bound of bytes reserved ahead. What stays unused costs nothing, while a buffer that grows is copied under the
 /// store's lock.
-const MAX_RESERVE: usize = 256 << 20;
+const MAX_RESERVE: usize = 16 << 20;
+/// Pairs in one piece of a bulk read, at most.
+const MAX_PIECE_PAIRS: usize = 2000;
 /// Bytes reserved for the other fields of a response.
 const RESPONSE_TAIL: usize = 64;
 
@@ -52,28 +53,47 @@ fn begins_segment(revision: &Revision) -> bool {
 }
 
 impl View {
-    /// Appends the pairs of versions that `find` returned, in the same order, as `kvs` of a `RangeResponse`.
-    pub fn encode(&self, revisions: &[Revision], out: &mut BytesMut) -> Result<()> {
-        if revisions.len() > MAX_CACHED_READ {
-            // An allocation of this size can take milliseconds, so it is made before the lock is taken.
-            let size = encoded_size(&self.load(revisions[0])?);
-            reserve(out, size, size.saturating_mul(revisions.len()));
+    /// Encodes the pairs of versions that `find` returned, in the same order, as `kvs` of a `RangeResponse`. They are
+    /// appended to `out`; those of a bulk read are returned instead, in pieces.
+    ///
+    /// The allocator uses the memory of a piece again once that is sent. One buffer for all would be given back to the
+    /// system, by any thread, which takes it tens of milliseconds.
+    pub fn encode(&self, revisions: &[Revision], out: &mut BytesMut) -> Result<Vec<Bytes>> {
+        let mut pieces = Vec::new();
+        if !self.is_bulk() {
+            return self
+                .encode_piece(revisions, revisions.len(), out)
+                .map(|()| pieces);
         }
+        in_slices(revisions, MAX_PIECE_PAIRS, |slice| {
+            let mut piece = BytesMut::new();
+            self.encode_piece(slice, revisions.len(), &mut piece)?;
+            let bytes = piece.len();
+            pieces.push(piece.freeze());
+            Ok::<_, Error>(bytes)
+        })?;
+        Ok(pieces)
+    }
+
+    /// Appends some of the `total` pairs of a range.
+    fn encode_piece(&self, revisions: &[Revision], total: usize, out: &mut BytesMut) -> Result<()> {
         let (mut at, mut encoded) = (0, 0);
         for segment in revisions.chunk_by(|_, next| !begins_segment(next)) {
             let end = at + segment.len();
             if end < revisions.len()
                 && let Some(cached) = self.cached(segment)
             {
-                self.encode_uncached(revisions, encoded..at, out)?;
+                self.encode_uncached(revisions, encoded..at, total, out)?;
+                self.check_budget()?;
                 let typical = cached.len() / segment.len() + pair::OVERHEAD;
                 reserve(out, cached.len(), typical * (revisions.len() - at));
                 out.put_slice(&cached);
+                self.end_slice(cached.len());
                 encoded = end;
             }
             at = end;
         }
-        self.encode_uncached(revisions, encoded..at, out)
+        self.encode_uncached(revisions, encoded..at, total, out)
     }
 
     /// The cached encoding of a segment.
@@ -87,7 +107,13 @@ impl View {
     }
 
     /// Encodes some of the pairs, and caches the segments that are complete.
-    fn encode_uncached(&self, revisions: &[Revision], range: Range<usize>, out: &mut BytesMut) -> Result<()> {
+    fn encode_uncached(
+        &self,
+        revisions: &[Revision],
+        range: Range<usize>,
+        total: usize,
+        out: &mut BytesMut,
+    ) -> Result<()> {
         let mut starts = Vec::new();
         let mut at = range.start;
         self.load_each(&revisions[range.clone()], &mut |pair| {
@@ -95,12 +121,13 @@ impl View {
                 starts.push((at, out.len()));
             }
             // Pairs of one range are often alike in size.
-            let size = encoded_size(pair);
+            let size = pair::max_encoded_len(pair);
             reserve(out, size, size.saturating_mul(revisions.len() - at));
             pair::encode_in_range(pair, out);
             at += 1;
         })?;
-        if out.len() > self.store.options.encoded_range_bytes {
+        let expected = (out.len() / range.end.max(1)).saturating_mul(total);
+        if expected > self.store.options.encoded_range_bytes {
             // Its end would push its beginning out.
             return Ok(());
         }
@@ -123,11 +150,6 @@ impl View {
                 encoded: Bytes::copy_from_slice(encoded),
             });
     }
-}
-
-/// An upper bound.
-fn encoded_size(pair: &KeyValue) -> usize {
-    pair::OVERHEAD + pair.key.len() + pair.value.len()
 }
 
 /// Makes sure that `size` bytes fit; when the buffer grows, it grows by all that is expected.

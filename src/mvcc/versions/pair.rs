@@ -23,6 +23,11 @@ const KVS: u32 = 2;
 /// Upper bound for the bytes of all numbers, tags and lengths.
 pub const OVERHEAD: usize = 64;
 
+/// An upper bound of the bytes that a pair has in a response.
+pub fn max_encoded_len(pair: &KeyValue) -> usize {
+    OVERHEAD + pair.key.len() + pair.value.len()
+}
+
 pub fn encode(pair: &KeyValue, out: &mut BytesMut) {
     encode_with_prefix(|_| (), pair, out);
 }

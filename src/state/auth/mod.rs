@@ -15,8 +15,6 @@ mod permit;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use prost::Message;
 
@@ -32,7 +30,7 @@ use crate::pb::etcdserverpb::{
 };
 use crate::pb::pontoon::command::auth_change::Change;
 use crate::pb::pontoon::command::{AuthChange, AuthStatus};
-use crate::storage::keys;
+use crate::storage::{self, keys};
 
 pub use crate::storage::keys::MAX_NAME_BYTES;
 pub use login::LoginMeans;
@@ -44,15 +42,18 @@ const ROOT: &str = "root";
 /// The auth revision of a new cluster, as in etcd.
 const INITIAL_REVISION: u64 = 1;
 
+/// Each change makes a copy of [`Auth`], as readers have the last one. Copies of this map share what is not changed.
+type ByName<T> = rpds::RedBlackTreeMapSync<String, T>;
+
 /// Users, roles, and whether access control is enabled. Immutable once shared.
 #[derive(Debug, Clone)]
 pub struct Auth {
     enabled: bool,
     revision: u64,
-    users: BTreeMap<String, User>,
-    roles: BTreeMap<String, Role>,
+    users: ByName<User>,
+    roles: ByName<Role>,
     /// The merged permissions of each user's roles.
-    merged: BTreeMap<String, MergedPermissions>,
+    merged: ByName<MergedPermissions>,
 }
 
 /// The keys that a user may read and write.
@@ -68,19 +69,20 @@ impl Default for Auth {
         Auth {
             enabled: false,
             revision: INITIAL_REVISION,
-            users: BTreeMap::new(),
-            roles: BTreeMap::new(),
-            merged: BTreeMap::new(),
+            users: ByName::default(),
+            roles: ByName::default(),
+            merged: ByName::default(),
         }
     }
 }
 
 impl Auth {
-    pub(super) fn load(store: &Store) -> Auth {
+    pub(super) fn load(store: &Store) -> storage::Result<Auth> {
         let mut auth = Auth::default();
-        // A status that can't be decoded was written by a newer version.
-        let status = store.record(&keys::auth_status());
-        if let Some(Ok(status)) = status.map(AuthStatus::decode) {
+        if let Some(status) = store.record(&keys::auth_status()) {
+            // To go on without it would switch access control off.
+            let status = AuthStatus::decode(status)
+                .map_err(|error| storage::Error::Corrupt(format!("the status of access control: {error}")))?;
             auth.enabled = status.enabled;
             auth.revision = status.revision;
         }
@@ -88,7 +90,7 @@ impl Auth {
         auth.roles = decode_all(store.records(keys::roles()), |role: &Role| &role.name);
         let names: Vec<String> = auth.users.keys().cloned().collect();
         names.iter().for_each(|name| auth.merge_permissions(name));
-        auth
+        Ok(auth)
     }
 
     /// Whether access control is enabled.
@@ -137,7 +139,7 @@ impl Auth {
     /// Recomputes the merged permissions of a user.
     fn merge_permissions(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else {
-            self.merged.remove(name);
+            self.merged.remove_mut(name);
             return;
         };
         let permissions = || {
@@ -158,7 +160,7 @@ impl Auth {
             read: of(Type::Read),
             write: of(Type::Write),
         };
-        self.merged.insert(name.to_string(), merged);
+        self.merged.insert_mut(name.to_string(), merged);
     }
 
     /// Changes users, roles, or whether access control is enabled. A rejected change has no effect.
@@ -177,7 +179,7 @@ impl Auth {
             Some(Change::RoleRevokePermission(request)) => self.revoke_permission(write, request)?,
             Some(Change::UserAddKey(request)) => self.add_key(write, request)?,
             Some(Change::UserRevokeKey(request)) => self.revoke_key(write, request)?,
-            // A change of a newer version, unknown to this one.
+            // Of a newer version: apply has stopped the member before it gets here.
             None => {}
         }
         Ok(())
@@ -225,7 +227,8 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(Error::InvalidAuthManagement);
         }
-        let user = self.users.remove(name).ok_or(Error::UserNotFound)?;
+        let user = self.users.get(name).cloned().ok_or(Error::UserNotFound)?;
+        self.users.remove_mut(name);
         for key in &user.public_keys {
             login::forget_key_login(write, name, key);
         }
@@ -306,7 +309,9 @@ impl Auth {
         if self.enabled && name == ROOT {
             return Err(Error::InvalidAuthManagement);
         }
-        self.roles.remove(name).ok_or(Error::RoleNotFound)?;
+        if !self.roles.remove_mut(name) {
+            return Err(Error::RoleNotFound);
+        }
         write.set_record(keys::role(name), None);
         for mut user in self.users_of(name) {
             user.roles.retain(|role| role != name);
@@ -377,14 +382,14 @@ impl Auth {
     fn put_user(&mut self, write: &mut Write<'_>, user: User) {
         let name = text(&user.name);
         write.set_record(keys::user(&name), Some(user.encode_to_vec().into()));
-        self.users.insert(name.clone(), user);
+        self.users.insert_mut(name.clone(), user);
         self.merge_permissions(&name);
     }
 
     fn put_role(&mut self, write: &mut Write<'_>, role: Role) {
         let name = text(&role.name);
         write.set_record(keys::role(&name), Some(role.encode_to_vec().into()));
-        self.roles.insert(name.clone(), role);
+        self.roles.insert_mut(name.clone(), role);
         for user in self.users_of(&name) {
             self.merge_permissions(&text(&user.name));
         }
@@ -404,10 +409,7 @@ impl Auth {
     }
 }
 
-fn decode_all<T: Message + Default>(
-    records: Vec<(Bytes, Bytes)>,
-    name: impl Fn(&T) -> &Bytes,
-) -> BTreeMap<String, T> {
+fn decode_all<T: Message + Default>(records: Vec<(Bytes, Bytes)>, name: impl Fn(&T) -> &Bytes) -> ByName<T> {
     let messages = records.into_iter().filter_map(|(_, value)| T::decode(value).ok());
     messages.map(|record| (text(name(&record)), record)).collect()
 }

@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 
 use crate::error::Error;
 use crate::mvcc::index::key_versions::VersionMeta;
+use crate::mvcc::index::split_key::SplitKey;
 use crate::mvcc::versions::pair;
 use crate::mvcc::{KeyRange, Revision, Versions, View};
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -32,7 +33,10 @@ impl From<Error> for ReadError {
 
 impl From<storage::Error> for ReadError {
     fn from(error: storage::Error) -> Self {
-        ReadError::Local(error)
+        match error {
+            storage::Error::OverBudget => ReadError::Refused(Error::ResponseTooLarge),
+            error => ReadError::Local(error),
+        }
     }
 }
 
@@ -63,8 +67,8 @@ struct Found {
 }
 
 /// The selected keys, in order, cut to the limit.
-struct Selection {
-    found: Vec<Found>,
+struct Selection<T = Found> {
+    found: Vec<T>,
     more: bool,
     count: i64,
 }
@@ -73,6 +77,8 @@ struct Selection {
 pub struct EncodedRange {
     /// After the initial content, the repeated field `kvs` of a `RangeResponse`.
     pub kvs: BytesMut,
+    /// Of a bulk read: the rest of that field.
+    pub pieces: Vec<Bytes>,
     /// Whether the limit cut anything off.
     pub more: bool,
     /// Number of keys in the range.
@@ -109,13 +115,19 @@ pub fn encode_range(
             .for_each(|pair| pair::encode_in_range(pair, &mut kvs));
         return Ok(EncodedRange {
             kvs,
+            pieces: Vec::new(),
             more: response.more,
             count: response.count,
         });
     }
-    let Selection { found, more, count } = select(view, request, at);
-    view.encode(&revisions(&found), &mut kvs)?;
-    Ok(EncodedRange { kvs, more, count })
+    let Selection { found, more, count } = select_revisions(view, request, at);
+    let pieces = view.encode(&found, &mut kvs)?;
+    Ok(EncodedRange {
+        kvs,
+        pieces,
+        more,
+        count,
+    })
 }
 
 fn is_by_value(request: &RangeRequest) -> bool {
@@ -124,35 +136,59 @@ fn is_by_value(request: &RangeRequest) -> bool {
 
 /// Selects the keys. A range sorted by value is neither sorted nor cut here.
 fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> Selection {
-    let keys = KeyRange::new(&request.key, &request.range_end);
-    let limit = limit(request);
-    let max_found = match request.count_only {
-        true => Some(0),
-        false => keys_to_collect(request, limit),
-    };
     let needs_key = request.keys_only && !is_by_value(request);
-    let capacity = source.size_hint(&keys, max_found.unwrap_or(usize::MAX));
-    let (mut found, mut count) = (Vec::with_capacity(capacity), 0_i64);
-    source.find(&keys, at, &mut |name, meta| {
-        count += 1;
-        if max_found.is_none_or(|max_found| found.len() < max_found) && matches_filter(request, meta) {
-            found.push(Found {
-                key: match needs_key {
-                    true => name.to_bytes(),
-                    false => Bytes::new(),
-                },
-                meta: *meta,
-            });
-        }
+    let (mut found, count) = collect(source, request, at, |name, meta| Found {
+        key: match needs_key {
+            true => name.to_bytes(),
+            false => Bytes::new(),
+        },
+        meta: *meta,
     });
     let mut more = false;
     if !is_by_value(request) {
         sort(&mut found, request, |a, b, target| {
             sort_field(&a.meta, target).cmp(&sort_field(&b.meta, target))
         });
-        more = apply_limit(&mut found, limit);
+        more = apply_limit(&mut found, limit(request));
     }
     Selection { found, more, count }
+}
+
+/// The same for those who need only the revisions: by key, that takes a quarter of the memory.
+fn select_revisions(view: &View, request: &RangeRequest, at: i64) -> Selection<Revision> {
+    if request.sort_target != SortTarget::Key as i32 {
+        let Selection { found, more, count } = select(view, request, at);
+        let found = revisions(&found);
+        return Selection { found, more, count };
+    }
+    let (mut found, count) = collect(view, request, at, |_, meta| meta.revision);
+    if request.sort_order == SortOrder::Descend as i32 {
+        found.reverse();
+    }
+    let more = apply_limit(&mut found, limit(request));
+    Selection { found, more, count }
+}
+
+/// What is kept of each key that may be returned, in key order, and the number of keys in the range.
+fn collect<T>(
+    source: &impl Versions,
+    request: &RangeRequest,
+    at: i64,
+    keep: impl Fn(SplitKey<'_>, &VersionMeta) -> T,
+) -> (Vec<T>, i64) {
+    let keys = KeyRange::new(&request.key, &request.range_end);
+    let max_found = match request.count_only {
+        true => 0,
+        false => keys_to_collect(request, limit(request)).unwrap_or(usize::MAX),
+    };
+    let (mut found, mut count) = (Vec::with_capacity(source.size_hint(&keys, max_found)), 0);
+    source.find(&keys, at, &mut |name, meta| {
+        count += 1;
+        if found.len() < max_found && matches_filter(request, meta) {
+            found.push(keep(name, meta));
+        }
+    });
+    (found, count)
 }
 
 /// Sorting by value requires all pairs to be loaded.

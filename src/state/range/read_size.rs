@@ -1,5 +1,8 @@
 //! How long a read will take, estimated from the index before it begins. The server runs reads of each size apart, so
 //! that none waits behind a larger one.
+//!
+//! The index does not tell how large values are. A read that meets more bytes than its size allows gives up, and is made
+//! again as one of the next size.
 
 use super::chunks::is_in_key_order;
 use crate::mvcc::{KeyRange, Store};
@@ -10,6 +13,8 @@ use crate::pb::etcdserverpb::{RangeRequest, TxnRequest};
 const MAX_SHORT_KEYS: usize = 64;
 /// And more than this longer than some milliseconds.
 const MAX_LONG_KEYS: usize = 10_000;
+/// The length of a gRPC message has four bytes.
+const MAX_RESPONSE_GIB: u64 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadSize {
@@ -19,6 +24,25 @@ pub enum ReadSize {
     Long,
     /// A large part of the store.
     Bulk,
+}
+
+impl ReadSize {
+    /// The bytes that a read of this size may load.
+    pub const fn max_bytes(self) -> u64 {
+        match self {
+            ReadSize::Short => 512 << 10,
+            ReadSize::Long => 16 << 20,
+            ReadSize::Bulk => (MAX_RESPONSE_GIB << 30) - 1,
+        }
+    }
+
+    pub fn next(self) -> Option<ReadSize> {
+        match self {
+            ReadSize::Short => Some(ReadSize::Long),
+            ReadSize::Long => Some(ReadSize::Bulk),
+            ReadSize::Bulk => None,
+        }
+    }
 }
 
 /// The keys of some ranges.

@@ -58,6 +58,10 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "A program puts something else than a name there.",
             "Give a name of a few words.",
         ),
+        Error::ResponseTooLarge => (
+            "One request reads a very large store, or a transaction reads the same keys many times. What it wrote was written.",
+            "Read in pages: with a limit, from the key after the last one, at one revision.",
+        ),
         Error::LoginProofUsed => (
             "A login that was signed by hand is sent again, or two machines with the same key have clocks that differ.",
             "Sign a new one: pontoon login-proof NAME. Pontoon's own commands do so by themselves.",

@@ -10,9 +10,13 @@
 //! | [`LongWork`] | long reads, and the conversion of what they return | bulk reads |
 //! | its second one | bulk reads: those of a large part of the store ([`ReadSize`]) | |
 //!
+//! Bulk reads also make pauses, so that the others find an idle core ([`bulk_throttle`]).
+//!
 //! Of the requests between members only those of Raft itself run with consensus;
 //! [`PeerService`](crate::raft::peer_service::PeerService) passes the others on. Whether nothing holds up consensus can be
 //! seen: [`ConsensusRuntime::measure_delays`] records how late it gets to its tasks.
+
+pub mod bulk_throttle;
 
 use std::future::Future;
 use std::io;
@@ -20,14 +24,19 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{Stream, stream};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use self::bulk_throttle::{BulkThrottle, timed};
 use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::state::ReadSize;
+use crate::state::{ReadBudget, ReadSize};
 use crate::threads;
+
+/// To convert and send a larger response is bulk work.
+pub const BULK_RESPONSE_BYTES: usize = ReadSize::Long.max_bytes() as usize;
 
 /// Between two measurements. A delay is missed by this much at most.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
@@ -40,6 +49,7 @@ pub struct ConsensusRuntime(OwnedRuntime);
 pub struct LongWork {
     long: Arc<OwnedRuntime>,
     bulk: Arc<OwnedRuntime>,
+    throttle: Arc<BulkThrottle>,
 }
 
 /// A runtime that can be dropped in a task of another one, which may not wait for its threads.
@@ -113,11 +123,12 @@ impl ConsensusRuntime {
 impl LongWork {
     /// Starts its threads: one for each core, as more would only hold more results in memory. Bulk reads get half as
     /// many, so that they leave cores to everything else.
-    pub fn start() -> io::Result<Self> {
+    pub fn start(bulk_cpu_percent: u32) -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         Ok(LongWork {
             long: Arc::new(OwnedRuntime::start("long work", cores)?),
             bulk: Arc::new(OwnedRuntime::start("bulk reads", (cores / 2).max(1))?),
+            throttle: Arc::new(BulkThrottle::new(cores, bulk_cpu_percent)),
         })
     }
 
@@ -142,6 +153,47 @@ impl LongWork {
         }
     }
 
+    /// What a read of this size may take, where [`read`](Self::read) runs it.
+    pub fn budget(&self, size: ReadSize) -> ReadBudget {
+        ReadBudget {
+            max_bytes: Some(size.max_bytes()),
+            pause: (size == ReadSize::Bulk).then(|| {
+                let throttle = self.throttle.clone();
+                Arc::new(move || throttle.pause_thread()) as _
+            }),
+        }
+    }
+
+    /// Runs one slice of the work on a response of `len` bytes. If that is bulk work, a pause follows.
+    pub async fn run_slice<T: Send + 'static>(
+        &self,
+        len: usize,
+        slice: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let (done, took) = self.run(async { timed(slice) }).await?;
+        if len > BULK_RESPONSE_BYTES {
+            self.throttle.pause_task(took).await;
+        }
+        Ok(done)
+    }
+
+    /// The pieces of a response of `len` bytes, each made as a slice when the client takes it.
+    pub fn pieces<I>(&self, len: usize, pieces: I) -> impl Stream<Item = Result<I::Item, Error>> + use<I>
+    where
+        I: Iterator<Item: Send> + Send + 'static,
+    {
+        stream::try_unfold((pieces, self.clone()), move |(mut pieces, work)| async move {
+            let next = work
+                .run_slice(len, move || Some((pieces.next()?, pieces)))
+                .await?;
+            Ok(next.map(|(piece, pieces)| (piece, (pieces, work))))
+        })
+    }
+
+    pub fn throttle(&self) -> &BulkThrottle {
+        &self.throttle
+    }
+
     /// Runs a task there.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.long.handle.spawn(work);
@@ -164,7 +216,7 @@ mod tests {
             .enable_time()
             .build()
             .expect("a runtime");
-        let work = LongWork::start().expect("threads");
+        let work = LongWork::start(100).expect("threads");
         let is_served = |size| {
             let read =
                 async { tokio::time::timeout(Duration::from_secs(30), work.read(size, async {})).await };

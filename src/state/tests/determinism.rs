@@ -1,0 +1,278 @@
+//! Members that persist, collect garbage, restart and install snapshots at different times must always respond alike.
+
+use super::*;
+use crate::mvcc::unversioned_record;
+use crate::storage::{self, keys};
+
+fn key(rng: &mut StdRng) -> Bytes {
+    Bytes::from(vec![b'a' + rng.random_range(0..12)])
+}
+
+fn put(rng: &mut StdRng) -> PutRequest {
+    PutRequest {
+        key: key(rng),
+        value: Bytes::from(vec![rng.random(); rng.random_range(0..400)]),
+        prev_kv: rng.random(),
+        ..lease_of_put(rng)
+    }
+}
+
+/// Mostly none: few of the leases exist at a given time, and a lease that does not exist rejects the put.
+fn lease_of_put(rng: &mut StdRng) -> PutRequest {
+    let (lease, ignore_lease) = match rng.random_range(0..10) {
+        0..5 => (0, false),
+        5..9 => (lease_id(rng), false),
+        _ => (0, true),
+    };
+    PutRequest {
+        lease,
+        ignore_lease,
+        ..PutRequest::default()
+    }
+}
+
+fn lease_id(rng: &mut StdRng) -> i64 {
+    [-5, 1, 2, i64::MAX][rng.random_range(0..4)]
+}
+
+/// A lease with its grant, mostly an existing one, and a term, mostly the present one.
+fn lease_decision(rng: &mut StdRng, state: &State, index: u64) -> (u64, i64, u64) {
+    let leases = state.reader().leases().expect("readable");
+    let (id, granted_at) = match leases.get(rng.random_range(0..4)) {
+        Some(lease) => (lease.id, lease.granted_at),
+        None => (lease_id(rng), rng.random_range(0..=index)),
+    };
+    (term(index) - u64::from(rng.random_bool(0.2)), id, granted_at)
+}
+
+fn lease_op(rng: &mut StdRng, state: &State, index: u64) -> Op {
+    match rng.random_range(0..10) {
+        0..5 => Op::LeaseGrant(LeaseGrantRequest {
+            ttl: rng.random_range(2..1000),
+            id: lease_id(rng),
+        }),
+        5 => Op::LeaseRevoke(LeaseRevokeRequest { id: lease_id(rng) }),
+        6..8 => {
+            let (term, id, granted_at) = lease_decision(rng, state, index);
+            Op::LeaseExpire(LeaseExpire { term, id, granted_at })
+        }
+        _ => {
+            let (term, id, granted_at) = lease_decision(rng, state, index);
+            let seconds = rng.random_range(0..500);
+            let one = LeaseRemaining {
+                id,
+                granted_at,
+                seconds,
+            };
+            Op::LeaseCheckpoint(LeaseCheckpoint {
+                term,
+                leases: vec![one],
+            })
+        }
+    }
+}
+
+fn delete(rng: &mut StdRng) -> DeleteRangeRequest {
+    let range_end = if rng.random_bool(0.3) {
+        key(rng)
+    } else {
+        Bytes::new()
+    };
+    DeleteRangeRequest {
+        key: key(rng),
+        range_end,
+        prev_kv: rng.random(),
+    }
+}
+
+fn range(rng: &mut StdRng, revision: i64) -> RangeRequest {
+    let revision = if rng.random() {
+        rng.random_range(-1..revision + 2)
+    } else {
+        0
+    };
+    RangeRequest {
+        key: key(rng),
+        range_end: Bytes::from_static(b"\0"),
+        revision,
+        ..RangeRequest::default()
+    }
+}
+
+/// Any action on any kind, unknown ones included; but not CORRUPT, after which nothing can be read.
+fn alarm(rng: &mut StdRng) -> AlarmRequest {
+    AlarmRequest {
+        action: rng.random_range(0..4),
+        member_id: rng.random_range(0..3),
+        alarm: [0, 1, 3][rng.random_range(0..3)],
+    }
+}
+
+fn op(rng: &mut StdRng, state: &State, index: u64) -> Op {
+    let revision = state.reader().revision();
+    match rng.random_range(0..25) {
+        0..10 => Op::Put(put(rng)),
+        10..13 => Op::DeleteRange(delete(rng)),
+        13..19 => {
+            let mut one = |_| {
+                let request = match rng.random_range(0..3) {
+                    0 => Request::RequestPut(put(rng)),
+                    1 => Request::RequestDeleteRange(delete(rng)),
+                    _ => Request::RequestRange(range(rng, revision)),
+                };
+                RequestOp {
+                    request: Some(request),
+                }
+            };
+            Op::Txn(TxnRequest {
+                success: (0..3).map(&mut one).collect(),
+                ..TxnRequest::default()
+            })
+        }
+        19..23 => lease_op(rng, state, index),
+        23 => Op::Alarm(alarm(rng)),
+        _ => Op::Compact(CompactionRequest {
+            revision: rng.random_range(0..revision + 1),
+            physical: false,
+        }),
+    }
+}
+
+/// Each lease with its keys, from the lease index and from the pairs.
+fn leases_with_keys(reader: &Reader) -> Vec<(Lease, Vec<Bytes>)> {
+    let everything = RangeRequest {
+        key: Bytes::from_static(b"\0"),
+        range_end: Bytes::from_static(b"\0"),
+        ..RangeRequest::default()
+    };
+    let kvs = reader.range(&everything).expect("readable").kvs;
+    let leases = reader.leases().expect("readable");
+    for kv in kvs.iter().filter(|kv| kv.lease != 0) {
+        assert!(
+            leases.iter().any(|lease| lease.id == kv.lease),
+            "{kv:?} has no lease"
+        );
+    }
+    let with_keys = leases.into_iter().map(|lease| {
+        let named = kvs.iter().filter(|kv| kv.lease == lease.id);
+        let named: Vec<Bytes> = named.map(|kv| kv.key.clone()).collect();
+        let (keys, revision) = reader.lease_keys(lease.id);
+        assert_eq!((&keys, revision), (&named, reader.revision()));
+        (lease, keys)
+    });
+    with_keys.collect()
+}
+
+/// A range in every order, whole or limited, is the same decoded and encoded, wherever its pairs are.
+fn check_ranges(one: &Reader, other: &Reader, rng: &mut StdRng) {
+    for (target, order) in (0..5).flat_map(|target| (0..3).map(move |order| (target, order))) {
+        let request = RangeRequest {
+            key: Bytes::from_static(b"\0"),
+            range_end: Bytes::from_static(b"\0"),
+            sort_target: target,
+            sort_order: order,
+            limit: rng.random_range(0..12),
+            keys_only: rng.random_bool(0.2),
+            count_only: rng.random_bool(0.1),
+            ..RangeRequest::default()
+        };
+        let mut expected = one.range(&request).expect("readable");
+        let revision = expected.header.take().map(|header| header.revision);
+        assert_eq!(other.range(&request).expect("readable").kvs, expected.kvs);
+        for reader in [one, other] {
+            let (at, encoded) = reader.encoded_range(&request, BytesMut::new()).expect("readable");
+            let decoded = RangeResponse {
+                more: encoded.more,
+                count: encoded.count,
+                ..RangeResponse::decode(encoded.kvs).expect("whole")
+            };
+            assert_eq!((Some(at), decoded), (revision, expected.clone()), "{request:?}");
+        }
+    }
+}
+
+#[test]
+fn members_respond_alike_whatever_they_persist() {
+    for seed in 0..30 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (mut steady, mut restarting) = (Member::blank(), Member::blank());
+        let mut log = Vec::new();
+        for index in 1..=500 {
+            let command = Command {
+                header: None,
+                op: Some(op(&mut rng, &steady.state, index)),
+            };
+            log.push(command.clone());
+            assert_eq!(
+                steady.apply(index, &command),
+                restarting.apply(index, &command),
+                "seed {seed}, entry {index}"
+            );
+            match rng.random_range(0..40) {
+                0..8 => drop(restarting.persister.save().expect("saved")),
+                8..12 => drop(restarting.persister.gc_step(3).expect("collected")),
+                12 => restarting = restarting.restart(&log),
+                13 => restarting = restarting.reinstall(),
+                15..24 => restarting.defragment(),
+                14 => while restarting.persister.gc_step(100).expect("collected") {},
+                _ => {}
+            }
+            if index % 50 == 0 {
+                let (one, other) = (steady.state.reader(), restarting.state.reader());
+                assert_eq!(
+                    leases_with_keys(&one),
+                    leases_with_keys(&other),
+                    "seed {seed}, entry {index}"
+                );
+                check_ranges(&one, &other, &mut rng);
+                assert_eq!(one.alarms(), other.alarms(), "seed {seed}, entry {index}");
+                assert_eq!(one.hash().expect("readable"), other.hash().expect("readable"));
+                for revision in one.compacted().max(1)..=one.revision() {
+                    let hash = |reader: &Reader| reader.hash_kv(revision).expect("readable");
+                    assert_eq!(
+                        hash(&one),
+                        hash(&other),
+                        "seed {seed}, entry {index}, revision {revision}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+/// As if the checksums of the snapshot's file were right.
+#[test]
+fn damaged_records_of_a_snapshot_are_refused_or_read() {
+    let (mut rng, mut member) = (StdRng::seed_from_u64(1), Member::blank());
+    for index in 1..=40 {
+        let op = Some(op(&mut rng, &member.state, index));
+        member.apply(index, &Command { header: None, op });
+    }
+    let snapshot = member.state.snapshot();
+    let whole: Vec<Bytes> = snapshot
+        .records()
+        .map(|record| record.expect("readable"))
+        .collect();
+    crate::fuzz::fuzz(&whole, |damaged| {
+        // A later record replaces an earlier one with the same key.
+        let records = whole.iter().cloned().chain([Bytes::copy_from_slice(damaged)]);
+        let engine = Arc::new(MemoryEngine::default());
+        let Ok((state, _)) = State::restore(engine, options(), records.map(Ok)) else {
+            return;
+        };
+        let reader = state.reader();
+        let _ = (reader.hash(), reader.leases(), reader.alarms());
+        let _ = (reader.members(), reader.feature_level());
+    });
+}
+
+#[test]
+fn a_state_whose_members_or_access_control_cannot_be_decoded_is_corrupt() {
+    let blank = Member::blank().state.snapshot();
+    for key in [keys::member(1), keys::auth_status()] {
+        let records = blank.records().map(|record| record.expect("readable"));
+        let records = records.chain([unversioned_record(&key, b"\xff")]).map(Ok);
+        let restored = State::restore(Arc::new(MemoryEngine::default()), options(), records);
+        assert!(matches!(restored, Err(storage::Error::Corrupt(_))), "{key:?}");
+    }
+}

@@ -1,0 +1,181 @@
+//! The state as a whole, on an engine in memory: a member, and commands that the tests share.
+
+mod commands;
+mod determinism;
+mod reads;
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use prost::Message;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use super::{
+    EntryPosition, FIRST_LEVEL, Lease, LeaseChange, Options, Persister, ReadError, ReadSize, Reader, State,
+};
+use crate::error::Error;
+use crate::pb::etcdserverpb::alarm_request::AlarmAction;
+use crate::pb::etcdserverpb::range_request::SortOrder;
+use crate::pb::etcdserverpb::request_op::Request;
+use crate::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+};
+use crate::pb::mvccpb::Event;
+use crate::pb::pontoon::command::command::Op;
+use crate::pb::pontoon::command::reply::Response;
+use crate::pb::pontoon::command::{
+    Command, LeaseCheckpoint, LeaseExpire, LeaseRemaining, Reply, SetFeatureLevel,
+};
+use crate::storage::{Engine, MemoryEngine};
+
+/// The term of an index: leaders change sometimes.
+fn term(index: u64) -> u64 {
+    1 + index / 100
+}
+
+struct Member {
+    engine: Arc<dyn Engine>,
+    /// The target of a defragmentation.
+    copy: Arc<dyn Engine>,
+    state: State,
+    persister: Persister,
+}
+
+impl Member {
+    fn new(engine: Arc<dyn Engine>, state: State) -> Member {
+        Member {
+            engine,
+            copy: Arc::new(MemoryEngine::default()),
+            persister: state.persister(),
+            state,
+        }
+    }
+
+    fn blank() -> Member {
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
+        let (state, _) = State::open(engine.clone(), options()).expect("opened");
+        Member::new(engine, state)
+    }
+
+    fn apply(&mut self, index: u64, command: &Command) -> Vec<u8> {
+        let position = EntryPosition {
+            term: term(index),
+            index,
+        };
+        let outcome = self.state.apply(position, command).expect("nothing local fails");
+        self.state.publish(Bytes::from(index.to_string()));
+        let response = outcome
+            .response
+            .unwrap_or_else(|error| Response::Error(error.text().to_string()));
+        let mut response = Reply {
+            response: Some(response),
+        }
+        .encode_to_vec();
+        let events = self.events(outcome.revision, outcome.change_count);
+        response.extend(events.iter().flat_map(Message::encode_to_vec));
+        response.extend(format!("{:?}", outcome.leases).into_bytes());
+        response
+    }
+
+    /// The events of a published revision, which has so many changes.
+    fn events(&self, revision: i64, change_count: usize) -> Vec<Event> {
+        if change_count == 0 {
+            return Vec::new();
+        }
+        let changes = self.state.reader().view().changes(revision, usize::MAX);
+        let events = changes.expect("nothing local fails").events;
+        assert_eq!(events.len(), change_count);
+        events
+    }
+
+    /// Kills and restarts the member: the log replays what the engine lacks.
+    fn restart(self, log: &[Command]) -> Member {
+        let engine = self.engine;
+        let (state, raft_meta) = State::open(engine.clone(), options()).expect("opened");
+        let mut member = Member::new(engine, state);
+        let saved = raft_meta.map_or(0, |raft_meta| {
+            std::str::from_utf8(&raft_meta)
+                .expect("a number")
+                .parse()
+                .expect("a number")
+        });
+        for (at, command) in log.iter().enumerate().skip(saved) {
+            member.apply(at as u64 + 1, command);
+        }
+        member
+    }
+
+    /// One step of a defragmentation, which is started if none is in progress.
+    fn defragment(&mut self) {
+        if !self.persister.is_defragmenting() {
+            self.copy = Arc::new(MemoryEngine::default());
+            self.persister.defragment(self.copy.clone()).expect("begun");
+        } else if self.persister.defragment_step().expect("copied").is_some() {
+            self.engine = self.copy.clone();
+        }
+    }
+
+    /// Loses the disk, and installs a snapshot of the same state.
+    fn reinstall(mut self) -> Member {
+        let records: Vec<_> = self
+            .state
+            .snapshot()
+            .records()
+            .map(|r| Ok(r.expect("readable")))
+            .collect();
+        let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
+        let (state, _) = State::restore(engine.clone(), options(), records.into_iter()).expect("restored");
+        let persister = state.persister();
+        self.state.replace(state);
+        Member {
+            engine,
+            copy: Arc::new(MemoryEngine::default()),
+            persister,
+            state: self.state,
+        }
+    }
+}
+
+/// So little memory that most reads go to the engine.
+fn options() -> Options {
+    Options {
+        recent_bytes: 1000,
+        cache_bytes: 2000,
+        encoded_range_bytes: 20_000,
+    }
+}
+
+/// Applies commands one by one, each in an entry of its own, all in the first term.
+fn applied(member: &mut Member, ops: Vec<Op>) -> Vec<Result<Response, crate::error::Error>> {
+    let apply = |(at, op): (usize, Op)| {
+        let position = EntryPosition {
+            term: 1,
+            index: at as u64 + 1,
+        };
+        let command = Command {
+            header: None,
+            op: Some(op),
+        };
+        let outcome = member
+            .state
+            .apply(position, &command)
+            .expect("nothing local fails");
+        member.state.publish(Bytes::new());
+        outcome.response
+    };
+    ops.into_iter().enumerate().map(apply).collect()
+}
+
+fn attach(key: &'static str, lease: i64) -> Op {
+    Op::Put(PutRequest {
+        key: Bytes::from_static(key.as_bytes()),
+        lease,
+        ..PutRequest::default()
+    })
+}
+
+fn grant(id: i64) -> Op {
+    Op::LeaseGrant(LeaseGrantRequest { ttl: 10, id })
+}

@@ -1,0 +1,231 @@
+//! Reads: their sizes, and what they retain.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+use crate::state::{ReadBudget, SLICE_BYTES};
+
+#[test]
+fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
+    let mut member = Member::blank();
+    let reader = member.state.reader();
+    let pinned = reader.view();
+    let put = |value: &'static str| {
+        Op::Put(PutRequest {
+            key: "k".into(),
+            value: value.into(),
+            ..PutRequest::default()
+        })
+    };
+    let compact = Op::Compact(CompactionRequest {
+        revision: 4,
+        physical: false,
+    });
+    applied(&mut member, vec![put("2"), put("3"), put("4"), compact]);
+    let persister = member.state.persister();
+    persister.save().expect("saved");
+    while persister.gc_step(100).expect("collected") {}
+    let request = RangeRequest {
+        key: "k".into(),
+        revision: 2,
+        ..RangeRequest::default()
+    };
+    assert!(reader.range(&request).is_err());
+    assert_eq!(
+        reader.pinned_range(&pinned, &request).expect("retained").kvs[0].value,
+        "2"
+    );
+}
+
+#[test]
+fn bulk_reads_are_those_that_load_very_many_keys() {
+    let mut member = Member::blank();
+    let put = |at: usize| {
+        Op::Put(PutRequest {
+            key: Bytes::from(format!("k{at:05}")),
+            ..PutRequest::default()
+        })
+    };
+    applied(&mut member, (0..10_001).map(put).collect());
+    let reader = member.state.reader();
+    let until = |end: &'static str| RangeRequest {
+        key: "k".into(),
+        range_end: end.into(),
+        ..RangeRequest::default()
+    };
+    let page = RangeRequest {
+        limit: 500,
+        ..until("l")
+    };
+    let count = RangeRequest {
+        count_only: true,
+        ..until("l")
+    };
+    let sorted = RangeRequest {
+        sort_order: SortOrder::Descend.into(),
+        ..page.clone()
+    };
+    for long in [until("k1"), page, count] {
+        assert_eq!(reader.range_size(&long), ReadSize::Long, "{long:?}");
+    }
+    for bulk in [until("l"), sorted] {
+        assert_eq!(reader.range_size(&bulk), ReadSize::Bulk, "{bulk:?}");
+    }
+    let twice = |range| TxnRequest {
+        success: vec![
+            RequestOp {
+                request: Some(Request::RequestRange(range))
+            };
+            2
+        ],
+        ..TxnRequest::default()
+    };
+    assert_eq!(reader.txn_size(&twice(until("k00010"))), ReadSize::Short);
+    assert_eq!(
+        reader.txn_size(&twice(until("k06"))),
+        ReadSize::Bulk,
+        "ranges add up"
+    );
+}
+
+#[test]
+fn long_ranges_are_those_with_many_keys() {
+    let mut member = Member::blank();
+    let put = |at: usize| {
+        Op::Put(PutRequest {
+            key: Bytes::from(format!("k{at:02}")),
+            ..PutRequest::default()
+        })
+    };
+    applied(&mut member, (0..65).map(put).collect());
+    let is_long_range = |key: &'static str, range_end: &'static str| {
+        ReadSize::Long
+            == member.state.reader().range_size(&RangeRequest {
+                key: Bytes::from_static(key.as_bytes()),
+                range_end: Bytes::from_static(range_end.as_bytes()),
+                limit: 1,
+                ..RangeRequest::default()
+            })
+    };
+    assert!(is_long_range("k", "l"), "all are counted, whatever the limit");
+    assert!(is_long_range("k", "\0"));
+    for (key, range_end) in [("k00", ""), ("k01", "l"), ("k2", "k3"), ("l", "k"), ("", "")] {
+        assert!(!is_long_range(key, range_end), "{key} to {range_end}");
+    }
+}
+
+#[test]
+fn chunks_of_a_range_retain_nothing_between_them() {
+    let mut member = Member::blank();
+    let put = |at: usize| {
+        Op::Put(PutRequest {
+            key: Bytes::from(format!("k{at}")),
+            value: vec![b'v'; 600 << 10].into(),
+            ..PutRequest::default()
+        })
+    };
+    applied(&mut member, (0..4).map(put).collect());
+    let reader = member.state.reader();
+    let range = RangeRequest {
+        key: Bytes::from_static(b"k"),
+        range_end: Bytes::from_static(b"l"),
+        ..RangeRequest::default()
+    };
+    let mut chunks = reader.range_chunks(&range).expect("readable");
+    assert_eq!(
+        chunks
+            .next_chunk()
+            .expect("readable")
+            .map(|chunk| chunk.kvs.len()),
+        Some(1)
+    );
+    assert_eq!(reader.open_views(), 0);
+    applied(&mut member, vec![put(0)]);
+    let compact = |revision| {
+        Op::Compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+    };
+    applied(&mut member, vec![compact(5)]);
+    assert!(chunks.next_chunk().is_ok(), "its revision can still be read");
+    applied(&mut member, vec![compact(6)]);
+    assert!(matches!(
+        chunks.next_chunk(),
+        Err(ReadError::Refused(Error::Compacted))
+    ));
+}
+
+/// A member with so many values of this size, and the range of them.
+fn with_values(count: usize, size: usize) -> (Member, RangeRequest) {
+    let put = |at: usize| {
+        Op::Put(PutRequest {
+            key: format!("k{:05}", at * 7 % count).into(),
+            value: vec![at as u8; size].into(),
+            ..PutRequest::default()
+        })
+    };
+    let mut member = Member::blank();
+    applied(&mut member, (0..count).map(put).collect());
+    member.persister.save().expect("saved");
+    let all = RangeRequest {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..RangeRequest::default()
+    };
+    (member, all)
+}
+
+#[test]
+fn a_read_gives_up_when_its_budget_is_spent() {
+    let (member, all) = with_values(10, SLICE_BYTES);
+    let reader = member.state.reader().with_budget(ReadBudget {
+        max_bytes: Some(4 * SLICE_BYTES as u64),
+        pause: None,
+    });
+    let is_spent = |error| matches!(error, Some(ReadError::Refused(Error::ResponseTooLarge)));
+    assert!(is_spent(reader.range(&all).err()));
+    assert!(is_spent(reader.encoded_range(&all, BytesMut::new()).err()));
+    let three = RangeRequest { limit: 3, ..all };
+    assert_eq!(reader.range(&three).expect("a budget of its own").kvs.len(), 3);
+    let twice = TxnRequest {
+        success: vec![
+            RequestOp {
+                request: Some(Request::RequestRange(three))
+            };
+            2
+        ],
+        ..TxnRequest::default()
+    };
+    assert!(is_spent(reader.read_txn(&twice).0.err()), "ranges add up");
+}
+
+#[test]
+fn a_bulk_read_comes_in_pieces_and_writes_go_on_in_its_pauses() {
+    let (member, all) = with_values(3000, 500);
+    let expected = member.state.reader().range(&all).expect("readable").kvs;
+    let (store, pauses) = (member.state.store.clone(), Arc::new(AtomicUsize::new(0)));
+    let counted = pauses.clone();
+    let overwrite = move || {
+        let mut write = store.write();
+        write.put("k02999".into(), "later".into(), 0);
+        write.finish();
+        store.publish(Bytes::new());
+        counted.fetch_add(1, Ordering::Relaxed);
+    };
+    let reader = member.state.reader().with_budget(ReadBudget {
+        max_bytes: None,
+        pause: Some(Arc::new(overwrite)),
+    });
+    let pieces = reader
+        .encoded_range(&all, BytesMut::new())
+        .expect("readable")
+        .1
+        .pieces;
+    assert!(pieces.iter().all(|piece| piece.len() < 2 * SLICE_BYTES));
+    assert!(pauses.load(Ordering::Relaxed) >= pieces.len());
+    assert_eq!(
+        RangeResponse::decode(&pieces.concat()[..]).expect("whole").kvs,
+        expected
+    );
+}
