@@ -32,6 +32,8 @@ READERS = 50
 # Between the start of one load and that of the other.
 LEAD_S = 1.0
 
+SENT_METRIC = b"etcd_network_client_grpc_sent_bytes_total "
+
 SMALL = ["--key-prefix", "/small/", "--key-space", "1000", "--target", "leader", "--threads", "1"]
 ALL = {"key": base64.b64encode(b"/bench/").decode(), "range_end": base64.b64encode(b"/bench0").decode()}
 # What is asked for, path and body. The delete comes last.
@@ -65,6 +67,11 @@ class Measurement:
             if one["Status"]["leader"] == one["Status"]["header"]["member_id"]:
                 return one["Endpoint"], one["Status"]["raftTerm"]
         raise Failed("there is no leader")
+
+    def sent_mb(self) -> float:
+        """What the leader has sent to clients so far."""
+        with urllib.request.urlopen(self.leader()[0] + "/metrics") as metrics:
+            return next(float(line.split()[1]) for line in metrics if line.startswith(SENT_METRIC)) / 1e6
 
     def small(self, work: str, length_s: float, clients: int) -> dict[str, float]:
         """Latencies of small requests, in milliseconds. They begin when they are due, so a stall counts for all of them."""
@@ -115,16 +122,19 @@ def large_request(url: str, body: dict[str, Any] | None) -> Callable[[], None]:
 
 
 def beside_readers(measurement: Measurement, repetitions: int, length_s: float) -> Iterator[str]:
-    alone, beside = [], []
+    alone, beside, rates = [], [], []
     for _ in range(repetitions):
         alone.append(measurement.p99s(length_s))
         with measurement.readers():
+            began, before = time.monotonic(), measurement.sent_mb()
             beside.append(measurement.p99s(length_s))
+            rates.append((measurement.sent_mb() - before) / (time.monotonic() - began))
         say("p99 alone %s, beside readers %s" % (alone[-1], beside[-1]))
     yield "| p99, ms | alone | beside %d readers of everything | ratio |\n|---|---|---|---|" % READERS
     for work in alone[0]:
         calm, busy = (statistics.median(run[work] for run in runs) for runs in (alone, beside))
         yield "| %s | %.2f | %.2f | %.1f × |" % (work, calm, busy, busy / calm)
+    yield "\nThe readers get %.0f MB/s." % statistics.median(rates)
 
 
 def beside_one_request(measurement: Measurement) -> Iterator[str]:
