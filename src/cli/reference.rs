@@ -113,7 +113,7 @@ the file, that over the default.
 
 `pontoon serve --print-config` shows each value and where it comes from.
 
-The file is TOML, or YAML or JSON as etcd has them:
+The file has lines such as `ETCD_NAME=n1`, or is YAML or JSON as etcd has them, or TOML:
 
 ```toml
 name = \"n1\"

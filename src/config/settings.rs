@@ -525,13 +525,22 @@ pub fn find(name: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(is_it)
 }
 
+/// The prefixes of environment variables.
+pub const PREFIXES: [&str; 2] = ["PONTOON_", "ETCD_"];
+
+/// The name that a variable would have as a flag.
+pub fn name_of_variable(variable: &str) -> Option<String> {
+    let rest = PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))?;
+    Some(rest.to_lowercase().replace('_', "-"))
+}
+
 /// The arguments of `pontoon serve`, added to a command. As Go's flags have it, the last of several wins.
 pub fn arguments(command: Command) -> Command {
     let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     let file = Arg::new("config-file")
         .long("config-file")
         .value_name("FILE")
-        .help("Settings in TOML, or in YAML or JSON as etcd has them");
+        .help("Settings in TOML, in YAML or JSON as etcd has them, or as lines of KEY=value");
     let print = switch("print-config").help("Print each setting and where it came from, and exit");
     let version = switch("version").help("Print the versions, and exit");
     command

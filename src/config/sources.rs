@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::ArgMatches;
 
-use super::settings::{SETTINGS, Setting, Support, find, spellings, suggestion};
+use super::settings::{PREFIXES, SETTINGS, Setting, Support, find, name_of_variable, spellings, suggestion};
 use super::{file, playground};
 use crate::transport::tls::protocol::is_weak;
 
@@ -203,18 +203,14 @@ fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String,
     })
 }
 
-/// The prefixes of environment variables.
-const PREFIXES: [&str; 2] = ["PONTOON_", "ETCD_"];
-
 /// Warnings for environment variables that look like a setting but are none. They omit the values, which may be secret.
 pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String> {
     let unknown = |variable: String| {
-        let rest = PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))?;
-        let name = rest.to_lowercase().replace('_', "-");
+        let name = name_of_variable(&variable)?;
         let is_known = variable == playground::VARIABLE
             || name == "config-file"
             || find(&name).is_some()
-            || is_set_by_platform(rest);
+            || is_set_by_platform(&name);
         (!is_known).then(|| {
             format!(
                 "environment variable {variable}: unknown setting{}",
@@ -226,14 +222,12 @@ pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String>
 }
 
 /// Variables set by Kubernetes for a service named `etcd`, or by images of etcd.
-fn is_set_by_platform(rest: &str) -> bool {
-    rest == "VERSION"
-        || rest == "UNSUPPORTED_ARCH"
-        || rest == "PORT"
-        || rest.starts_with("PORT_")
-        || rest.contains("SERVICE_HOST")
-        || rest.contains("SERVICE_PORT")
-        || rest.contains("_PORT_")
+fn is_set_by_platform(name: &str) -> bool {
+    ["version", "unsupported-arch", "port"].contains(&name)
+        || name.starts_with("port-")
+        || name.contains("service-host")
+        || name.contains("service-port")
+        || name.contains("-port-")
 }
 
 #[cfg(test)]

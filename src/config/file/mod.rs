@@ -1,4 +1,4 @@
-//! The configuration file: TOML, or etcd's format in YAML or JSON.
+//! The configuration file: TOML, etcd's format in YAML or JSON, or lines of `KEY=value`.
 //!
 //! The keys are the names of the flags. etcd's format puts some of them into sections under shorter names, and writes some durations in
 //! nanoseconds. [`SECTIONS`] and [`NANOSECONDS`] list these cases, so that a file for etcd has the same meaning here:
@@ -14,19 +14,39 @@
 //!
 //! A key without a value counts as not set. Unknown keys are errors, while etcd ignores them. Each value keeps its line number for messages.
 //!
-//! Files: [`tree`] parses the formats into one tree.
+//! Files: [`tree`] and [`variables`] parse the formats into one tree.
 
 #[cfg(test)]
 mod tests;
 mod tree;
+mod variables;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use self::tree::{Entry, Form, Node};
+use self::tree::{Entry, Node};
 use super::settings::{find, suggestion};
+
+/// How a file is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Toml,
+    /// etcd's; JSON is a part of YAML.
+    Yaml,
+    Variables,
+}
+
+impl Form {
+    fn parse(self, text: &str) -> Result<Vec<Entry>, String> {
+        match self {
+            Form::Toml => tree::toml_entries(text),
+            Form::Yaml => tree::yaml_entries(text),
+            Form::Variables => variables::entries(text),
+        }
+    }
+}
 
 /// A section of etcd's format: its keys are flags with a prefix, except for some with other names.
 struct Section {
@@ -115,12 +135,13 @@ fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     text.context("its encoding is neither UTF-8 nor UTF-16 with a byte-order mark: save it as UTF-8")
 }
 
-/// Chooses the format by the file extension. Without a known one, TOML is tried first: no YAML file with settings is valid TOML.
+/// Chooses the format by the file extension. Without a known one, TOML is tried before YAML: no YAML file with settings is valid TOML.
 fn parse(path: &Path, text: &str) -> anyhow::Result<(Form, Vec<Entry>)> {
     let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
     let form = match extension.to_str() {
         Some("toml") => Form::Toml,
         Some("yaml" | "yml" | "json") => Form::Yaml,
+        _ if variables::is_recognized(text) => Form::Variables,
         _ => match (Form::Toml.parse(text), Form::Yaml.parse(text)) {
             (Ok(entries), _) => return Ok((Form::Toml, entries)),
             (_, Ok(entries)) => return Ok((Form::Yaml, entries)),

@@ -302,6 +302,7 @@ fn files_are_read_in_the_encodings_of_editors() {
 fn damaged_files_are_refused() {
     let samples = [
         SAMPLE,
+        "# a\nexport ETCD_NAME=\"n1\" # b\nPONTOON_CORS='*'\nETCD_AUTO_TLS=yes\n",
         "name = \"n1\"\nlisten-client-urls = [\"http://a:1\", 'http://b:1']\nheartbeat-interval = \"100ms\"\n",
         "{\"name\": \"n1\", \"client-transport-security\": {\"cert-file\": \"a\", \"auto-tls\": true}}",
     ];
@@ -311,4 +312,32 @@ fn damaged_files_are_refused() {
             let _ = super::parse(std::path::Path::new(name), &text);
         }
     });
+}
+
+#[test]
+fn lines_of_variables_are_read_however_they_were_typed() {
+    for text in [
+        "ETCD_NAME=n#1\nPONTOON_ENABLE_WEB_PAGE=false\n",
+        "\u{feff}#[Member]\r\n\r\nETCD_NAME=\"n#1\"\r\nETCD_ENABLE_WEB_PAGE='False' # off\r\n",
+        "export ETCD_NAME = n#1 \t# ours\r\tETCD_ENABLE_WEB_PAGE=no\rETCD_SNAPSHOT_COUNT= # as usual",
+    ] {
+        let config = config("etcd.conf", text);
+        assert_eq!((&config.name[..], config.http.page), ("n#1", false), "{text:?}");
+    }
+}
+
+#[test]
+fn a_wrong_line_of_variables_is_named_with_its_cause() {
+    for (line, cause) in [
+        ("ETCD_NAME", "line 2: expected KEY=value"),
+        ("NAME=a", "line 2: a key begins with"),
+        ("ETCD_NAME=\"a", "line 2: the quote is not closed"),
+        ("ETCD_NAME='a',", "line 2: text follows"),
+        ("ETCD_NAME=$HOSTNAME", "line 2: $ and \\ are not replaced"),
+        ("ETCD_NAMES=a", ":2: unknown setting"),
+        ("PONTOON_CORS=a", ":2: \"cors\" is set already"),
+    ] {
+        let refusal = refusal("a.env", &format!("ETCD_CORS='$'\n{line}\n"));
+        assert!(refusal.contains(cause), "{refusal}");
+    }
 }

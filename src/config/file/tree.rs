@@ -3,15 +3,6 @@
 use saphyr::{LoadableYamlNode, MarkedYaml, Scalar, YamlData};
 use toml::de::{DeTable, DeValue};
 
-/// How a file is written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
-    /// TOML.
-    Toml,
-    /// etcd's; JSON is a part of YAML.
-    Yaml,
-}
-
 /// A value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Node {
@@ -35,17 +26,8 @@ pub struct Entry {
     pub node: Node,
 }
 
-impl Form {
-    /// The keys of a file; or what is wrong with it, and in which line.
-    pub fn parse(self, text: &str) -> Result<Vec<Entry>, String> {
-        match self {
-            Form::Toml => toml_entries(text),
-            Form::Yaml => yaml_entries(text),
-        }
-    }
-}
-
-fn toml_entries(text: &str) -> Result<Vec<Entry>, String> {
+/// The keys of a file; or what is wrong with it, and in which line.
+pub fn toml_entries(text: &str) -> Result<Vec<Entry>, String> {
     let table = DeTable::parse(text).map_err(|error| error.to_string())?;
     Ok(toml_table(text, table.get_ref()))
 }
@@ -80,7 +62,8 @@ fn toml_node(text: &str, value: &DeValue<'_>) -> Node {
     }
 }
 
-fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
+/// The same of YAML.
+pub fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
     let documents = MarkedYaml::load_from_str(text)
         .map_err(|error| format!("line {}: {}", error.marker().line(), error.info()))?;
     let expected = "expected settings, such as `name: n1`";
