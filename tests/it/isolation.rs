@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use pontoon::pb::etcdserverpb::range_request::SortTarget;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
 use pontoon::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest, TxnRequest};
@@ -140,7 +141,7 @@ async fn a_few_very_large_values_come_whole_through_every_door() {
 async fn a_long_read_ends_however_often_roles_change_meanwhile() {
     let cluster = Cluster::start(1).await;
     let (mut client, url) = (cluster.client(0), &cluster.members[0].client_url);
-    fill(&client, 20_000).await;
+    fill(&client, 40_000).await;
     let change = async {
         for name in 0..u64::MAX {
             let added = http::post(url, "/v3/auth/role/add", &format!(r#"{{"name":"{name}"}}"#)).await;
@@ -149,7 +150,11 @@ async fn a_long_read_ends_however_often_roles_change_meanwhile() {
     };
     let read = async {
         for _ in 0..5 {
-            client.call(Request::Range(everything())).await.expect("read");
+            let slow = RangeRequest {
+                sort_target: SortTarget::Value.into(),
+                ..everything()
+            };
+            client.call(Request::Range(slow)).await.expect("read");
         }
     };
     tokio::select! {
