@@ -15,6 +15,8 @@ mod permit;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
+
 use bytes::Bytes;
 use prost::Message;
 
@@ -46,7 +48,7 @@ const INITIAL_REVISION: u64 = 1;
 type ByName<T> = rpds::RedBlackTreeMapSync<String, T>;
 
 /// Users, roles, and whether access control is enabled. Immutable once shared.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Auth {
     enabled: bool,
     revision: u64,
@@ -62,6 +64,19 @@ struct MergedPermissions {
     everything: bool,
     read: Intervals,
     write: Intervals,
+}
+
+/// The same for the same contents. The maps would print their shape, which depends on the order of changes.
+impl fmt::Debug for Auth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Auth")
+            .field("enabled", &self.enabled)
+            .field("revision", &self.revision)
+            .field("users", &Vec::from_iter(&self.users))
+            .field("roles", &Vec::from_iter(&self.roles))
+            .field("merged", &Vec::from_iter(&self.merged))
+            .finish()
+    }
 }
 
 impl Default for Auth {
