@@ -294,3 +294,12 @@ async fn next_change_ignores_earlier_changes() {
         "nothing changes on an idle leader"
     );
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_raft_that_has_stopped_reports_no_changes() {
+    let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
+    let raft = &cluster.members[0].raft;
+    raft.shutdown().await.expect("it stops");
+    let changed = next_change(raft.server_metrics());
+    assert!(changed.now_or_never().is_none(), "who retries would spin");
+}

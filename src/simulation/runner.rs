@@ -24,11 +24,13 @@ use super::world::World;
 use crate::known_faults::{KnownFault, put_back};
 
 /// Seeds that failed once, each with what it found. They run every time.
-const FAILED: [u64; 2] = [
+const FAILED: [u64; 3] = [
     // A member that had been cut off was sent nothing but entries that were purged.
     2_886_188_303,
     // A snapshot that came a second time took the files of the first one with it.
     8115,
+    // A member that was stopping retried a change of members without a pause.
+    1_335_941_990,
 ];
 /// How long seeds are tried if nothing is set.
 const DEFAULT_SECONDS: u64 = 10;

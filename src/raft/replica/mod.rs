@@ -460,10 +460,11 @@ impl Replica {
     }
 }
 
-/// Waits for the next change of a watched value. A new receiver has seen no value yet, so it would report an
-/// old change at once, and a caller in a loop would never sleep.
+/// Waits for the next change of a watched value. Callers wait in loops, which would never sleep if this returned at
+/// once: for an old change, which a new receiver has not seen, or because Raft has stopped.
 pub(super) async fn next_change<T: Send + Sync>(mut watched: WatchReceiverOf<Types, T>) {
     drop(watched.borrow_and_update());
-    // An error means that Raft has stopped, which is a change too.
-    let _ = watched.changed().await;
+    if watched.changed().await.is_err() {
+        std::future::pending().await
+    }
 }
