@@ -122,14 +122,17 @@ const TIMER: Duration = Duration::from_millis(17_500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_starts_again_does_not_wait_for_its_timers() {
-    for size in [1, 3] {
+    for (size, starts) in [(1, 1), (3, 8)] {
         let mut cluster = Cluster::start_with(size, &SLOW_TIMERS).await;
         put_somewhere(&cluster, "before", "1").await;
-        (0..size).for_each(|member| cluster.kill(member));
-        (0..size).for_each(|member| cluster.spawn(member));
-        let gap = put_somewhere(&cluster, "after", "2").await;
-        println!("{size} started again: the next write was acknowledged after {gap:?}");
-        assert!(gap < TIMER, "{size} members: the gap was {gap:?}");
+        // Only in some starts do two members campaign at once.
+        for _ in 0..starts {
+            (0..size).for_each(|member| cluster.kill(member));
+            (0..size).for_each(|member| cluster.spawn(member));
+            let gap = put_somewhere(&cluster, "after", "2").await;
+            println!("{size} started again: the next write was acknowledged after {gap:?}");
+            assert!(gap < TIMER, "{size} members: the gap was {gap:?}");
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 //! | | |
 //! |---|---|
 //! | [`Replica::leader`] | the leader by the vote: whom to send a request to |
-//! | [`Replica::knows_leader`] | this member leads, or a leader contacted it within an election timeout |
+//! | [`Replica::knows_leader`] | this member leads, or follows a leader that contacted it within an election timeout |
 //! | [`Replica::has_quorum_contact`] | the same, but a leader must have heard from a majority too |
 //!
 //! [`observer`] watches the last of them: for the journal, and for streams that end when there is no leader for long.
@@ -82,7 +82,7 @@ impl Replica {
             .term
     }
 
-    /// Waits for the next change of leader, term, role or membership.
+    /// Waits for the next change of leader, term, role or membership. None comes once Raft has stopped.
     pub async fn wait_raft_change(&self) {
         next_change(self.inner.raft.server_metrics()).await;
     }
@@ -106,12 +106,14 @@ impl Replica {
         last_leader_contact.map(|at| at.elapsed())
     }
 
-    /// Whether a leader contacted this member within an election timeout, or this member leads, be it cut
-    /// off. Cheap, as other members ask at every read.
+    /// Whether this member leads, be it cut off, or a leader contacted it within an election timeout and it has
+    /// voted for no candidate since. Cheap, as other members ask at every read.
     pub fn knows_leader(&self) -> bool {
-        self.since_leader_contact()
-            .is_some_and(|ago| ago < self.inner.timing.election)
-            || self.is_leader()
+        let is_recent = |ago| ago < self.inner.timing.election;
+        self.leader_id().is_some_and(|leader| {
+            leader.node_id == self.inner.identity.member_id()
+                || self.since_leader_contact().is_some_and(is_recent)
+        })
     }
 
     /// Whether this member heard from its leader within an election timeout, or leads and heard from a

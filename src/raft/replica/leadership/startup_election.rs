@@ -10,12 +10,15 @@
 //! m3  ···starts··················                   (not up yet)
 //! ```
 //!
-//! **It disturbs no running cluster.** A member that knows a leader says so, and then nothing happens. And
+//! **It disturbs no running cluster.** A member that knows a leader says so, and does not count. And
 //! the campaign begins with a pre-vote, which voters refuse while they hear from a leader (Raft thesis §9.6).
 //!
 //! **Members often start together,** and simultaneous candidates split the votes. So each one pauses before
 //! it campaigns, for a random part of the heartbeat interval, which is about one message delay in the slowest
-//! networks.
+//! networks. Who has voted meanwhile gives that candidate time to win.
+//!
+//! **Two may campaign all the same,** and the later one's vote deposes the winner. The winner has appended an entry by
+//! then, so that the other one can't win. So a leader stays ready to campaign again until all voters follow it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,34 +30,53 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 
 use crate::pb::pontoon::peer::ConfirmVoteRequest;
-use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::read_index::is_quorum;
 use crate::raft::replica::Replica;
+use crate::raft::{Node, Vote};
 
 /// Between two polls of the other members.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs until a leader is known, or until openraft's timer takes over.
+/// Runs until the election is settled, or until openraft's timer takes over.
 pub async fn run(replica: Replica) {
     let _ = timeout(replica.timing().election, campaign_if_leaderless(&replica)).await;
 }
 
 async fn campaign_if_leaderless(replica: &Replica) {
     let heartbeat = replica.timing().heartbeat;
-    // A leader that no majority has followed yet may still lose to another candidate.
-    while !replica.has_quorum_contact() {
-        if !is_leaderless(replica).await {
+    let mut last_vote = current_vote(replica);
+    while !is_settled(replica) {
+        if !is_leaderless_follower(replica) || !is_leaderless(replica).await {
             sleep(POLL_INTERVAL).await;
             continue;
         }
         sleep(heartbeat.mul_f64(rand::random())).await;
-        if is_leaderless_follower(replica) {
+        let vote = current_vote(replica);
+        if vote == last_vote && is_leaderless_follower(replica) {
             tracing::debug!("a majority is up and knows no leader: campaigning");
             // An error means that Raft has stopped.
             let _ = replica.raft().trigger().elect(true).await;
         }
+        last_vote = vote;
         sleep(heartbeat).await;
+    }
+}
+
+/// Includes a vote that is still on its way to the disk.
+fn current_vote(replica: &Replica) -> Option<Vote> {
+    replica.vote().ok().flatten()
+}
+
+/// Whether this member follows a leader, or leads and all voters have taken its entries.
+fn is_settled(replica: &Replica) -> bool {
+    match replica.leader_id() {
+        None => false,
+        Some(leader) if leader.node_id != replica.identity().member_id() => replica.knows_leader(),
+        Some(_) => {
+            let status = replica.membership_status();
+            status.voters.iter().all(|id| status.matched.contains_key(id))
+        }
     }
 }
 
@@ -81,8 +103,8 @@ async fn is_leaderless(replica: &Replica) -> bool {
     while !is_quorum(&voters, &up) {
         match requests.next().await {
             Some((id, Some(false))) => drop(up.insert(id)),
-            Some((_, None)) => {}
-            Some((_, Some(true))) | None => return false,
+            Some((_, Some(true) | None)) => {}
+            None => return false,
         }
     }
     true
