@@ -36,11 +36,14 @@ SENT_METRIC = b"etcd_network_client_grpc_sent_bytes_total "
 
 SMALL = ["--key-prefix", "/small/", "--key-space", "1000", "--target", "leader", "--threads", "1"]
 ALL = {"key": base64.b64encode(b"/bench/").decode(), "range_end": base64.b64encode(b"/bench0").decode()}
+PUT_A, PUT_B = ({"request_put": {"key": key}} for key in ("YQ==", "Yg=="))
+NESTED = {"request_txn": {"success": [{"request_range": ALL}]}}
 # What is asked for, path and body. The delete comes last.
 LARGE: list[tuple[str, str, dict[str, Any] | None]] = [
     ("range as JSON", "/v3/kv/range", ALL),
     ("range as lines", "/kv//bench/?prefix", None),
-    ("transaction with a put and a range", "/v3/kv/txn", {"success": [{"request_put": {"key": "YQ=="}}, {"request_range": ALL}]}),
+    ("transaction with a put and a range", "/v3/kv/txn", {"success": [PUT_A, {"request_range": ALL}]}),
+    ("transaction with a nested range between two puts", "/v3/kv/txn", {"success": [PUT_A, NESTED, PUT_B]}),
     ("delete", "/v3/kv/deleterange", ALL),
 ]
 

@@ -49,10 +49,7 @@ impl View {
     pub fn changes(&self, from: i64, enough: usize) -> Result<Changes> {
         let mut versions: Vec<Version> = Vec::new();
         let mut bytes = 0;
-        let mut after = Revision {
-            main: from.max(1) - 1,
-            sub: u32::MAX,
-        };
+        let mut after = Revision::end_of(from.max(1) - 1);
         let mut last = self.revision;
         while let Some(more) = self.versions_after(after)? {
             after = more.last().map_or(after, |version| version.revision);
@@ -85,10 +82,7 @@ impl View {
 
     /// Some of the versions after `after`, in order; none if there are no more.
     fn versions_after(&self, mut after: Revision) -> Result<Option<Vec<Version>>> {
-        let end = Revision {
-            main: self.revision,
-            sub: u32::MAX,
-        };
+        let end = Revision::end_of(self.revision);
         loop {
             let evicted = {
                 let inner = self.store.read();

@@ -121,6 +121,17 @@ impl Default for Options {
     }
 }
 
+/// Bytes that the caches hold; [`Options`] has their bounds.
+#[derive(Debug, Clone, Copy)]
+pub struct CacheUsage {
+    /// The newest versions, with those that are not persisted yet.
+    pub recent: usize,
+    /// Older versions that were read.
+    pub pairs: usize,
+    /// Encoded segments of long ranges.
+    pub ranges: usize,
+}
+
 /// All versions of all keys, and the unversioned records.
 pub struct Store {
     inner: RwLock<Inner>,
@@ -228,7 +239,7 @@ impl Inner {
 
     fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
         if let Some(key) = range.single_key() {
-            return self.find_one(key, main, visit);
+            return self.find_one(key, Revision::end_of(main), visit);
         }
         let Some(bounds) = range.bounds() else { return };
         for (key, versions) in self.index.range(bounds) {
@@ -238,8 +249,8 @@ impl Inner {
         }
     }
 
-    fn find_one(&self, key: &Bytes, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
-        if let Some(meta) = self.index.get(key).and_then(|versions| versions.at(main)) {
+    fn find_one(&self, key: &Bytes, upto: Revision, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
+        if let Some(meta) = self.index.get(key).and_then(|versions| versions.upto(upto)) {
             visit(SplitKey::whole(key), &meta);
         }
     }
@@ -326,6 +337,19 @@ impl Store {
     /// Bytes of versions that are only in memory.
     pub fn unsaved_bytes(&self) -> usize {
         self.read().unsaved_bytes
+    }
+
+    /// How full the caches are.
+    pub fn cache_usage(&self) -> CacheUsage {
+        // One lock at a time.
+        let recent = self.read().recent.bytes();
+        let pairs = self.cache().bytes();
+        let ranges = self.encoded_ranges().bytes();
+        CacheUsage {
+            recent,
+            pairs,
+            ranges,
+        }
     }
 
     /// Bytes of the engine on disk.

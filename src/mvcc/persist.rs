@@ -95,10 +95,7 @@ impl Persister {
     /// Packs the versions up to a published revision into blocks, directly from memory. The lock is held for a limited
     /// number of versions at a time: only this thread removes versions that are not persisted.
     fn pack(&self, revision: i64, batch: &mut Batch) -> Packed {
-        let until = Revision {
-            main: revision,
-            sub: u32::MAX,
-        };
+        let until = Revision::end_of(revision);
         let (mut builder, mut packed) = (BlockBuilder::default(), Packed::default());
         loop {
             let inner = self.store.read();

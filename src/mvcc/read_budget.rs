@@ -1,6 +1,6 @@
 //! What one read may take, and the slices that it is made in.
 //!
-//! The index does not know how large values are. So a read begins with one pair, and each slice tells how many pairs the
+//! The index does not know how large values are. So a read begins with one pair, and each slice decides how many pairs the
 //! next one may have. Between two slices no lock is held: there a read can pause, or give up.
 
 use std::sync::Arc;

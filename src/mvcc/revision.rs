@@ -10,6 +10,11 @@ pub struct Revision {
 }
 
 impl Revision {
+    /// The position behind all changes of a main revision.
+    pub const fn end_of(main: i64) -> Revision {
+        Revision { main, sub: u32::MAX }
+    }
+
     /// A hash whose upper bits are distributed evenly even for consecutive revisions (2^64 divided by the golden ratio:
     /// Knuth, The Art of Computer Programming, 6.4).
     pub(super) fn fibonacci_hash(self) -> u64 {

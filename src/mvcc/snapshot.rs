@@ -75,10 +75,7 @@ impl Store {
         let view = self.view();
         let inner = self.read();
         let published = inner.published.clone();
-        let until = Revision {
-            main: view.revision,
-            sub: u32::MAX,
-        };
+        let until = Revision::end_of(view.revision);
         let unsaved = inner.recent.range(inner.saved, until).cloned().collect();
         let records = inner
             .records

@@ -35,6 +35,7 @@ impl Store {
             store: self.clone(),
             revision: inner.published.revision,
             compacted: inner.published.compacted,
+            upto: Revision::end_of(i64::MAX),
             budget: ReadBudget::default(),
             loaded_bytes: AtomicU64::new(0),
         }
@@ -50,6 +51,8 @@ pub struct View {
     pub(super) store: Arc<Store>,
     pub(super) revision: i64,
     pub(super) compacted: i64,
+    /// `find` sees no later change.
+    upto: Revision,
     budget: ReadBudget,
     loaded_bytes: AtomicU64,
 }
@@ -84,8 +87,9 @@ impl Versions for View {
     /// In slices, so that the writer is never blocked for long. What is written between two slices is newer than the
     /// view.
     fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
+        let upto = self.upto.min(Revision::end_of(main));
         if let Some(key) = range.single_key() {
-            return self.store.read().find_one(key, main, visit);
+            return self.store.read().find_one(key, upto, visit);
         }
         let mut rest = range.clone();
         loop {
@@ -94,7 +98,7 @@ impl Versions for View {
             let mut visited = 0;
             let mut last = None;
             for (key, versions) in inner.index.range(bounds).take(KEYS_PER_LOCK) {
-                if let Some(meta) = versions.at(main) {
+                if let Some(meta) = versions.upto(upto) {
                     visit(key, &meta);
                 }
                 visited += 1;
@@ -141,6 +145,14 @@ impl View {
         self
     }
 
+    /// A view whose ranges see the store right after one change, if this one has all versions for that.
+    pub fn upto(mut self, change: Revision) -> Option<View> {
+        self.upto = change;
+        // Compacting a revision keeps the state at its end, and none in its middle.
+        let retained = Revision::end_of(self.compacted)..=Revision::end_of(self.revision);
+        retained.contains(&change).then_some(self)
+    }
+
     pub(super) fn is_bulk(&self) -> bool {
         self.budget.pause.is_some()
     }
@@ -168,6 +180,7 @@ impl View {
             store: self.store.clone(),
             revision: self.store.published_revision(),
             compacted: self.compacted,
+            upto: Revision::end_of(i64::MAX),
             budget: ReadBudget::default(),
             loaded_bytes: AtomicU64::new(0),
         }

@@ -68,7 +68,7 @@ use crate::pb::pontoon::command::Command;
 use crate::storage::{self, Engine, ValuePointer};
 
 pub use crate::mvcc::{
-    Changes, DefragResult, GcPace, Options, Persister, ReadBudget, SLICE_BYTES, SnapshotRecord,
+    Changes, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES, SnapshotRecord,
     SnapshotSource, View, snapshot_records, with_raft_meta,
 };
 

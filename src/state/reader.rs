@@ -16,7 +16,7 @@ use super::range::read_size::{self, ReadSize};
 use super::range::{EncodedRange, ReadError};
 use super::{alarm, cluster, feature_level, lease, range, txn};
 use crate::error::Error;
-use crate::mvcc::{GcPace, ReadBudget, Store, Versions, View};
+use crate::mvcc::{CacheUsage, GcPace, ReadBudget, Revision, Store, Versions, View};
 use crate::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use crate::pb::pontoon::command::MemberRecord;
 use crate::pb::pontoon::command::command::Op;
@@ -78,14 +78,17 @@ impl Reader {
         Ok(response)
     }
 
-    /// The same at any revision since `pinned` was taken, even if it has been compacted. The response has no header.
-    pub fn pinned_range(&self, pinned: &View, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
-        let view = Some(pinned.extended()).filter(|view| view.revision() >= request.revision);
-        // Or else a snapshot has replaced that store.
-        let view = view
-            .unwrap_or_else(|| self.view())
-            .with_budget(self.budget.clone());
-        Ok(range::range(&view, request, range::revision_of(request, &view)?)?)
+    /// The same right after a change, even if that was compacted since `pinned` was taken. The response has no header.
+    pub fn pinned_range(
+        &self,
+        pinned: &View,
+        request: &RangeRequest,
+        upto: Revision,
+    ) -> Result<RangeResponse, ReadError> {
+        // A snapshot may have replaced the pinned store.
+        let view = pinned.extended().upto(upto).or_else(|| self.view().upto(upto));
+        let view = view.ok_or(Error::Compacted)?.with_budget(self.budget.clone());
+        Ok(range::range(&view, request, upto.main)?)
     }
 
     /// A range in encoded form, with its pairs appended to `kvs`; also returns the revision for the header.
@@ -231,12 +234,17 @@ impl Reader {
         self.current.load().has_garbage()
     }
 
+    /// How full the store's caches are.
+    pub fn cache_usage(&self) -> CacheUsage {
+        self.current.load().cache_usage()
+    }
+
     /// Number of open views.
     pub fn open_views(&self) -> usize {
         self.current.load().open_views()
     }
 
-    /// Keys in the index: existing ones, and deleted ones that are not collected yet.
+    /// How many keys exist.
     pub fn key_count(&self) -> usize {
         self.current.load().key_count()
     }

@@ -7,7 +7,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use pontoon::pb::etcdserverpb::range_request::SortTarget;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
-use pontoon::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest, RangeRequest, TxnRequest};
+use pontoon::pb::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
@@ -178,26 +180,48 @@ async fn bulk_ranges_of_a_transaction_see_the_writes_before_them_and_no_others()
         }))
     };
     let put = |key: &[u8]| op(Op::RequestPut(put_request(key, b"")));
+    let delete = op(Op::RequestDeleteRange(DeleteRangeRequest {
+        key: "a".into(),
+        ..DeleteRangeRequest::default()
+    }));
+    let nested = op(Op::RequestTxn(TxnRequest {
+        success: vec![delete, all(0), put(b"c")],
+        ..TxnRequest::default()
+    }));
     let txn = TxnRequest {
-        success: vec![all(0), put(b"b"), all(0), put(b"c"), all(0), all(earlier)],
+        success: vec![
+            all(0),
+            put(b"b"),
+            all(0),
+            nested,
+            all(0),
+            put(b"d"),
+            all(0),
+            all(earlier),
+        ],
         failure: vec![all(1)],
         ..TxnRequest::default()
     };
     let Ok(Response::Txn(response)) = client.call(Request::Txn(txn)).await else {
         panic!("the transaction is answered");
     };
-    let ranges = response.responses.into_iter().filter_map(|op| match op.response {
-        Some(OpAnswer::ResponseRange(range)) => Some(range),
-        _ => None,
-    });
-    let new_keys = ranges.map(|range| {
+    let new_keys = ranges_of(response).into_iter().map(|range| {
         assert_eq!((range.count, range.more), (range.kvs.len() as i64, false));
         range.kvs[STORED..]
             .iter()
             .map(|pair| char::from(pair.key[0]))
             .collect::<String>()
     });
-    assert_eq!(new_keys.collect::<Vec<_>>(), ["a", "ab", "abc", ""]);
+    assert_eq!(new_keys.collect::<Vec<_>>(), ["a", "ab", "b", "bc", "bcd", ""]);
+}
+
+fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {
+    let ranges = txn.responses.into_iter().flat_map(|op| match op.response {
+        Some(OpAnswer::ResponseRange(range)) => vec![range],
+        Some(OpAnswer::ResponseTxn(nested)) => ranges_of(nested),
+        _ => Vec::new(),
+    });
+    ranges.collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

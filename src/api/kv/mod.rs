@@ -3,8 +3,8 @@
 //! Writes are proposed to Raft. Reads wait for the read barrier, unless they are serializable, and then read a view of the local store. Reads
 //! that may take long run apart from small requests ([`LongWork`](crate::server::runtimes::LongWork)).
 //!
-//! [`range`] is the fast path of the most frequent method, [`range_stream`] is RangeStream, and [`deferred_ranges`] keeps bulk
-//! reads out of transactions that write. [`bulk_response`] sends what is very large.
+//! [`range`] is the fast path of the most frequent method, [`range_stream`] is RangeStream, and [`deferred_ranges`] keeps
+//! ranges out of transactions that write. [`bulk_response`] sends what is very large.
 
 pub mod bulk_response;
 pub mod deferred_ranges;
@@ -167,18 +167,14 @@ impl Api {
     async fn write_txn(&self, who: &Credentials, mut request: TxnRequest) -> Result<TxnResponse, Status> {
         let deferred = DeferredRanges::take(self.server.reader(), &mut request);
         let reply = self.server.propose_as(who, Op::Txn(request)).await;
-        let reply::Response::Txn(response) = reply.map_err(status)? else {
+        let reply::Response::Txn(mut response) = reply.map_err(status)? else {
             return Err(unexpected());
         };
-        let Some(deferred) = deferred else {
-            return Ok(response);
-        };
-        let budget = self.server.long_work().budget(ReadSize::Bulk);
-        let reader = self.server.reader().with_budget(budget);
-        let read = async move { deferred.read(&reader, response) };
-        let read = self.server.long_work().read(ReadSize::Bulk, read).await;
-        read.map_err(status)?
-            .map_err(|error| read_error(&self.server, error))
+        if let Some(deferred) = deferred {
+            let read = deferred.read(&self.server, &mut response).await;
+            read.map_err(|error| read_error(&self.server, error))?;
+        }
+        Ok(response)
     }
 
     async fn wait_reclaimed(&self, revision: i64) {

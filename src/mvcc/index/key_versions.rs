@@ -174,10 +174,15 @@ impl KeyVersions {
 
     /// The version visible at a main revision; none if the key did not exist then.
     pub fn at(&self, main: i64) -> Option<VersionMeta> {
+        self.upto(Revision::end_of(main))
+    }
+
+    /// The same right after one change, which may be in the middle of a transaction.
+    pub fn upto(&self, change: Revision) -> Option<VersionMeta> {
         self.with_versions(|versions| {
             let newer = match versions.last() {
-                Some(last) if last.revision.main <= main => versions.len(),
-                _ => versions.partition_point(|meta| meta.revision.main <= main),
+                Some(last) if last.revision <= change => versions.len(),
+                _ => versions.partition_point(|meta| meta.revision <= change),
             };
             versions[..newer]
                 .last()

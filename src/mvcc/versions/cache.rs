@@ -84,6 +84,11 @@ impl<T> ClockCache<T> {
         }
     }
 
+    /// Bytes of all items.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The first slot of a revision's set.
     fn set(&self, revision: Revision) -> usize {
         let sets = self.slots.len() / WAYS;

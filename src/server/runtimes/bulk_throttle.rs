@@ -100,7 +100,7 @@ impl BulkThrottle {
     }
 }
 
-/// Runs a slice, and tells how much time of a core it took.
+/// Runs a slice, and returns how much time of a core it took.
 pub fn timed<T>(slice: impl FnOnce() -> T) -> (T, Duration) {
     let before = thread_cpu_time();
     (slice(), thread_cpu_time().saturating_sub(before))

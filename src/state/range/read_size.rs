@@ -1,7 +1,7 @@
 //! How long a read will take, estimated from the index before it begins. The server runs reads of each size apart, so
 //! that none waits behind a larger one.
 //!
-//! The index does not tell how large values are. A read that meets more bytes than its size allows gives up, and is made
+//! The index does not know how large values are. A read that meets more bytes than its size allows gives up, and is made
 //! again as one of the next size.
 
 use super::chunks::is_in_key_order;

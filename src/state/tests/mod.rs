@@ -12,7 +12,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    EntryPosition, FIRST_LEVEL, Lease, LeaseChange, Options, Persister, ReadError, ReadSize, Reader, State,
+    EntryPosition, FIRST_LEVEL, Lease, LeaseChange, Options, Persister, ReadError, ReadSize, Reader,
+    Revision, State,
 };
 use crate::error::Error;
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;

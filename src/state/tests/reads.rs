@@ -31,10 +31,14 @@ fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
         ..RangeRequest::default()
     };
     assert!(reader.range(&request).is_err());
+    let read = |pinned, upto| reader.pinned_range(pinned, &request, upto);
     assert_eq!(
-        reader.pinned_range(&pinned, &request).expect("retained").kvs[0].value,
+        read(&pinned, Revision::end_of(2)).expect("retained").kvs[0].value,
         "2"
     );
+    let too_late = reader.view();
+    assert!(read(&too_late, Revision::end_of(4)).is_ok());
+    assert!(read(&too_late, Revision { main: 4, sub: 0 }).is_err());
 }
 
 #[test]
