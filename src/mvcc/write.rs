@@ -75,6 +75,7 @@ impl Write<'_> {
             deleted.push((revision, key.to_bytes(), before.lease));
         }
         let count = deleted.len() as i64;
+        self.inner.live_keys -= deleted.len();
         self.inner.recent.reserve(deleted.len());
         for (revision, key, lease) in deleted {
             let version = Version {

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use pontoon::pb::etcdserverpb::cluster_client::ClusterClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::{
-    CompactionRequest, DefragmentRequest, HashKvRequest, HashRequest, MemberRemoveRequest, SnapshotRequest,
+    CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, HashRequest,
+    MemberRemoveRequest, SnapshotRequest,
 };
 
 use crate::support::cluster::{Cluster, PATIENCE};
@@ -389,6 +390,39 @@ async fn leases_are_counted_where_they_end() {
     }
     let follower = page(&cluster, (leader + 1) % 3).await;
     assert_eq!(follower["etcd_debugging_server_lease_expired_total"] as u64, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_keys_are_not_counted() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0);
+    for key in ["a", "b", "c"] {
+        client.put(key, "").await.expect("a put");
+    }
+    let delete = DeleteRangeRequest {
+        key: "a".into(),
+        range_end: "c".into(),
+        prev_kv: false,
+    };
+    client.call(Request::Delete(delete)).await.expect("deleted");
+    client.put("a", "again").await.expect("a put");
+    assert_eq!(
+        page(&cluster, 0).await["etcd_debugging_mvcc_keys_total"] as u64,
+        2
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn caches_show_how_full_they_are() {
+    let cluster = Cluster::start(1).await;
+    cluster
+        .client(0)
+        .put("key", &"v".repeat(100_000))
+        .await
+        .expect("a put");
+    let page = page(&cluster, 0).await;
+    let copies = |cache| page[&format!("pontoon_cache_bytes{{cache=\"{cache}\"}}")] as u64 / 100_000;
+    assert_eq!(["log", "recent", "pairs", "ranges"].map(copies), [1, 1, 0, 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

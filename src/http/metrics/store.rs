@@ -1,4 +1,4 @@
-//! The applied state: sizes, revisions, alarms, watches and leases.
+//! The applied state: sizes, revisions, caches, alarms, watches and leases.
 
 use super::text::MetricsText;
 use crate::metrics::Metrics;
@@ -8,6 +8,7 @@ use crate::server::Server;
 /// Writes these metrics.
 pub fn write(page: &mut MetricsText, server: &Server) {
     sizes(page, server);
+    caches(page, server);
     alarms(page, server);
     watches(page, server);
     leases(page, server.metrics());
@@ -72,6 +73,20 @@ fn sizes(page: &mut MetricsText, server: &Server) {
         "Versions of keys that were reclaimed after a compaction.",
         server.metrics().versions_reclaimed.get(),
     );
+}
+
+fn caches(page: &mut MetricsText, server: &Server) {
+    let name = "pontoon_cache_bytes";
+    page.head("gauge", name, "Bytes that a cache holds.");
+    let store = server.reader().cache_usage();
+    for (cache, bytes) in [
+        ("log", server.replica().cached_log_bytes()),
+        ("recent", store.recent),
+        ("pairs", store.pairs),
+        ("ranges", store.ranges),
+    ] {
+        page.sample(name, &[("cache", cache)], bytes);
+    }
 }
 
 fn alarms(page: &mut MetricsText, server: &Server) {

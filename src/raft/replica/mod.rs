@@ -315,6 +315,11 @@ impl Replica {
         &self.inner.log
     }
 
+    /// Bytes of the log's entries that are in memory.
+    pub fn cached_log_bytes(&self) -> usize {
+        self.inner.wal.cached_bytes()
+    }
+
     /// Reads the applied state.
     pub fn reader(&self) -> &Reader {
         &self.inner.reader

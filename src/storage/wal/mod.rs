@@ -289,6 +289,11 @@ impl Wal {
         self.shared.lock().entry_bytes()
     }
 
+    /// Bytes of the entries that are in memory.
+    pub fn cached_bytes(&self) -> usize {
+        self.shared.lock().cached_bytes
+    }
+
     pub fn bytes_written(&self) -> u64 {
         self.shared.lock().bytes_written
     }
