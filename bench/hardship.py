@@ -117,8 +117,9 @@ def works(length_s: float) -> dict[str, list[str]]:
 class Hardship:
     """All of it, for one cluster."""
 
-    def __init__(self, client: Any, cluster: Any, backup: Path) -> None:
-        self.client, self.cluster, self.backup = client, cluster, backup
+    def __init__(self, client: Any, cluster: Any, backup: Path, victims: int) -> None:
+        """`victims`: how many members take turns in being killed. Only the others live long enough to show a leak."""
+        self.client, self.cluster, self.backup, self.victims = client, cluster, backup, victims
         self.windows = 0
         self.victim: int | None = None
         self.killed_leader = False
@@ -134,9 +135,8 @@ class Hardship:
     def begin(self, length_s: float) -> None:
         """A window begins, with the other work."""
         self.windows += 1
-        members = len(self.cluster.processes)
         is_calm = self.windows % KILL_EVERY != 0
-        self.victim = None if is_calm else self.windows // KILL_EVERY % members
+        self.victim = None if is_calm else self.windows // KILL_EVERY % self.victims
         self.killed_leader = False
         self.term = self.term or self.current_term()
         for name, arguments in works(length_s).items():
