@@ -42,6 +42,7 @@ mod permissions;
 mod playground;
 mod range_stream;
 mod readme;
+mod rebuild;
 mod recovery;
 mod served;
 mod store_counts;

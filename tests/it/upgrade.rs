@@ -28,7 +28,7 @@ use crate::support::workload::Workload;
 /// The revision of both fixtures.
 const REVISION: i64 = 214;
 
-fn unpack(fixture: &str, data_dir: &Path) {
+pub fn unpack(fixture: &str, data_dir: &Path) {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/fixtures")
         .join(fixture);

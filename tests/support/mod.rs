@@ -3,6 +3,7 @@
 pub mod browser;
 pub mod cluster;
 pub mod etcd;
+pub mod files;
 pub mod generate;
 pub mod history;
 pub mod http;

@@ -38,8 +38,9 @@ const SLED_FILE: &str = "db";
 const VALUES: &str = "values";
 /// Values of at least this size are stored in the value log.
 const LARGE_VALUE: usize = if cfg!(test) { 20 } else { 512 };
-/// Records of a file that garbage collection checks per commit.
-const RECORDS_PER_STEP: usize = if cfg!(test) { 4 } else { 512 };
+/// Entries of the tree that one step of garbage collection visits, and bytes that it moves.
+const ENTRIES_PER_STEP: usize = if cfg!(test) { 16 } else { 4096 };
+const BYTES_PER_STEP: usize = if cfg!(test) { 256 } else { 4 << 20 };
 
 const INLINE: u8 = 0;
 const POINTER: u8 = 1;
@@ -61,10 +62,10 @@ pub(crate) struct SledEngine {
     dir: Directory,
 }
 
-/// A file that is being collected, and the offset of its next record.
+/// A file that is being collected, and the next key of the tree to visit.
 struct GcCursor {
     file: u32,
-    at: u64,
+    next: Vec<u8>,
 }
 
 /// The directory, which is removed on drop if the engine was discarded.
@@ -157,23 +158,32 @@ impl SledEngine {
         Ok(())
     }
 
-    /// Moves some live values out of the file that is collected, and removes the file after the last of them.
+    /// Moves some live values out of the file that is collected, and removes the file after the last of them. They are
+    /// found by the tree's pointers: the key in a record may be outdated or damaged.
     fn gc_step(&self, gc: &mut Option<GcCursor>) -> Result<bool> {
-        let begin = || self.values.gc_candidate().map(|file| GcCursor { file, at: 0 });
-        let Some(GcCursor { file, mut at }) = gc.take().or_else(begin) else {
+        let begin = || {
+            let file = self.values.gc_candidate()?;
+            let next = Vec::new();
+            Some(GcCursor { file, next })
+        };
+        let Some(GcCursor { file, mut next }) = gc.take().or_else(begin) else {
             return Ok(false);
         };
-        let (mut moved, mut left, mut is_done) = (Vec::new(), Vec::new(), false);
-        for _ in 0..RECORDS_PER_STEP {
-            let Some(found) = self.values.record(file, at).map_err(failed)? else {
-                is_done = true;
+        let (mut moved, mut left, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut is_done = true;
+        for (visited, pair) in self.tree.range(next.clone()..).enumerate() {
+            let (key, stored) = pair.map_err(failed)?;
+            if visited == ENTRIES_PER_STEP || bytes >= BYTES_PER_STEP {
+                (next, is_done) = (key.to_vec(), false);
                 break;
+            }
+            let pointer = Stored::parse(&stored)?.pointer();
+            let Some(pointer) = pointer.filter(|pointer| pointer.file() == file) else {
+                continue;
             };
-            at = found.next;
-            let pointer = self.pointer(&found.key)?.filter(|pointer| found.is_at(pointer));
-            let Some(pointer) = pointer else { continue };
             if let Some(value) = self.values.read(&pointer).map_err(failed)? {
-                moved.push((found.key, value));
+                bytes += value.len();
+                moved.push((to_bytes(key), value));
                 left.push(pointer);
             }
         }
@@ -181,12 +191,12 @@ impl SledEngine {
         self.append(&moved, &mut changes)?;
         self.tree.apply_batch(changes).map_err(failed)?;
         left.iter().for_each(|pointer| self.values.remove_live(pointer));
-        if is_done {
+        if is_done || !self.values.has_live(file) {
             // Before the file is removed: a crash must not bring pointers to it back.
             self.tree.flush().map_err(failed)?;
             self.values.remove(file).map_err(failed)?;
         } else {
-            *gc = Some(GcCursor { file, at });
+            *gc = Some(GcCursor { file, next });
         }
         Ok(true)
     }

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! **Garbage collection.** A value without a pointer in the tree is dead. When a file's live values fill less than half
-//! of a full file, they are appended again, and the file is removed ([`ValueLog::gc_candidate`], [`ValueLog::record`]).
+//! of a full file, they are appended again, and the file is removed ([`ValueLog::gc_candidate`]).
 //!
 //! **Snapshots** hard-link files ([`ValueLog::link`]), and read them for as long as they need: what was written never
 //! changes.
@@ -22,7 +22,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, corrupt, file_name, length};
@@ -56,21 +56,6 @@ impl ValueFile {
             live: 0,
             is_pending: false,
         }
-    }
-}
-
-pub(crate) struct LogRecord {
-    pub(crate) key: Bytes,
-    /// File and offset of its value.
-    at: (u32, u32),
-    /// Offset of the next record.
-    pub(crate) next: u64,
-}
-
-impl LogRecord {
-    /// Whether a pointer is to its value.
-    pub(crate) fn is_at(&self, pointer: &ValuePointer) -> bool {
-        self.at == (pointer.file, pointer.offset)
     }
 }
 
@@ -313,28 +298,9 @@ impl ValueLog {
         gc_candidates(&files).map(dead).sum()
     }
 
-    /// The record at an offset; none after the last one.
-    pub(crate) fn record(&self, number: u32, at: u64) -> io::Result<Option<LogRecord>> {
-        let files = self.files();
-        let Some(ValueFile { file, length, .. }) = files.get(&number) else {
-            return Ok(None);
-        };
-        let key_at = at + HEADER_LEN as u64;
-        if key_at > *length {
-            return Ok(None);
-        }
-        let mut head = file.read_at(at, HEADER_LEN)?;
-        let (key, value) = (head.get_u32_le(), head.get_u32_le());
-        let value_at = key_at + u64::from(key);
-        let next = value_at + u64::from(value);
-        if next > *length {
-            return Ok(None);
-        }
-        Ok(Some(LogRecord {
-            key: file.read_at(key_at, key as usize)?,
-            at: (number, value_at as u32),
-            next,
-        }))
+    /// Whether the tree has a pointer into a file.
+    pub(crate) fn has_live(&self, number: u32) -> bool {
+        self.files().get(&number).is_some_and(|file| file.live > 0)
     }
 
     /// Removes a file without live values. Reads in progress continue.
@@ -472,13 +438,6 @@ mod tests {
         assert_eq!(values.gc_candidate(), None);
         values.remove_live(&first[2]);
         assert_eq!(values.gc_candidate(), Some(1));
-        let (mut at, mut keys) = (0, Vec::new());
-        while let Some(found) = values.record(1, at).expect("read") {
-            assert!(found.is_at(&first[keys.len()]) && !found.is_at(&next));
-            keys.push(found.key[0]);
-            at = found.next;
-        }
-        assert_eq!(keys, [0, 1, 2]);
         assert!(values.remove(1).is_err(), "the second is alive");
         values.remove_live(&first[1]);
         values.remove(1).expect("removed");
@@ -507,6 +466,5 @@ mod tests {
         file.set_len(pointer.end() - 1).expect("cut");
         let reopened = open(dir.path());
         assert!(reopened.add_live(&pointer).is_err());
-        assert!(reopened.record(pointer.file, 0).expect("read").is_none());
     }
 }

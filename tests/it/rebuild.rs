@@ -1,0 +1,110 @@
+//! A member rebuilds its applied state from snapshot and log, as it does after a power loss.
+//!
+//! `tests/fixtures/data-dir-1-stuck.tar.gz` is the data directory of a member `n1` that 0.1.0 cannot start: it fails with
+//! "live bytes were not moved". It was written by the steps of `rebuild_after_compaction_starts`.
+
+use pontoon::pb::etcdserverpb::request_op::Request as Op;
+use pontoon::pb::etcdserverpb::{CompactionRequest, TxnRequest};
+
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::files::{files_below, flip_bit};
+use crate::support::process::wait_for;
+use crate::support::rpc::{Request, op, put_request};
+use crate::upgrade::unpack;
+
+const FLAGS: [&str; 2] = ["--snapshot-count", "20"];
+
+/// Large enough to be stored in a value file.
+fn value(letter: &str) -> String {
+    letter.repeat(1000)
+}
+
+async fn restart(cluster: &mut Cluster) {
+    assert!(cluster.terminate(0).await.success());
+    cluster.restart(0).await;
+}
+
+async fn compact(cluster: &Cluster, revision: i64) {
+    let request = CompactionRequest {
+        revision,
+        physical: true,
+    };
+    let compacted = cluster.client(0).call(Request::Compact(request)).await;
+    compacted.expect("compacted");
+}
+
+async fn take_snapshot(cluster: &Cluster) {
+    for _ in 0..25 {
+        cluster.client(0).put("small", "v").await.expect("written");
+    }
+    let snapshots = cluster.members[0].data_dir().join("snapshots");
+    wait_for(PATIENCE, "a snapshot", || async {
+        files_below(&snapshots, "snapshot").pop()
+    })
+    .await;
+}
+
+/// Starts the member and waits until it has collected the value files that it started with.
+async fn start_and_collect(cluster: &mut Cluster) {
+    cluster.restart(0).await;
+    let state = cluster.members[0].data_dir().join("state");
+    wait_for(PATIENCE, "garbage collection", || async {
+        (files_below(&state, "values").len() == 1).then_some(())
+    })
+    .await;
+}
+
+async fn assert_values(cluster: &Cluster, expected: &[(&str, &str)]) {
+    for (key, letter) in expected {
+        let found = cluster.client(0).get(key).await.expect("readable");
+        assert_eq!(found, Some(value(letter)), "{key}");
+    }
+}
+
+/// Compaction removes the first version of a block, so the block has another key after the rebuild.
+#[tokio::test]
+async fn rebuild_after_compaction_starts() {
+    let mut cluster = Cluster::start_with(1, &FLAGS).await;
+    let put = |key: &str| op(Op::RequestPut(put_request(key.as_bytes(), value(key).as_bytes())));
+    let one_block = TxnRequest {
+        success: ["a", "b", "c"].map(put).into(),
+        ..TxnRequest::default()
+    };
+    let written = cluster.client(0).call(Request::Txn(one_block)).await;
+    written.expect("written");
+    restart(&mut cluster).await;
+    let revision = cluster.client(0).put("a", &value("A")).await.expect("written");
+    compact(&cluster, revision).await;
+    take_snapshot(&cluster).await;
+    assert!(cluster.terminate(0).await.success());
+    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).expect("removed");
+
+    start_and_collect(&mut cluster).await;
+    assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
+}
+
+#[tokio::test]
+async fn data_directory_stuck_under_0_1_0_starts() {
+    let mut cluster = Cluster::prepare(1, &FLAGS).await;
+    unpack("data-dir-1-stuck.tar.gz", &cluster.members[0].data_dir());
+    start_and_collect(&mut cluster).await;
+    assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
+}
+
+#[tokio::test]
+async fn damaged_dead_record_is_ignored() {
+    let mut cluster = Cluster::start_with(1, &FLAGS).await;
+    cluster.client(0).put("k", &value("d")).await.expect("written");
+    restart(&mut cluster).await;
+    let revision = cluster.client(0).put("k", &value("l")).await.expect("written");
+    compact(&cluster, revision).await;
+    take_snapshot(&cluster).await;
+    assert!(cluster.terminate(0).await.success());
+    // The first record of each file: its value's length.
+    for file in files_below(&cluster.members[0].data_dir().join("state"), "values") {
+        flip_bit(&file, 7);
+    }
+
+    start_and_collect(&mut cluster).await;
+    assert_values(&cluster, &[("k", "l")]).await;
+}

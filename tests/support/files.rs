@@ -1,0 +1,29 @@
+//! Finds and damages the files of a member.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// The files with this extension in a directory and its subdirectories, sorted. A running member may remove any of them.
+pub fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            found.extend(files_below(&path, extension));
+        } else if path.extension().is_some_and(|ending| ending == extension) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// Flips a bit in place, so that all hard links have the damage. A file that is too short stays as it is.
+pub fn flip_bit(path: &Path, offset: u64) {
+    let file = File::options().read(true).write(true).open(path).expect("opened");
+    let mut byte = [0];
+    if file.read_exact_at(&mut byte, offset).is_ok() {
+        file.write_all_at(&[byte[0] ^ 1], offset).expect("written");
+    }
+}
