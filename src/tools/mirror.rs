@@ -1,12 +1,12 @@
 //! `make-mirror`: keeps a copy of a key range in another cluster.
 //!
 //! First it copies the pairs as of one revision, page by page. Then it copies every change after that revision, from a
-//! watch. Changes of one revision are written in one transaction, or in several if the limit requires it.
+//! watch. Changes of one revision are written in one transaction if the limits allow it, and revisions that arrive
+//! during a write share the next one.
 //!
 //! If the outcome of a write is unknown, it is repeated. That is safe: nobody else writes these keys, writes are made
 //! in order, and puts and deletes are idempotent.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,13 +15,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Arg, ArgMatches, Command};
 
+use super::import::batch::{Batches, Change, Overwrites};
+use super::import::read_ahead::{read_ahead, revision_of};
+use super::import::split_endpoints;
 use crate::client::{Client, Options, retry};
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{
-    DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
-};
-use crate::pb::mvccpb::Event;
+use crate::pb::etcdserverpb::{RangeRequest, TxnRequest, WatchCreateRequest};
 use crate::pb::mvccpb::event::EventType;
+use crate::pb::mvccpb::{Event, KeyValue};
 use crate::terminal::args::{bytes, flag, int, number, optional, positional_text, prefix_range, text, value};
 use crate::terminal::context::{Context, login, tls};
 use crate::terminal::error::CommandError;
@@ -127,10 +127,7 @@ impl Destination {
             tls: tls(files, false, use_tls)?,
             ..context.options.clone()
         };
-        let endpoints: Vec<String> = text(matches, "destination")
-            .split(',')
-            .map(str::to_string)
-            .collect();
+        let endpoints = split_endpoints(text(matches, "destination"));
         Ok(Destination {
             client: Client::with(&endpoints, options)?,
             prefix,
@@ -140,8 +137,10 @@ impl Destination {
         })
     }
 
-    fn destination_key(&self, key: &[u8]) -> Bytes {
-        [&self.dest_prefix, &key[self.prefix.len()..]].concat().into()
+    /// The change at the destination: with its prefix, and without a lease.
+    fn change(&self, kind: EventType, kv: KeyValue) -> Change {
+        let key = [&self.dest_prefix, &kv.key[self.prefix.len()..]].concat().into();
+        Change::from_event(kind, KeyValue { key, lease: 0, ..kv })
     }
 
     /// Copies the current pairs, and returns their revision.
@@ -160,12 +159,9 @@ impl Destination {
             if revision == 0 {
                 revision = response.header.as_ref().map_or(0, |header| header.revision);
             }
-            let puts: Vec<Op> = response
-                .kvs
-                .iter()
-                .map(|kv| Op::put(self.destination_key(&kv.key), kv.value.clone()))
-                .collect();
-            self.write_all(puts).await?;
+            let pairs = response.kvs.iter().cloned();
+            self.write(pairs.map(|kv| vec![self.change(EventType::Put, kv)]))
+                .await?;
             match response.kvs.last() {
                 Some(last) if response.more => key = [&last.key, &b"\0"[..]].concat().into(),
                 _ => return Ok(revision),
@@ -184,44 +180,33 @@ impl Destination {
             progress_notify: true,
             ..WatchCreateRequest::default()
         };
-        let mut watcher = context.client.watch(request).await?;
-        loop {
-            let response = watcher.next().await?;
-            let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            for events in response.events.chunk_by(|a, b| revision(a) == revision(b)) {
-                self.write_all(events.iter().map(|event| self.op(event)).collect())
+        let watcher = context.client.watch(request).await?;
+        let change = |event: &Event| self.change(event.r#type(), event.kv.clone().unwrap_or_default());
+        read_ahead(watcher, async |mut backlog| {
+            loop {
+                let events = backlog.take().await?;
+                let revisions = events.chunk_by(|a, b| revision_of(a) == revision_of(b));
+                self.write(revisions.map(|events| events.iter().map(change).collect()))
                     .await?;
             }
-        }
+        })
+        .await
     }
 
-    fn op(&self, event: &Event) -> Op {
-        let kv = event.kv.clone().unwrap_or_default();
-        let key = self.destination_key(&kv.key);
-        match event.r#type() {
-            EventType::Put => Op::put(key, kv.value),
-            EventType::Delete => Op::delete(key),
-        }
-    }
-
-    /// Uses as few transactions as possible. A transaction has at most `max_ops` writes, and none of a key twice.
-    async fn write_all(&self, ops: Vec<Op>) -> Result<(), CommandError> {
-        for batch in batches(ops, self.max_ops) {
-            let count = batch.len();
-            let success = batch.into_iter().map(|op| op.request).collect();
+    /// Writes the changes of these revisions in as few transactions as possible.
+    async fn write(&self, revisions: impl Iterator<Item = Vec<Change>>) -> Result<(), CommandError> {
+        let mut batches = Batches::new(self.max_ops, Overwrites::Preserve);
+        revisions.for_each(|changes| batches.push(changes));
+        let report = |error: &_| output::error_line(format!("trying again: {error}"));
+        for batch in batches.queue {
             let txn = TxnRequest {
-                success,
+                success: batch.ops(),
                 ..TxnRequest::default()
             };
-            self.write(txn).await?;
-            self.written.fetch_add(count as u64, Ordering::Relaxed);
+            retry(report, || self.client.txn(txn.clone())).await?;
+            self.written
+                .fetch_add(txn.success.len() as u64, Ordering::Relaxed);
         }
-        Ok(())
-    }
-
-    async fn write(&self, txn: TxnRequest) -> Result<(), CommandError> {
-        let report = |error: &_| output::error_line(format!("trying again: {error}"));
-        retry(report, || self.client.txn(txn.clone())).await?;
         Ok(())
     }
 
@@ -230,71 +215,5 @@ impl Destination {
             tokio::time::sleep(REPORT_INTERVAL).await;
             output::line(self.written.load(Ordering::Relaxed).to_string())?;
         }
-    }
-}
-
-struct Op {
-    key: Bytes,
-    request: RequestOp,
-}
-
-impl Op {
-    fn put(key: Bytes, value: Bytes) -> Op {
-        let put = PutRequest {
-            key: key.clone(),
-            value,
-            ..PutRequest::default()
-        };
-        Op::of(key, Request::RequestPut(put))
-    }
-
-    fn delete(key: Bytes) -> Op {
-        let delete = DeleteRangeRequest {
-            key: key.clone(),
-            ..DeleteRangeRequest::default()
-        };
-        Op::of(key, Request::RequestDeleteRange(delete))
-    }
-
-    fn of(key: Bytes, request: Request) -> Op {
-        let request = RequestOp {
-            request: Some(request),
-        };
-        Op { key, request }
-    }
-}
-
-fn batches(ops: Vec<Op>, max_ops: usize) -> Vec<Vec<Op>> {
-    let (mut batches, mut keys) = (vec![Vec::new()], BTreeSet::new());
-    for op in ops {
-        let full = batches.last().is_none_or(|batch| batch.len() == max_ops);
-        if full || !keys.insert(op.key.clone()) {
-            keys = BTreeSet::from([op.key.clone()]);
-            batches.push(Vec::new());
-        }
-        if let Some(batch) = batches.last_mut() {
-            batch.push(op);
-        }
-    }
-    batches.retain(|batch| !batch.is_empty());
-    batches
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_transaction_is_limited_and_names_no_key_twice() {
-        let sizes = |keys: &[&'static str]| {
-            let ops = keys
-                .iter()
-                .map(|key| Op::delete(Bytes::from_static(key.as_bytes())));
-            let batches = batches(ops.collect(), 3);
-            batches.iter().map(Vec::len).collect::<Vec<_>>()
-        };
-        assert_eq!(sizes(&[]), [0; 0]);
-        assert_eq!(sizes(&["a", "b", "c", "d"]), [3, 1]);
-        assert_eq!(sizes(&["a", "b", "a", "b"]), [2, 2]);
     }
 }

@@ -29,6 +29,7 @@ mod gateway;
 mod grpc;
 mod hidden;
 mod http;
+mod import;
 mod isolation;
 mod jwt;
 mod learner;

@@ -1,33 +1,35 @@
 //! `pontoon import`: moves a live etcd cluster here, while its clients keep working.
 //!
 //! 1. **Copy** ([`copy`]): all pairs as of one revision of the source, page by page, with their leases.
-//! 2. **Follow** ([`follow`]): every change since then, from a watch. Changes of one revision are written in one
-//!    transaction.
+//! 2. **Follow** ([`follow`]): every change since then, from a watch ([`read_ahead`]).
 //! 3. **Switch**: when the writers have stopped, the user presses Ctrl-C. The remaining changes are applied and the key
 //!    counts compared. Then clients can use the new cluster.
 //!
-//! Leases keep their ids and TTLs, and are renewed here as long as they exist at the source ([`leases`]).
+//! Both phases pack their changes into transactions ([`batch`]) and pipeline them ([`writer`]). Leases keep their IDs and
+//! TTLs, and are renewed here as long as they exist at the source ([`leases`]). Leased keys keep their creation order.
 //!
 //! Revisions, versions, users and roles are not imported, as clients cannot write them. A backup contains them:
 //! `pontoon snapshot save`, `pontoon snapshot restore`.
 //!
-//! If the outcome of a write is unknown, it is repeated. That is safe: nobody else writes to the target, writes are
-//! made in order, and puts are idempotent. If the source has compacted changes that are still needed, or a lease has
-//! expired here, source and target are compared again, pair by pair, and differences are corrected. `--resume` starts
-//! with the same comparison.
+//! If the source has compacted changes that are still needed, or a lease has expired here, source and target are
+//! compared again, pair by pair, and differences are corrected. `--resume` starts with the same comparison.
 
+pub(super) mod batch;
 mod copy;
 mod follow;
 mod leases;
 mod migration;
+pub(super) mod read_ahead;
+mod writer;
 
 use std::process::ExitCode;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use clap::{ArgMatches, Command};
+use tonic::Code;
 
 use self::copy::ExtraKeys;
-use self::follow::Followed;
+use self::follow::{COMPACTED, Followed};
 use self::leases::LeaseMirror;
 use self::migration::{Migration, count};
 use crate::client::{Client, Options};
@@ -41,12 +43,16 @@ Copies all keys and leases of a live etcd cluster (of any etcd v3 endpoint) into
 every change. When it says that it has caught up: stop the writers, press Ctrl-C, wait for the last line, and start
 them again at the new cluster. A second Ctrl-C ends it at once.
 
+Leased keys keep their creation order, so locks and elections keep their holders and queues.
+
 Revisions, versions, users and roles do not come along: no client can write them. Where they matter, take a backup and
 restore it instead: pontoon snapshot save, pontoon snapshot restore.
 
 Examples:
   pontoon import --from 10.0.0.1:2379,10.0.0.2:2379 --to 127.0.0.1:2379
   pontoon import --from 10.0.0.1:2379 --until-caught-up";
+
+const LEASE_EXPIRED: &str = "a lease expired at the target";
 
 pub fn command() -> Command {
     Command::new("import")
@@ -57,7 +63,10 @@ pub fn command() -> Command {
             "from-user",
             "Name and password at the source, as NAME:PASSWORD",
         ))
-        .arg(flag("until-caught-up", "Exit once the target has caught up"))
+        .arg(flag(
+            "until-caught-up",
+            "Exit once the target has caught up, even if clients are still writing to the source",
+        ))
         .arg(
             flag(
                 "force",
@@ -80,37 +89,40 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
     if extra == ExtraKeys::Delete {
         migration.leases.adopt_existing(&migration.target).await?;
     }
-    let outcome = loop {
+    loop {
         let round = async {
             let revision = migration.copy(extra).await?;
-            migration
-                .follow(revision, matches.get_flag("until-caught-up"))
-                .await
-        };
-        let next = tokio::select! {
-            outcome = round => outcome?,
-            outcome = migration.leases.run_renewals(&migration.source, &migration.target) => { outcome?; Followed::Interrupted("a lease ran out at the target") }
-        };
-        match next {
-            Followed::UpTo(revision) => break revision,
-            Followed::Interrupted(why) => {
-                output::error_line(format!("{why}: comparing source and target again"));
-                // From now on the target holds keys that this import has written.
-                extra = if keeps_others {
-                    ExtraKeys::Keep
-                } else {
-                    ExtraKeys::Delete
-                };
+            match migration.follow(revision).await? {
+                Followed::UpTo(revision) => migration.finish(revision, keeps_others).await,
+                interrupted => Ok(interrupted),
             }
+        };
+        let outcome = tokio::select! {
+            outcome = round => outcome?,
+            expired = migration.leases.maintain(&migration.source, &migration.target) => {
+                expired?;
+                Followed::Interrupted(LEASE_EXPIRED)
+            }
+        };
+        let Followed::Interrupted(why) = outcome else {
+            return Ok(ExitCode::SUCCESS);
+        };
+        output::error_line(format!("{why}: comparing source and target again"));
+        // From now on the target holds keys that this import has written.
+        if !keeps_others {
+            extra = ExtraKeys::Delete;
         }
-    };
-    migration.finish(outcome, keeps_others).await
+    }
+}
+
+/// Splits a comma-separated list of endpoints. Scripts often leave a trailing comma.
+pub(super) fn split_endpoints(list: &str) -> Vec<String> {
+    let endpoints = list.split(',').filter(|endpoint| !endpoint.trim().is_empty());
+    endpoints.map(str::to_string).collect()
 }
 
 impl Migration {
     fn from_args(context: &Context, matches: &ArgMatches) -> Result<Migration, CommandError> {
-        let endpoints =
-            |name: &str| -> Vec<String> { text(matches, name).split(',').map(str::to_string).collect() };
         let source = Options {
             login: login(text(matches, "from-user"), "")?,
             identity: None,
@@ -118,14 +130,15 @@ impl Migration {
         };
         let target = match text(matches, "to") {
             "" => context.client.endpoints().to_vec(),
-            _ => endpoints("to"),
+            list => split_endpoints(list),
         };
         Ok(Migration {
-            source: Client::with(&endpoints("from"), source)?,
+            source: Client::with(&split_endpoints(text(matches, "from")), source)?,
             target: Client::with(&target, context.options.clone())?,
             leases: LeaseMirror::default(),
             max_ops: usize::try_from(int(matches, "max-txn-ops")).unwrap_or(1).max(1),
             written: AtomicU64::new(0),
+            is_finishing: AtomicBool::new(matches.get_flag("until-caught-up")),
         })
     }
 
@@ -140,7 +153,7 @@ impl Migration {
                 "--from and --to are the same cluster",
             ));
         }
-        let (source_keys, target_keys) = (count(&self.source, 0).await?.0, count(&self.target, 0).await?.0);
+        let (source_keys, target_keys) = (count(&self.source, 0).await?, count(&self.target, 0).await?);
         output::error_line(format!(
             "from {} (version {}, {source_keys} keys) to {} ({target_keys} keys)",
             self.source.endpoints().join(","),
@@ -162,13 +175,18 @@ impl Migration {
     }
 
     /// Compares the key counts, and reports that clients can switch.
-    async fn finish(&self, revision: i64, keeps_others: bool) -> Result<ExitCode, CommandError> {
-        self.leases.sync_with_source(&self.source, &self.target).await?;
-        self.leases.renew_all(&self.target).await?;
-        let (source_keys, target_keys) = (
-            count(&self.source, revision).await?.0,
-            count(&self.target, 0).await?.0,
-        );
+    async fn finish(&self, revision: i64, keeps_others: bool) -> Result<Followed, CommandError> {
+        // Counted first: the hand-over deletes keys whose leases have expired at the source since `revision`.
+        let source_keys = match count(&self.source, revision).await {
+            Err(error) if error.code() == Some(Code::OutOfRange) => {
+                return Ok(Followed::Interrupted(COMPACTED));
+            }
+            counted => counted?,
+        };
+        let target_keys = count(&self.target, 0).await?;
+        if !self.leases.hand_over(&self.source, &self.target).await? {
+            return Ok(Followed::Interrupted(LEASE_EXPIRED));
+        }
         if source_keys != target_keys && !keeps_others {
             return Err(CommandError::other(format!(
                 "the source has {source_keys} keys at revision {revision}, the target {target_keys}: does another client write there?"
@@ -178,6 +196,6 @@ impl Migration {
             "imported {source_keys} keys and {} leases, up to revision {revision} of the source; clients may go over",
             self.leases.count()
         ))?;
-        Ok(ExitCode::SUCCESS)
+        Ok(Followed::UpTo(revision))
     }
 }
