@@ -146,17 +146,21 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     // Keys, password hashes and values are the user's alone, whatever it creates.
     rustix::process::umask(Mode::from_raw_mode(0o077));
     if matches.get_flag("version") {
-        let versions = [env!("CARGO_PKG_VERSION"), crate::api::ETCD_VERSION];
-        return print(format!(
-            "pontoon Version: {}\netcd Version: {}\n",
-            versions[0], versions[1]
-        ));
+        // Scripts read etcd's version from the first line.
+        let (etcd, pontoon) = (crate::api::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+        return print(format!("etcd Version: {etcd}\npontoon Version: {pontoon}\n"));
     }
     let values = Values::gather(matches, &|name| std::env::var(name).ok())?;
+    let mut config = values.config()?;
+    let log_settings = values.logging()?;
+    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let warnings = [values.warnings(), config::unknown_variables(variables)].concat();
     if matches.get_flag("print-config") {
+        for warning in warnings {
+            output::error_line(format!("warning: {warning}"));
+        }
         return print(values.to_string());
     }
-    let mut config = values.config()?;
     if let Ok(text) = std::env::var(playground::VARIABLE) {
         let playground = Playground::parse(&text, &config)?;
         config.http.control = Some(playground.control);
@@ -165,11 +169,9 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
             crate::tools::cluster::member::stop_with_stdin();
         }
     }
-    logging::init(&values.logging()?)?;
-    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let unknown = config::unknown_variables(variables);
-    for line in values.without_effect().into_iter().chain(unknown) {
-        tracing::warn!("{line}");
+    logging::init(&log_settings)?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
     }
     crate::server::run(config, Environment::of_process()?).await
 }

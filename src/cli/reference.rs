@@ -111,7 +111,8 @@ the file, that over the default.
 | environment | `PONTOON_NAME=n1`, or etcd's `ETCD_NAME=n1`; an empty variable counts as not set |
 | file | `name = \"n1\"` in the file that `--config-file` or `PONTOON_CONFIG_FILE` names: the key is the flag without its dashes |
 
-`pontoon serve --print-config` shows each value and where it comes from.
+`pontoon serve --print-config` validates the settings and prints each value with its source. It does not read \
+certificates or keys. A value of the wrong type is an error.
 
 The file has lines such as `ETCD_NAME=n1`, or is YAML or JSON as etcd has them, or TOML:
 
@@ -132,9 +133,10 @@ etcd's, a file does not switch off flags and environment.
 
 | value | how it is written |
 |---|---|
-| duration | `500ms`, `2s`, `10m`. A number alone is milliseconds; in YAML and JSON, as in etcd, it is nanoseconds for \
+| duration | `500ms`, `2s`, `10m`. A number alone is milliseconds, unless the setting says otherwise; in YAML and JSON, as in etcd, it is nanoseconds for \
 `corrupt-check-time`, `grpc-keepalive-interval`, `grpc-keepalive-timeout` and `watch-progress-notify-interval` |
-| number, size | `1048576`, `1MiB` |
+| number | `10000`, without a unit |
+| size | `1048576`, `1MiB`, `1.5GB` |
 | `true`, `false` | The flag alone means `true` |
 | list | With commas; in a file also as a list |
 | cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, and then `AES_128_GCM_SHA256`, `AES_256_GCM_SHA384` or \
@@ -166,6 +168,11 @@ fn settings() -> String {
             Support::Refused(why) => refused.entry(why).or_default().push(flag(setting)),
         }
     }
+    page += &format!(
+        "\n## Empty and zero values\n\nAn empty value selects the default of these settings, as does zero for a number or \
+         a duration: {}.\n",
+        flags(|setting| setting.zero_is_default)
+    );
     page += &format!(
         "\n## Flags of etcd without an effect\n\nThey are accepted, with a warning in the log: {}.\n",
         flags(|setting| setting.effect == Support::Ignored)

@@ -2,36 +2,37 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 
 use super::server_config::{Config, Connections, Discovery, HttpOptions, Retention};
+use super::settings::{SETTINGS, Support};
 use super::sources::Values;
-use super::{feature_gates, tls};
-use crate::transport::address::socket_path;
+use super::{feature_gates, kind, tls};
+use crate::transport::tls::protocol::is_weak;
 
 /// The quota if none is set, as in etcd.
 const DEFAULT_QUOTA: u64 = 2 << 30;
+/// The upper bound of `--max-request-bytes`: a log entry must fit into a message between members.
+const MAX_REQUEST_BYTES: usize = 32 << 20;
+const BCRYPT_COSTS: RangeInclusive<u32> = 4..=31;
+const DEFAULT_BCRYPT_COST: u32 = 10;
 
 impl Values {
     /// Validates all settings.
     pub fn config(&self) -> anyhow::Result<Config> {
         let name = self.get("name").to_string();
-        if name.is_empty() || name.contains([',', '=']) || name.contains(char::is_control) {
-            bail!(
-                "{}: a name is not empty and has no ',', '=' or control characters",
-                self.label("name")
-            );
+        if name.is_empty() || name.contains([',', '=']) {
+            bail!("{}: must not be empty, or contain ',' or '='", self.label("name"));
         }
-        let mut listen_client_urls = self.urls("listen-client-urls")?;
-        let advertise_client_urls = self.urls_or("advertise-client-urls", &listen_client_urls)?;
-        if !self.get("listen-client-http-urls").is_empty() {
-            listen_client_urls.extend(self.urls("listen-client-http-urls")?);
-        }
-        let listen_peer_urls = self.urls("listen-peer-urls")?;
-        let initial_advertise_peer_urls = self.urls_or("initial-advertise-peer-urls", &listen_peer_urls)?;
+        let mut listen_client_urls = self.list("listen-client-urls");
+        let advertise_client_urls = self.urls_or("advertise-client-urls", &listen_client_urls);
+        listen_client_urls.extend(self.list("listen-client-http-urls"));
+        let listen_peer_urls = self.list("listen-peer-urls");
+        let initial_advertise_peer_urls = self.urls_or("initial-advertise-peer-urls", &listen_peer_urls);
         let config = Config {
             data_dir: self.data_dir(&name),
             wal_dir: Some(PathBuf::from(self.get("wal-dir"))).filter(|dir| !dir.as_os_str().is_empty()),
@@ -42,46 +43,40 @@ impl Values {
             is_default_token: self.is_default("initial-cluster-token"),
             discovery: self.discovery()?,
             initial_cluster_token: self.get("initial-cluster-token").to_string(),
-            initial_cluster_existing: self.is_existing()?,
+            initial_cluster_existing: self.get("initial-cluster-state") == "existing",
             founding_wait: match self.get("founding-wait") {
-                "" => 2 * self.duration("election-timeout")?,
-                _ => self.duration("founding-wait")?,
+                "" => 2 * self.duration("election-timeout"),
+                _ => self.duration("founding-wait"),
             },
-            join: match self.get("join") {
-                "" => Vec::new(),
-                _ => self.urls("join")?,
-            },
-            strict_reconfig_check: self.boolean("strict-reconfig-check")?,
-            max_learners: usize::try_from(self.number("max-learners", 0)?)?,
-            force_new_cluster: self.boolean("force-new-cluster")?,
-            heartbeat_interval: self.duration("heartbeat-interval")?,
-            election_timeout: self.duration("election-timeout")?,
-            snapshot_count: self.number("snapshot-count", 0)?,
-            max_request_bytes: usize::try_from(self.number("max-request-bytes", 1)?)?,
-            max_txn_ops: u32::try_from(self.number("max-txn-ops", 1)?).context(self.label("max-txn-ops"))?,
-            watch_progress_notify_interval: self.duration("watch-progress-notify-interval")?,
-            bulk_read_cpu_percent: self.number_within("bulk-read-cpu-percent", 1, 100)?,
-            max_in_flight: usize::try_from(self.number("max-in-flight", 1)?)?,
+            join: self.list("join"),
+            strict_reconfig_check: self.boolean("strict-reconfig-check"),
+            max_learners: self.number("max-learners")?,
+            force_new_cluster: self.boolean("force-new-cluster"),
+            heartbeat_interval: self.duration("heartbeat-interval"),
+            election_timeout: self.duration("election-timeout"),
+            snapshot_count: self.number("snapshot-count")?,
+            max_request_bytes: MAX_REQUEST_BYTES.min(self.number("max-request-bytes")?),
+            max_txn_ops: self.number("max-txn-ops")?,
+            watch_progress_notify_interval: self.duration("watch-progress-notify-interval"),
+            bulk_read_cpu_percent: self.number("bulk-read-cpu-percent")?,
+            max_in_flight: self.number("max-in-flight")?,
             connections: self.connections()?,
-            auth_token: self.auth_token()?,
-            auth_token_ttl: Duration::from_secs(self.number("auth-token-ttl", 1)?),
-            bcrypt_cost: self.number_within("bcrypt-cost", 4, 31)?,
-            client_cert_auth: self.boolean("client-cert-auth")?,
-            lease_checkpoint_interval: self.duration("lease-checkpoint-interval")?,
+            auth_token: self.auth_token().with_context(|| self.label("auth-token"))?,
+            auth_token_ttl: self.duration("auth-token-ttl"),
+            bcrypt_cost: self.bcrypt_cost().unwrap_or(DEFAULT_BCRYPT_COST),
+            client_cert_auth: self.boolean("client-cert-auth"),
+            lease_checkpoint_interval: self.duration("lease-checkpoint-interval"),
             auto_compaction: self.retention()?,
-            corrupt_check_time: Some(self.duration("corrupt-check-time")?).filter(|every| !every.is_zero()),
-            initial_corrupt_check: self.boolean("initial-corrupt-check")?
+            corrupt_check_time: Some(self.duration("corrupt-check-time")).filter(|every| !every.is_zero()),
+            initial_corrupt_check: self.boolean("initial-corrupt-check")
                 || feature_gates::is_on(self, "InitialCorruptCheck")?,
             quota_bytes: self.quota()?,
-            disk_reserve_bytes: self.number("disk-reserve-bytes", 0)?,
-            listen_metrics_urls: match self.get("listen-metrics-urls") {
-                "" => Vec::new(),
-                _ => self.urls("listen-metrics-urls")?,
-            },
-            metrics_extensive: self.is_extensive()?,
+            disk_reserve_bytes: self.number("disk-reserve-bytes")?,
+            listen_metrics_urls: self.list("listen-metrics-urls"),
+            metrics_extensive: self.get("metrics") == "extensive",
             http: HttpOptions {
-                gateway: self.boolean("enable-grpc-gateway")?,
-                page: self.boolean("enable-web-page")?,
+                gateway: self.boolean("enable-grpc-gateway"),
+                page: self.boolean("enable-web-page"),
                 control: None,
                 cors: self.list("cors"),
                 hosts: self.list("host-whitelist"),
@@ -99,23 +94,61 @@ impl Values {
         if config.lease_checkpoint_interval < Duration::from_secs(1) {
             bail!("{}: at least 1s", self.label("lease-checkpoint-interval"));
         }
-        if config.watch_progress_notify_interval.is_zero() {
-            bail!(
-                "{}: must not be zero",
-                self.label("watch-progress-notify-interval")
-            );
+        if config.heartbeat_interval.is_zero() {
+            bail!("{}: must not be zero", self.label("heartbeat-interval"));
         }
-        if config.heartbeat_interval.is_zero() || config.election_timeout < 5 * config.heartbeat_interval {
+        if config.election_timeout < 5 * config.heartbeat_interval {
             bail!(
                 "{}: must be at least 5 times --heartbeat-interval, which is {}",
                 self.label("election-timeout"),
                 self.get("heartbeat-interval")
             );
         }
-        if config.max_request_bytes > 32 << 20 {
-            bail!("{}: at most 33554432 (32 MiB)", self.label("max-request-bytes"));
+        // As in etcd, the list no longer applies once a member has data. It is often out of date by then.
+        if let Some(problem) = self
+            .missing_from_initial_cluster()
+            .filter(|_| !has_member(&config.data_dir))
+        {
+            bail!(problem);
         }
         Ok(config)
+    }
+
+    /// Warnings for valid settings that do not take effect as given.
+    pub fn warnings(&self) -> Vec<String> {
+        let ignored = SETTINGS
+            .iter()
+            .filter(|setting| setting.effect == Support::Ignored && !self.is_default(setting.name));
+        let mut warnings: Vec<String> = ignored
+            .map(|setting| format!("{} is accepted, but has no effect", self.label(setting.name)))
+            .collect();
+        for suite in self.list("cipher-suites").iter().filter(|suite| is_weak(suite)) {
+            warnings.push(format!("--cipher-suites: {suite} is not safe, and left out"));
+        }
+        if self
+            .number("max-request-bytes")
+            .is_ok_and(|bytes: usize| bytes > MAX_REQUEST_BYTES)
+        {
+            let label = self.label("max-request-bytes");
+            warnings.push(format!(
+                "{label} is above the maximum: using {MAX_REQUEST_BYTES} (32 MiB)"
+            ));
+        }
+        if self.bcrypt_cost().is_none() {
+            let label = self.label("bcrypt-cost");
+            warnings.push(format!(
+                "{label} is not between 4 and 31: using {DEFAULT_BCRYPT_COST}"
+            ));
+        }
+        warnings.extend(self.missing_from_initial_cluster());
+        warnings
+    }
+
+    /// Describes the problem if `--initial-cluster` does not list this member.
+    fn missing_from_initial_cluster(&self) -> Option<String> {
+        let members = parse_initial_cluster(self.get("initial-cluster")).ok()?;
+        let (name, label) = (self.get("name"), self.label("initial-cluster"));
+        (!members.contains_key(name)).then(|| format!("{label}: this member, --name {name:?}, is not in it"))
     }
 
     fn data_dir(&self, name: &str) -> PathBuf {
@@ -135,10 +168,9 @@ impl Values {
     }
 
     fn connections(&self) -> anyhow::Result<Connections> {
-        let streams = self.number("max-concurrent-streams", 0)?;
-        let streams = u32::try_from(streams).context(self.label("max-concurrent-streams"))?;
-        let interval = self.duration("grpc-keepalive-interval")?;
-        let timeout = self.duration("grpc-keepalive-timeout")?;
+        let streams: u32 = self.number("max-concurrent-streams")?;
+        let interval = self.duration("grpc-keepalive-interval");
+        let timeout = self.duration("grpc-keepalive-timeout");
         Ok(Connections {
             max_streams: Some(streams).filter(|streams| !matches!(*streams, 0 | u32::MAX)),
             ping_interval: (!interval.is_zero() && !timeout.is_zero()).then_some(interval),
@@ -146,97 +178,67 @@ impl Values {
         })
     }
 
+    /// Validates the syntax. The server reads the keys when it starts.
     fn auth_token(&self) -> anyhow::Result<String> {
-        match self.get("auth-token") {
-            kind if kind == "simple" || kind.starts_with("jwt,") => Ok(kind.to_string()),
-            _ => bail!(
-                "{}: simple, or jwt,sign-method=…,pub-key=…,priv-key=…,ttl=…",
-                self.label("auth-token")
-            ),
+        const EXPECTED: &str = "expected simple, or jwt,sign-method=…,pub-key=…,priv-key=…,ttl=…";
+        let text = self.get("auth-token");
+        if text != "simple" {
+            for option in kind::items(text.strip_prefix("jwt,").context(EXPECTED)?) {
+                match option.split_once('=') {
+                    Some(("sign-method" | "pub-key" | "priv-key", _)) => {}
+                    Some(("ttl", ttl)) => ensure!(
+                        kind::duration_with_unit(ttl).is_some(),
+                        "ttl={ttl:?}: expected a duration such as 5m"
+                    ),
+                    _ => bail!("unknown option {option:?}: {EXPECTED}"),
+                }
+            }
         }
+        Ok(text.to_string())
     }
 
-    fn number_within(&self, name: &str, least: u64, most: u32) -> anyhow::Result<u32> {
-        match u32::try_from(self.number(name, least)?) {
-            Ok(number) if number <= most => Ok(number),
-            _ => bail!("{}: {least} to {most}", self.label(name)),
-        }
+    /// The cost, if it is in bcrypt's range. etcd replaces any other with the default.
+    fn bcrypt_cost(&self) -> Option<u32> {
+        self.number("bcrypt-cost")
+            .ok()
+            .filter(|cost| BCRYPT_COSTS.contains(cost))
     }
 
     fn retention(&self) -> anyhow::Result<Option<Retention>> {
         let text = self.get("auto-compaction-retention");
-        match self.get("auto-compaction-mode") {
-            "revision" => {
-                let keep = i64::try_from(self.number("auto-compaction-retention", 0)?)?;
-                let every = self.duration("auto-compaction-interval")?;
-                if every.is_zero() {
-                    bail!("{}: more than 0", self.label("auto-compaction-interval"));
-                }
-                Ok((keep > 0).then_some(Retention::Revisions { keep, every }))
-            }
-            "periodic" => {
-                let period = match text.parse::<u32>() {
-                    Ok(hours) => Duration::from_secs(3600 * u64::from(hours)),
-                    Err(_) => humantime::parse_duration(text).with_context(|| {
-                        format!(
-                            "{}: hours, or such as 30m",
-                            self.label("auto-compaction-retention")
-                        )
-                    })?,
-                };
-                Ok((!period.is_zero()).then_some(Retention::Period(period)))
-            }
-            _ => bail!("{}: periodic or revision", self.label("auto-compaction-mode")),
+        let label = || self.label("auto-compaction-retention");
+        let period = kind::duration(text, Duration::from_secs(3600), "hours");
+        if period.as_ref().is_ok_and(Duration::is_zero) {
+            return Ok(None);
         }
+        if self.get("auto-compaction-mode") == "periodic" {
+            return Ok(Some(Retention::Period(period.with_context(label)?)));
+        }
+        let Some(keep) = kind::integer(text).filter(|keep| *keep > 0) else {
+            bail!(
+                "{}: expected a number of revisions, as --auto-compaction-mode is revision",
+                label()
+            );
+        };
+        let every = self.duration("auto-compaction-interval");
+        if every.is_zero() {
+            bail!("{}: must not be zero", self.label("auto-compaction-interval"));
+        }
+        Ok(Some(Retention::Revisions { keep, every }))
     }
 
     fn quota(&self) -> anyhow::Result<Option<u64>> {
-        let text = self.get("quota-backend-bytes");
-        if text
-            .strip_prefix('-')
-            .is_some_and(|digits| digits.parse::<u64>().is_ok())
-        {
-            return Ok(None);
-        }
-        match self.number("quota-backend-bytes", 0)? {
-            0 => Ok(Some(DEFAULT_QUOTA)),
-            bytes => Ok(Some(bytes)),
-        }
-    }
-
-    fn is_existing(&self) -> anyhow::Result<bool> {
-        match self.get("initial-cluster-state") {
-            "new" => Ok(false),
-            "existing" => Ok(true),
-            _ => bail!("{}: new or existing", self.label("initial-cluster-state")),
-        }
-    }
-
-    fn is_extensive(&self) -> anyhow::Result<bool> {
-        match self.get("metrics") {
-            "basic" => Ok(false),
-            "extensive" => Ok(true),
-            _ => bail!("{}: basic or extensive", self.label("metrics")),
-        }
-    }
-
-    fn urls(&self, name: &str) -> anyhow::Result<Vec<String>> {
-        let mut urls: Vec<String> = Vec::new();
-        for url in self.get(name).split(',') {
-            let url = url.trim().trim_end_matches('/').to_string();
-            check_url(&url).with_context(|| self.label(name))?;
-            // Templates write the same URL twice where two addresses are one.
-            if !urls.contains(&url) {
-                urls.push(url);
-            }
-        }
-        Ok(urls)
+        Ok(match self.number::<i64>("quota-backend-bytes")? {
+            0 => Some(DEFAULT_QUOTA),
+            bytes => u64::try_from(bytes).ok(),
+        })
     }
 
     /// The advertised URLs. The default is the listen URLs, with the host name in place of wildcard addresses.
-    fn urls_or(&self, name: &str, listen: &[String]) -> anyhow::Result<Vec<String>> {
-        if !self.get(name).is_empty() {
-            return self.urls(name);
+    fn urls_or(&self, name: &str, listen: &[String]) -> Vec<String> {
+        let given = self.list(name);
+        if !given.is_empty() {
+            return given;
         }
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let host = if host.trim().is_empty() {
@@ -244,13 +246,13 @@ impl Values {
         } else {
             host.trim()
         };
-        Ok(listen
+        listen
             .iter()
             .map(|url| {
                 url.replace("://0.0.0.0:", &format!("://{host}:"))
                     .replace("://[::]:", &format!("://{host}:"))
             })
-            .collect())
+            .collect()
     }
 
     fn initial_cluster(&self, name: &str, own: &[String]) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
@@ -267,15 +269,7 @@ impl Values {
         if self.get("initial-cluster").is_empty() {
             return Ok(BTreeMap::from([(name.to_string(), own.to_vec())]));
         }
-        let members = parse_initial_cluster(self.get("initial-cluster"))
-            .with_context(|| self.label("initial-cluster"))?;
-        if !members.contains_key(name) {
-            bail!(
-                "{}: this member, --name {name:?}, is not in it",
-                self.label("initial-cluster")
-            );
-        }
-        Ok(members)
+        parse_initial_cluster(self.get("initial-cluster")).with_context(|| self.label("initial-cluster"))
     }
 
     fn discovery(&self) -> anyhow::Result<Option<Discovery>> {
@@ -298,6 +292,13 @@ impl Values {
     }
 }
 
+/// Whether etcd or Pontoon has stored a member in this data directory.
+fn has_member(data_dir: &Path) -> bool {
+    ["member", "member.toml"]
+        .iter()
+        .any(|name| data_dir.join(name).exists())
+}
+
 /// Reads a list of name servers, comma-separated, with or without ports.
 pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let server = |server: &str| {
@@ -306,8 +307,7 @@ pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
             .or_else(|_| server.parse::<IpAddr>().map(|address| (address, 53).into()))
             .with_context(|| format!("{server:?} is no address such as 10.0.0.2 or 127.0.0.1:8600"))
     };
-    let servers = text.split(',').map(str::trim).filter(|server| !server.is_empty());
-    servers.map(server).collect()
+    kind::items(text).map(server).collect()
 }
 
 /// Reads `--initial-cluster`.
@@ -316,12 +316,8 @@ pub fn parse_initial_cluster(text: &str) -> anyhow::Result<BTreeMap<String, Vec<
     for member in text.split(',') {
         let context = || format!("{member:?} is not name=url");
         let (name, url) = member.split_once('=').with_context(context)?;
-        let url = url.trim().trim_end_matches('/');
-        check_url(url).with_context(context)?;
-        members
-            .entry(name.trim().to_string())
-            .or_default()
-            .push(url.to_string());
+        let url = kind::url(url).with_context(context)?;
+        members.entry(name.trim().to_string()).or_default().push(url);
     }
     Ok(members)
 }
@@ -341,21 +337,4 @@ pub fn parse_initial_cluster_text(text: &str) -> BTreeMap<String, Vec<String>> {
     members
         .map(|(name, urls)| (name.to_string(), urls.split(';').map(str::to_string).collect()))
         .collect()
-}
-
-fn check_url(url: &str) -> anyhow::Result<()> {
-    if socket_path(url).is_some() {
-        return Ok(());
-    }
-    let Some((scheme, address)) = url.split_once("://") else {
-        bail!("{url:?} is not http://host:port, https://host:port or unix://path")
-    };
-    let port = address
-        .rsplit_once(':')
-        .filter(|(host, _)| !host.is_empty())
-        .map(|(_, port)| port.parse::<u16>());
-    match (scheme, port) {
-        ("http" | "https", Some(Ok(_))) => Ok(()),
-        _ => bail!("{url:?} is not http://host:port, https://host:port or unix://path"),
-    }
 }

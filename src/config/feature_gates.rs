@@ -2,6 +2,7 @@
 
 use anyhow::bail;
 
+use super::kind::items;
 use super::sources::Values;
 
 /// The gates of etcd's releases since 3.6. All but the first switch how etcd works inside.
@@ -30,8 +31,8 @@ pub fn all(values: &Values) -> anyhow::Result<Vec<(&'static str, bool)>> {
 /// Whether a gate is on. An unknown one is an error, whichever is asked for.
 pub fn is_on(values: &Values, gate: &str) -> anyhow::Result<bool> {
     let mut found = false;
-    for pair in values.list("feature-gates") {
-        let (name, value) = pair.split_once('=').unwrap_or((&pair, ""));
+    for pair in items(values.get("feature-gates")) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         if !GATES.contains(&name.trim()) {
             bail!(
                 "{}: {name:?} is unknown; there are {}",

@@ -3,15 +3,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
+use tracing_subscriber::EnvFilter;
 
+use super::kind::items;
 use super::sources::Values;
 
 /// Where the log goes, and how.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Logging {
-    /// `--log-level`.
+    /// `--log-level`, as comma-separated directives for `tracing`.
     pub level: String,
     /// `--log-format`.
     pub format: LogFormat,
@@ -84,10 +86,9 @@ impl Values {
     /// Validates the settings of the log.
     pub fn logging(&self) -> anyhow::Result<Logging> {
         let format = match self.get("log-format") {
-            "auto" => LogFormat::Auto,
             "pretty" | "console" => LogFormat::Pretty,
             "json" => LogFormat::Json,
-            _ => bail!("{}: auto, pretty (or console) or json", self.label("log-format")),
+            _ => LogFormat::Auto,
         };
         let output = |name: String| match name.as_str() {
             // systemd reads a service's stderr into its journal.
@@ -95,14 +96,8 @@ impl Values {
             "stdout" => LogOutput::Stdout,
             _ => LogOutput::File(name.into()),
         };
-        let mut outputs: Vec<LogOutput> = self.list("log-outputs").into_iter().map(output).collect();
-        if outputs.is_empty() {
-            outputs.push(LogOutput::Stderr);
-        }
-        let rotation = match self.boolean("enable-log-rotation")? {
-            true => Some(self.rotation()?),
-            false => None,
-        };
+        let outputs: Vec<LogOutput> = self.list("log-outputs").into_iter().map(output).collect();
+        let rotation = Some(self.rotation()?).filter(|_| self.boolean("enable-log-rotation"));
         let has_file = outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
         if rotation.is_some() && !has_file {
             bail!(
@@ -111,7 +106,7 @@ impl Values {
             );
         }
         Ok(Logging {
-            level: self.get("log-level").to_string(),
+            level: filter(self.get("log-level")).with_context(|| self.label("log-level"))?,
             format,
             outputs,
             rotation,
@@ -122,16 +117,41 @@ impl Values {
         let name = "log-rotation-config-json";
         let json: RotationJson = match self.get(name) {
             "" => RotationJson::default(),
-            text => serde_json::from_str(text).with_context(|| self.label(name))?,
+            // Go matches field names in any case.
+            text => serde_json::from_str(&text.to_lowercase()).with_context(|| self.label(name))?,
         };
         Ok(Rotation {
             // As for etcd, 0 is the default.
-            bytes: if json.maxsize == 0 { 100 } else { json.maxsize } << 20,
+            bytes: if json.maxsize == 0 { 100 } else { json.maxsize }.saturating_mul(1 << 20),
             keep_for: (json.maxage > 0).then(|| Duration::from_secs(json.maxage.saturating_mul(24 * 3600))),
             keep: (json.maxbackups > 0).then_some(json.maxbackups),
             compress: json.compress,
         })
     }
+}
+
+/// Parses a list of `LEVEL` and `TARGET=LEVEL`. `tracing` would read a misspelled level as a target, and log nothing else.
+fn filter(text: &str) -> anyhow::Result<String> {
+    const EXPECTED: &str =
+        "expected error, warn, info, debug or trace, or a filter such as warn,pontoon=debug";
+    let directive = |item: &str| {
+        let (target, level) = item.split_at(item.rfind('=').map_or(0, |at| at + 1));
+        match level.to_ascii_lowercase().as_str() {
+            // etcd's levels above error.
+            "dpanic" | "panic" | "fatal" => Ok(format!("{target}error")),
+            level @ ("off" | "error" | "warn" | "info" | "debug" | "trace") => Ok(format!("{target}{level}")),
+            _ => bail!(EXPECTED),
+        }
+    };
+    let filter = items(text)
+        .map(directive)
+        .collect::<anyhow::Result<Vec<_>>>()?
+        .join(",");
+    ensure!(
+        !filter.is_empty() && EnvFilter::try_new(&filter).is_ok(),
+        EXPECTED
+    );
+    Ok(filter)
 }
 
 #[cfg(test)]
@@ -141,6 +161,30 @@ mod tests {
 
     fn logging(given: &[&str]) -> anyhow::Result<Logging> {
         gather(given, &[])?.logging()
+    }
+
+    #[test]
+    fn log_level_is_a_level_or_a_filter() {
+        let level = |text: &str| logging(&["--log-level", text]).map(|logging| logging.level).ok();
+        for (text, expected) in [
+            ("", "info"),
+            ("WARN", "warn"),
+            ("fatal", "error"),
+            ("warn, pontoon::raft=Debug,", "warn,pontoon::raft=debug"),
+        ] {
+            assert_eq!(level(text).as_deref(), Some(expected));
+        }
+        for text in [
+            "warning",
+            "0",
+            "false",
+            ",",
+            "warn,pontoon",
+            "pontoon=loud",
+            "a=b=info",
+        ] {
+            assert_eq!(level(text), None, "{text}");
+        }
     }
 
     #[test]

@@ -10,12 +10,13 @@
 //! In etcd a configuration file disables flags and environment. Here it does not, so that a container can set a member's name next to a file
 //! that all members share. The source of each value is kept, for `--print-config` and for error messages.
 //!
-//! Files, in the order of use: [`settings`] the table · [`file`](mod@file) the configuration file · [`sources`] collects the values · [`checks`] and [`tls`]
-//! validate them · [`logging`] the log · [`server_config`] the result · [`playground`] extra settings for members of `pontoon cluster`.
+//! Files, in the order of use: [`settings`] the table · [`file`](mod@file) the configuration file · [`sources`] collects the values · [`kind`] parses
+//! them by type · [`checks`] and [`tls`] validate them together · [`logging`] the log · [`server_config`] the result · [`playground`] extra settings for members of `pontoon cluster`.
 
 mod checks;
 mod feature_gates;
 mod file;
+mod kind;
 mod logging;
 pub mod playground;
 mod server_config;
@@ -28,6 +29,7 @@ mod tls;
 pub use self::checks::{
     initial_cluster_text, parse_initial_cluster, parse_initial_cluster_text, parse_servers,
 };
+pub use self::file::decode as decode_text;
 pub use self::logging::{LogFormat, LogOutput, Logging, Rotation};
 pub use self::server_config::{Config, Connections, Discovery, HttpOptions, Retention, Tls};
 pub use self::settings::{SETTINGS, Setting, Support, arguments, spellings};

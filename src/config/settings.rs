@@ -1,6 +1,11 @@
-//! Every setting: its name, what it is by default, and what it does.
+//! The table of all settings: name, type, default and help text.
 
 use clap::{Arg, ArgAction, Command};
+
+use super::kind::Kind::{
+    self, Bool, Choice, Custom, GoDuration, Integer, List, Millis, Seconds, Secret, Size, SizeLimit, Text,
+    Urls,
+};
 
 /// What a setting does in this version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,40 +22,58 @@ pub enum Support {
 pub struct Setting {
     /// As a flag, without the dashes.
     pub name: &'static str,
+    pub(super) kind: Kind,
     /// As text.
     pub default: &'static str,
+    /// Whether the zero value of its type (empty, `0` or `0s`) selects the default.
+    pub zero_is_default: bool,
     /// What it does, for `--help`.
     pub help: &'static str,
     /// Whether it does that.
     pub effect: Support,
 }
 
-const fn served(name: &'static str, default: &'static str, help: &'static str) -> Setting {
+impl Setting {
+    const fn zero_is_default(mut self) -> Setting {
+        self.zero_is_default = true;
+        self
+    }
+}
+
+const fn served(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Setting {
     Setting {
         name,
+        kind,
         default,
+        zero_is_default: false,
         help,
         effect: Support::Served,
     }
 }
 
-const fn ignored(name: &'static str) -> Setting {
+const fn ignored(name: &'static str, kind: Kind) -> Setting {
     Setting {
-        name,
-        default: "",
-        help: "Accepted for compatibility with etcd; has no effect",
         effect: Support::Ignored,
+        ..served(
+            name,
+            kind,
+            "",
+            "Accepted for compatibility with etcd; has no effect",
+        )
     }
 }
 
 const fn refused(name: &'static str, why: &'static str) -> Setting {
     Setting {
-        name,
-        default: "",
-        help: "Not served",
         effect: Support::Refused(why),
+        ..served(name, Custom, "", "Not served")
     }
 }
+
+const INTEGER: Kind = Integer(i64::MIN, i64::MAX);
+const COUNT: Kind = Integer(0, i64::MAX);
+const COUNT_32: Kind = Integer(0, u32::MAX as i64);
+const TLS_VERSION: Kind = Choice(&["TLS1.2", "TLS1.3"]);
 
 /// Why there is no discovery service.
 const NO_DISCOVERY: &str = "there is no discovery service here: name the members with --initial-cluster, or let DNS \
@@ -61,417 +84,518 @@ const NO_CLIENT_NAMES: &str = "clients are let in by authority, --trusted-ca-fil
 
 /// All of them, in the order of `--help`.
 pub const SETTINGS: &[Setting] = &[
-    served("name", "default", "This member's name, unique in the cluster"),
+    served(
+        "name",
+        Text,
+        "default",
+        "This member's name, unique in the cluster",
+    ),
     served(
         "data-dir",
+        Text,
         "",
         "Directory for all data of this member [default: NAME.pontoon, or NAME.etcd if only that exists]",
     ),
     served(
         "wal-dir",
+        Text,
         "",
         "Directory for the log alone, such as one on a disk of its own [default: in the data directory]",
     ),
     served(
         "listen-client-urls",
+        Urls,
         "http://localhost:2379",
         "URLs to listen on for clients, comma-separated: http://, https:// or unix://",
-    ),
+    )
+    .zero_is_default(),
     served(
         "listen-client-http-urls",
+        Urls,
         "",
         "More URLs to listen on for clients; like the others, they serve gRPC and HTTP",
     ),
     served(
         "advertise-client-urls",
+        Urls,
         "",
         "URLs by which clients reach this member [default: the listen URLs]",
     ),
     served(
         "listen-peer-urls",
+        Urls,
         "http://localhost:2380",
         "URLs to listen on for the other members, comma-separated",
-    ),
+    )
+    .zero_is_default(),
     served(
         "initial-advertise-peer-urls",
+        Urls,
         "",
         "URLs by which the other members reach this one [default: the listen URLs]",
     ),
     served(
         "initial-cluster",
+        Custom,
         "",
         "All members of a new cluster, the same on each: name=url,name=url [default: this member alone]",
     ),
     served(
         "initial-cluster-token",
+        Text,
         "etcd-cluster",
         "Name of a new cluster, the same on all its first members: those with another one are refused",
     ),
     served(
         "initial-cluster-state",
+        Choice(&["new", "existing"]),
         "new",
         "new; or existing: only join a running cluster, never start a new one",
     ),
     served(
         "discovery-srv",
+        Text,
         "",
         "Domain whose SRV records in DNS name all members' peer URLs, instead of --initial-cluster",
     ),
     served(
         "discovery-srv-name",
+        Text,
         "",
         "Suffix of the SRV records' names: _etcd-server-NAME and _etcd-server-ssl-NAME",
     ),
     served(
         "discovery-nameserver",
+        Custom,
         "",
         "DNS servers to ask, such as 10.0.0.2 or 127.0.0.1:8600, comma-separated [default: the system's]",
     ),
     served(
         "founding-wait",
+        Millis,
         "",
         "How long to wait before a new cluster is started, in case a running one has this member already (its disk was \
          lost); 0: don't wait [default: two election timeouts]",
     ),
     served(
         "join",
+        Urls,
         "",
         "Join a running cluster as a new member: peer or client URLs of any of its members, comma-separated",
     ),
     served(
         "strict-reconfig-check",
+        Bool,
         "true",
         "Refuse changes of the membership that could cost the majority",
     ),
-    served("max-learners", "1", "Most learners in the cluster at once"),
+    served("max-learners", COUNT, "1", "Most learners in the cluster at once"),
     served(
         "force-new-cluster",
+        Bool,
         "false",
-        "Make this member a cluster of its own, once, when the majority is lost for good; it keeps its data",
+        "Make this member a single-member cluster that keeps its data, after a permanent loss of quorum. Works once per \
+         data directory; after that, use pontoon recover",
     ),
     served(
         "heartbeat-interval",
+        Millis,
         "100ms",
         "How often the leader sends heartbeats (a number is milliseconds)",
     ),
     served(
         "election-timeout",
+        Millis,
         "1000ms",
         "How long followers wait for a heartbeat before they elect another leader (a number is milliseconds)",
     ),
     served(
         "snapshot-count",
+        COUNT,
         "0",
         "Take a snapshot after this many log entries too; 0: by the bytes written only",
     ),
-    served("max-request-bytes", "1572864", "Largest request, in bytes"),
-    served("max-txn-ops", "128", "Most operations in one transaction"),
+    served(
+        "max-request-bytes",
+        Size,
+        "1572864",
+        "Largest request, in bytes; a value above 32 MiB is lowered to that, with a warning",
+    )
+    .zero_is_default(),
+    served(
+        "max-txn-ops",
+        COUNT_32,
+        "128",
+        "Most operations in one transaction",
+    )
+    .zero_is_default(),
     served(
         "watch-progress-notify-interval",
+        GoDuration,
         "10m",
         "How often an idle watch that asks for progress notifications gets one",
-    ),
+    )
+    .zero_is_default(),
     served(
         "bulk-read-cpu-percent",
+        Integer(1, 100),
         "12",
         "Share of all cores for reads of more than 10,000 keys or 16 MiB, while there are other requests; 100: no limit",
     ),
     served(
         "max-in-flight",
+        Integer(1, i64::MAX),
         "5000",
         "Most writes in progress on this member at once; more are refused with \"too many requests\"",
     ),
     served(
         "max-concurrent-streams",
+        COUNT_32,
         "4294967295",
         "Most requests and streams of one client connection at once; 0: no limit",
     ),
     served(
         "grpc-keepalive-interval",
+        GoDuration,
         "10s",
         "How long a client connection may be idle before it is pinged (a number is milliseconds; 0: never)",
     ),
     served(
         "grpc-keepalive-timeout",
+        GoDuration,
         "20s",
         "How long to wait for the answer to a ping before the connection is closed (a number is milliseconds)",
     ),
     served(
         "auth-token",
+        Custom,
         "simple",
         "Tokens that users get when they log in: simple, or jwt,sign-method=…,pub-key=…,priv-key=…,ttl=…",
-    ),
+    )
+    .zero_is_default(),
     served(
         "auth-token-ttl",
+        Seconds,
         "300",
-        "Seconds after which an unused simple token expires",
-    ),
+        "How long an unused simple token stays valid (a number is seconds)",
+    )
+    .zero_is_default(),
     served(
         "bcrypt-cost",
+        COUNT,
         "10",
-        "Cost of hashing a password, 4 to 31: each step doubles it",
-    ),
+        "Cost of hashing a password, 4 to 31: each step doubles it. Any other number selects the default",
+    )
+    .zero_is_default(),
     served(
         "lease-checkpoint-interval",
+        Millis,
         "1m",
         "How often the remaining time of leases is written to the log: a change of the leader may prolong a lease by as \
          much",
     ),
     served(
         "auto-compaction-mode",
+        Choice(&["periodic", "revision"]),
         "periodic",
         "What auto-compaction-retention counts: periodic (time) or revision",
-    ),
+    )
+    .zero_is_default(),
     served(
         "auto-compaction-retention",
+        Custom,
         "0",
         "How much history to keep: hours or a duration such as 30m, or a number of revisions; 0: all of it",
-    ),
+    )
+    .zero_is_default(),
     served(
         "auto-compaction-interval",
+        Millis,
         "5m",
         "How often to compact in mode revision (a number is milliseconds)",
     ),
     served(
         "corrupt-check-time",
+        GoDuration,
         "0s",
         "How often to compare the data of all members (a number is milliseconds); 0: never",
     ),
     served(
         "initial-corrupt-check",
+        Bool,
         "false",
         "Compare this member's data with the others' before it serves",
     ),
     served(
         "feature-gates",
+        Custom,
         "",
         "etcd's switches, such as InitialCorruptCheck=true, which is --initial-corrupt-check; the others have no effect",
     ),
     served(
         "quota-backend-bytes",
+        SizeLimit,
         "0",
         "Size of the database at which the alarm NOSPACE is raised; 0: 2 GiB; negative: no quota",
     ),
     served(
         "disk-reserve-bytes",
+        Size,
         "268435456",
         "Free space of the disk below which a member takes no more, and NOSPACE is raised if too few members have more; 0: never",
     ),
     served(
         "listen-metrics-urls",
+        Urls,
         "",
         "More URLs that serve /metrics and the health checks, comma-separated",
     ),
     served(
         "metrics",
+        Choice(&["basic", "extensive"]),
         "basic",
         "basic; or extensive: with the duration of calls, by method",
-    ),
+    )
+    .zero_is_default(),
     served(
         "enable-grpc-gateway",
+        Bool,
         "true",
         "Serve etcd's JSON gateway below /v3/",
     ),
     served(
         "enable-web-page",
+        Bool,
         "true",
         "Serve the web page that shows the cluster, at / of the client port",
     ),
     served(
         "cors",
+        List,
         "*",
         "Origins whose web pages may use the HTTP API, comma-separated",
     ),
     served(
         "host-whitelist",
+        List,
         "*",
         "Host names that HTTP requests may be addressed to, comma-separated",
-    ),
+    )
+    .zero_is_default(),
     served(
         "cert-file",
+        Text,
         "",
         "Certificate (PEM) of the client port, for https:// in --listen-client-urls and --listen-metrics-urls",
     ),
-    served("key-file", "", "Private key (PEM) of --cert-file"),
+    served("key-file", Text, "", "Private key (PEM) of --cert-file"),
     served(
         "trusted-ca-file",
+        Text,
         "",
         "CA certificates (PEM): clients must show a certificate signed by one of them",
     ),
     served(
         "client-cert-auth",
+        Bool,
         "false",
         "Clients must show a certificate; needs --trusted-ca-file",
     ),
     served(
         "client-crl-file",
+        Text,
         "",
         "Revoked client certificates: lists in PEM, or one in DER",
     ),
     served(
         "client-cert-allowed-hostname",
+        List,
         "",
         "Clients must show a certificate for one of these host names, comma-separated",
     ),
     served(
         "auto-tls",
+        Bool,
         "false",
         "Encrypt with a self-signed certificate that this member makes",
     ),
     served(
         "peer-cert-file",
+        Text,
         "",
         "Certificate (PEM) of the peer port, also shown to the other members",
     ),
-    served("peer-key-file", "", "Private key (PEM) of --peer-cert-file"),
+    served("peer-key-file", Text, "", "Private key (PEM) of --peer-cert-file"),
     served(
         "peer-trusted-ca-file",
+        Text,
         "",
         "CA certificates (PEM): members must show a certificate signed by one of them",
     ),
     served(
         "peer-client-cert-auth",
+        Bool,
         "false",
         "Members must show a certificate; needs --peer-trusted-ca-file",
     ),
     served(
         "peer-crl-file",
+        Text,
         "",
         "Revoked certificates of members: lists in PEM, or one in DER",
     ),
     served(
         "peer-cert-allowed-cn",
+        List,
         "",
         "Members must show a certificate with one of these common names, comma-separated",
     ),
     served(
         "peer-cert-allowed-hostname",
+        List,
         "",
         "Members must show a certificate for one of these host names, comma-separated",
     ),
     served(
         "peer-skip-client-san-verification",
+        Bool,
         "false",
         "Accept a member's certificate from any address, not only from those that it names",
     ),
     served(
         "peer-client-cert-file",
+        Text,
         "",
         "Certificate (PEM) to show to the other members [default: the one of the peer port]",
     ),
     served(
         "peer-client-key-file",
+        Text,
         "",
         "Private key (PEM) of --peer-client-cert-file",
     ),
     served(
         "peer-auto-tls",
+        Bool,
         "false",
         "Like --auto-tls, between members: encrypted, but not authenticated",
     ),
     served(
         "cipher-suites",
+        List,
         "",
         "Cipher suites of TLS 1.2, by their IANA names, comma-separated [default: all six that are served]",
     ),
     served(
         "tls-min-version",
+        TLS_VERSION,
         "TLS1.2",
         "Oldest version of TLS: TLS1.2 or TLS1.3",
-    ),
+    )
+    .zero_is_default(),
     served(
         "tls-max-version",
+        TLS_VERSION,
         "",
         "Newest version of TLS: TLS1.2 or TLS1.3 [default: the newest]",
-    ),
+    )
+    .zero_is_default(),
     served(
         "log-level",
+        Custom,
         "info",
         "error, warn, info, debug or trace; or a filter such as warn,pontoon=debug",
-    ),
+    )
+    .zero_is_default(),
     served(
         "log-format",
+        Choice(&["auto", "pretty", "console", "json"]),
         "auto",
         "auto, pretty or json; auto: pretty on a terminal",
-    ),
+    )
+    .zero_is_default(),
     served(
         "log-outputs",
+        List,
         "default",
         "Where to write the log, comma-separated: stderr (or default), stdout, or files",
-    ),
+    )
+    .zero_is_default(),
     served(
         "enable-log-rotation",
+        Bool,
         "false",
         "Begin a new log file when one is full",
     ),
     served(
         "log-rotation-config-json",
+        Custom,
         "",
         "JSON: when a log file is full, in MB (maxsize, 100); how many days (maxage) and how many full ones (maxbackups) \
          to keep, 0 for any; whether to compress them (compress). Their names have UTC, whatever localtime says",
     ),
-    ignored("logger"),
-    ignored("enable-pprof"),
-    ignored("enable-v2"),
-    ignored("pre-vote"),
-    ignored("max-snapshots"),
-    ignored("max-wals"),
-    ignored("initial-election-tick-advance"),
-    ignored("grpc-keepalive-min-time"),
-    ignored("unsafe-no-fsync"),
-    ignored("backend-batch-interval"),
-    ignored("backend-batch-limit"),
-    ignored("backend-bbolt-freelist-type"),
-    ignored("enable-lease-checkpoint"),
-    ignored("enable-lease-checkpoint-persist"),
-    ignored("compact-hash-check-enabled"),
-    ignored("compact-hash-check-time"),
-    ignored("compaction-batch-limit"),
-    ignored("snapshot-catchup-entries"),
-    ignored("bootstrap-defrag-threshold-megabytes"),
-    ignored("compaction-sleep-interval"),
-    ignored("client-cert-file"),
-    ignored("client-key-file"),
-    ignored("client-skip-client-san-verification"),
-    ignored("debug"),
+    ignored("logger", Text),
+    ignored("enable-pprof", Bool),
+    ignored("enable-v2", Bool),
+    ignored("pre-vote", Bool),
+    ignored("max-snapshots", COUNT),
+    ignored("max-wals", COUNT),
+    ignored("initial-election-tick-advance", Bool),
+    ignored("grpc-keepalive-min-time", GoDuration),
+    ignored("unsafe-no-fsync", Bool),
+    ignored("backend-batch-interval", GoDuration),
+    ignored("backend-batch-limit", INTEGER),
+    ignored("backend-bbolt-freelist-type", Text),
+    ignored("enable-lease-checkpoint", Bool),
+    ignored("enable-lease-checkpoint-persist", Bool),
+    ignored("compact-hash-check-enabled", Bool),
+    ignored("compact-hash-check-time", GoDuration),
+    ignored("compaction-batch-limit", INTEGER),
+    ignored("snapshot-catchup-entries", COUNT),
+    ignored("bootstrap-defrag-threshold-megabytes", COUNT),
+    ignored("compaction-sleep-interval", GoDuration),
+    ignored("client-cert-file", Text),
+    ignored("client-key-file", Text),
+    ignored("client-skip-client-san-verification", Bool),
+    ignored("debug", Bool),
     // Details of the discovery service, without which they mean nothing.
-    ignored("discovery-cacert"),
-    ignored("discovery-cert"),
-    ignored("discovery-dial-timeout"),
-    ignored("discovery-fallback"),
-    ignored("discovery-insecure-skip-tls-verify"),
-    ignored("discovery-insecure-transport"),
-    ignored("discovery-keepalive-time"),
-    ignored("discovery-keepalive-timeout"),
-    ignored("discovery-key"),
-    ignored("discovery-password"),
-    ignored("discovery-proxy"),
-    ignored("discovery-request-timeout"),
-    ignored("discovery-user"),
-    ignored("distributed-tracing-address"),
-    ignored("distributed-tracing-instance-id"),
-    ignored("distributed-tracing-sampling-rate"),
-    ignored("distributed-tracing-service-name"),
-    ignored("downgrade-check-time"),
-    ignored("enable-distributed-tracing"),
-    ignored("log-output"),
-    ignored("log-package-levels"),
-    ignored("memory-mlock"),
-    ignored("proxy-dial-timeout"),
-    ignored("proxy-failure-wait"),
-    ignored("proxy-read-timeout"),
-    ignored("proxy-refresh-interval"),
-    ignored("proxy-write-timeout"),
-    ignored("raft-read-timeout"),
-    ignored("raft-write-timeout"),
-    ignored("self-signed-cert-validity"),
-    ignored("socket-reuse-address"),
-    ignored("socket-reuse-port"),
-    ignored("stop-grpc-service-on-defrag"),
-    ignored("txn-mode-write-with-shared-buffer"),
-    ignored("v2-deprecation"),
-    ignored("warning-apply-duration"),
-    ignored("warning-unary-request-duration"),
+    ignored("discovery-cacert", Text),
+    ignored("discovery-cert", Text),
+    ignored("discovery-dial-timeout", GoDuration),
+    ignored("discovery-fallback", Text),
+    ignored("discovery-insecure-skip-tls-verify", Bool),
+    ignored("discovery-insecure-transport", Bool),
+    ignored("discovery-keepalive-time", GoDuration),
+    ignored("discovery-keepalive-timeout", GoDuration),
+    ignored("discovery-key", Text),
+    ignored("discovery-password", Secret),
+    ignored("discovery-proxy", Text),
+    ignored("discovery-request-timeout", GoDuration),
+    ignored("discovery-user", Text),
+    ignored("distributed-tracing-address", Text),
+    ignored("distributed-tracing-instance-id", Text),
+    ignored("distributed-tracing-sampling-rate", INTEGER),
+    ignored("distributed-tracing-service-name", Text),
+    ignored("downgrade-check-time", GoDuration),
+    ignored("enable-distributed-tracing", Bool),
+    ignored("log-output", List),
+    ignored("log-package-levels", List),
+    ignored("memory-mlock", Bool),
+    ignored("proxy-dial-timeout", Millis),
+    ignored("proxy-failure-wait", Millis),
+    ignored("proxy-read-timeout", Millis),
+    ignored("proxy-refresh-interval", Millis),
+    ignored("proxy-write-timeout", Millis),
+    ignored("raft-read-timeout", GoDuration),
+    ignored("raft-write-timeout", GoDuration),
+    ignored("self-signed-cert-validity", COUNT),
+    ignored("socket-reuse-address", Bool),
+    ignored("socket-reuse-port", Bool),
+    ignored("stop-grpc-service-on-defrag", Bool),
+    ignored("txn-mode-write-with-shared-buffer", Bool),
+    ignored("v2-deprecation", Text),
+    ignored("warning-apply-duration", GoDuration),
+    ignored("warning-unary-request-duration", GoDuration),
     refused("client-cert-allowed-cn", NO_CLIENT_NAMES),
     refused("discovery", NO_DISCOVERY),
     refused("discovery-config", NO_DISCOVERY),
@@ -541,7 +665,8 @@ pub fn arguments(command: Command) -> Command {
         .long("config-file")
         .value_name("FILE")
         .help("Settings in TOML, in YAML or JSON as etcd has them, or as lines of KEY=value");
-    let print = switch("print-config").help("Print each setting and where it came from, and exit");
+    let print =
+        switch("print-config").help("Validate the settings, print each value and its source, and exit");
     let version = switch("version").help("Print the versions, and exit");
     command
         .args(SETTINGS.iter().map(argument))
@@ -562,11 +687,11 @@ fn argument(setting: &Setting) -> Arg {
         .hide(setting.effect != Support::Served)
         .allow_negative_numbers(true)
         .action(ArgAction::Set);
-    let may_be_alone = matches!(setting.default, "true" | "false") || setting.effect != Support::Served;
-    match may_be_alone {
-        // `--flag` alone means true, as etcd has it.
-        true => argument.num_args(0..=1).default_missing_value("true"),
-        false => argument,
+    if matches!(setting.kind, Bool) || matches!(setting.effect, Support::Refused(_)) {
+        // As in etcd, `--flag` alone means true.
+        argument.num_args(0..=1).default_missing_value("true")
+    } else {
+        argument
     }
 }
 

@@ -5,12 +5,12 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::ArgMatches;
 
+use super::kind::{Kind, Value};
 use super::settings::{PREFIXES, SETTINGS, Setting, Support, find, name_of_variable, spellings, suggestion};
 use super::{file, playground};
-use crate::transport::tls::protocol::is_weak;
 
 /// Where a value came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,29 +32,80 @@ impl fmt::Display for Origin {
     }
 }
 
-/// As in etcd. Much longer ones can't be added to a time.
-const MAX_DURATION: Duration = Duration::from_nanos(i64::MAX as u64);
+/// The value of one setting.
+struct Entry {
+    /// The text that was given, or a placeholder if it is secret.
+    text: String,
+    origin: Origin,
+    /// `None` if the setting is not set and has no default.
+    value: Option<Value>,
+}
 
-/// The value of each setting as text, with its source.
+impl Entry {
+    fn default_of(setting: &Setting) -> Entry {
+        Entry {
+            text: setting.default.to_string(),
+            origin: Origin::Default,
+            value: setting.kind.parse(setting.default).ok(),
+        }
+    }
+
+    fn parse(setting: &Setting, text: String, origin: Origin) -> anyhow::Result<Entry> {
+        let label = || label(setting.name, &text, &origin);
+        if let Support::Refused(why) = setting.effect
+            && !matches!(text.as_str(), "" | "false" | "off" | "0")
+        {
+            bail!("{}: {why}", label());
+        }
+        if text.trim().is_empty() && (setting.zero_is_default || setting.default.is_empty()) {
+            return Ok(Entry::default_of(setting));
+        }
+        let value = setting.kind.parse(&text).with_context(label)?;
+        if setting.zero_is_default && value.is_zero() {
+            return Ok(Entry::default_of(setting));
+        }
+        if let (Support::Served, Value::Duration(duration)) = (setting.effect, &value) {
+            ensure!(
+                duration.is_zero() || *duration >= Duration::from_millis(1),
+                "{}: must be at least 1ms. As in etcd, a bare number in YAML or JSON can mean nanoseconds: add a unit, \
+                 such as 2s",
+                label()
+            );
+        }
+        let is_secret = matches!(setting.kind, Kind::Secret);
+        Ok(Entry {
+            text: if is_secret { "(hidden)".to_string() } else { text },
+            origin,
+            value: Some(value),
+        })
+    }
+}
+
+fn label(name: &str, text: &str, origin: &Origin) -> String {
+    format!("--{name} {text:?} ({origin})")
+}
+
+/// The value of each setting, parsed by its type, with its source.
 pub struct Values {
-    values: BTreeMap<&'static str, (String, Origin)>,
+    entries: BTreeMap<&'static str, Entry>,
 }
 
 /// The environment, as a function from a name to its value.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl Values {
-    /// Collects the values of all settings.
+    /// Collects and parses the values of all settings.
     pub fn gather(matches: &ArgMatches, environment: Environment<'_>) -> anyhow::Result<Values> {
         let file = matches
             .get_one::<String>("config-file")
+            .filter(|path| !path.is_empty())
             .cloned()
             .or_else(|| from_environment("config-file", environment).map(|(path, _)| path));
         let file = match file {
             Some(path) => file::read(Path::new(&path))?,
             None => file::FileValues::new(),
         };
-        let value = |setting: &Setting| {
+        Values::parse(|setting| {
             let flag = matches
                 .get_one::<String>(setting.name)
                 .map(|value| (value.clone(), Origin::Flag));
@@ -64,112 +115,73 @@ impl Values {
             };
             flag.or_else(|| from_environment(setting.name, environment))
                 .or_else(from_file)
-                .unwrap_or_else(|| (setting.default.to_string(), Origin::Default))
-        };
-        let values = Values {
-            values: SETTINGS
-                .iter()
-                .map(|setting| (setting.name, value(setting)))
-                .collect(),
-        };
-        values.check_refused()?;
-        Ok(values)
+        })
     }
 
-    /// Fails if an unsupported setting is used that can't be ignored.
-    fn check_refused(&self) -> anyhow::Result<()> {
+    fn parse(given: impl Fn(&Setting) -> Option<(String, Origin)>) -> anyhow::Result<Values> {
+        let mut entries = BTreeMap::new();
         for setting in SETTINGS {
-            let is_used = !matches!(self.get(setting.name), "" | "false" | "off" | "0");
-            if let Support::Refused(why) = setting.effect
-                && is_used
-            {
-                bail!("{}: {why}", self.label(setting.name));
-            }
-        }
-        Ok(())
-    }
-
-    /// The value of a setting.
-    pub fn get(&self, name: &str) -> &str {
-        self.values.get(name).map_or("", |(value, _)| value)
-    }
-
-    /// Whether nothing sets it.
-    pub(super) fn is_default(&self, name: &str) -> bool {
-        matches!(self.values.get(name), Some((_, Origin::Default)))
-    }
-
-    /// Warnings for settings that were set but have no effect, as a whole or in part.
-    pub fn without_effect(&self) -> Vec<String> {
-        let unused = SETTINGS
-            .iter()
-            .filter(|setting| setting.effect == Support::Ignored);
-        let set = unused.filter_map(|setting| {
-            let (value, origin) = self.values.get(setting.name)?;
-            let line = || {
-                format!(
-                    "--{} {value} ({origin}) is accepted, but has no effect yet",
-                    setting.name
-                )
+            let entry = match given(setting) {
+                Some((text, origin)) => Entry::parse(setting, text, origin)?,
+                None => Entry::default_of(setting),
             };
-            (*origin != Origin::Default).then(line)
-        });
-        let weak = self.list("cipher-suites");
-        let weak = weak.iter().filter(|suite| is_weak(suite));
-        set.chain(weak.map(|suite| format!("--cipher-suites: {suite} is not safe, and left out")))
-            .collect()
+            entries.insert(setting.name, entry);
+        }
+        Ok(Values { entries })
     }
 
-    /// A setting as error messages show it: name, value and source.
+    /// Whether the setting has its default value because no source sets it.
+    pub(super) fn is_default(&self, name: &str) -> bool {
+        self.entries[name].origin == Origin::Default
+    }
+
+    /// A setting as messages show it: name, value and source.
     pub(super) fn label(&self, name: &str) -> String {
-        match self.values.get(name) {
-            Some((value, origin)) => format!("--{name} {value:?} ({origin})"),
-            None => format!("--{name}"),
+        let Entry { text, origin, .. } = &self.entries[name];
+        label(name, text, origin)
+    }
+
+    // The getters below panic if the table gives the setting another type. `config` calls each of them at every start.
+
+    /// The value of a text setting. For other types, the text that was parsed.
+    pub(super) fn get(&self, name: &str) -> &str {
+        match &self.entries[name] {
+            Entry {
+                value: Some(Value::Text(text)),
+                ..
+            }
+            | Entry { text, .. } => text,
         }
     }
 
-    pub(super) fn boolean(&self, name: &str) -> anyhow::Result<bool> {
-        // The spellings of Go's flags and of YAML.
-        match self.get(name).to_ascii_lowercase().as_str() {
-            "true" | "t" | "1" | "yes" | "on" => Ok(true),
-            "false" | "f" | "0" | "no" | "off" => Ok(false),
-            _ => bail!("{}: true or false", self.label(name)),
+    pub(super) fn boolean(&self, name: &str) -> bool {
+        match self.entries[name].value {
+            Some(Value::Bool(value)) => value,
+            _ => panic!("--{name} is not a boolean"),
         }
     }
 
     pub(super) fn list(&self, name: &str) -> Vec<String> {
-        let parts = self.get(name).split(',').map(str::trim);
-        parts
-            .filter(|part| !part.is_empty())
-            .map(ToString::to_string)
-            .collect()
+        match &self.entries[name].value {
+            Some(Value::List(items)) => items.clone(),
+            _ => panic!("--{name} is not a list"),
+        }
     }
 
-    pub(super) fn duration(&self, name: &str) -> anyhow::Result<Duration> {
-        let text = self.get(name);
-        let duration = match text.parse::<u64>() {
-            Ok(milliseconds) => Duration::from_millis(milliseconds),
-            Err(_) => humantime::parse_duration(text)
-                .with_context(|| format!("{}: milliseconds, or such as 500ms or 2s", self.label(name)))?,
-        };
-        if !duration.is_zero() && duration < Duration::from_millis(1) {
-            bail!(
-                "{}: at least 1ms; a number in YAML or JSON is of nanoseconds here, as etcd has it: write such as 2s",
-                self.label(name)
-            );
+    pub(super) fn duration(&self, name: &str) -> Duration {
+        match self.entries[name].value {
+            Some(Value::Duration(duration)) => duration,
+            _ => panic!("--{name} is not a duration"),
         }
-        if duration > MAX_DURATION {
-            bail!("{}: at most 292 years", self.label(name));
-        }
-        Ok(duration)
     }
 
-    pub(super) fn number(&self, name: &str, least: u64) -> anyhow::Result<u64> {
-        let text = self.get(name);
-        let size = text.parse::<bytesize::ByteSize>().map(|size| size.as_u64());
-        match size {
-            Ok(number) if number >= least => Ok(number),
-            _ => bail!("{}: must be a number, {least} or more", self.label(name)),
+    /// An integer or a size. Fails if it does not fit into `T`.
+    pub(super) fn number<T: TryFrom<i64>>(&self, name: &str) -> anyhow::Result<T> {
+        match self.entries[name].value {
+            Some(Value::Integer(number)) => T::try_from(number)
+                .ok()
+                .with_context(|| format!("{}: out of range", self.label(name))),
+            _ => panic!("--{name} is not a number"),
         }
     }
 }
@@ -177,14 +189,9 @@ impl Values {
 impl fmt::Display for Values {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for setting in SETTINGS {
-            let (value, origin) = &self.values[setting.name];
+            let Entry { text, origin, .. } = &self.entries[setting.name];
             if setting.effect == Support::Served || *origin != Origin::Default {
-                writeln!(
-                    f,
-                    "{:<30} = {:<40} # {origin}",
-                    setting.name,
-                    format!("{value:?}")
-                )?;
+                writeln!(f, "{:<30} = {:<40} # {origin}", setting.name, format!("{text:?}"))?;
             }
         }
         Ok(())
@@ -232,8 +239,6 @@ fn is_set_by_platform(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::tests::gather;
-
     use super::*;
 
     #[test]
@@ -245,16 +250,13 @@ mod tests {
             "feature-gates=InitialCorruptCheck=true\ntls-min-version=TLS1.3\nlog-level=warn",
             "enable-log-rotation=yes\nlog-outputs=a\nlog-rotation-config-json={\"maxsize\":1,\"maxage\":2}",
         ];
-        let defaults = gather(&[], &[]).expect("valid").values;
         crate::fuzz::fuzz(&samples, |bytes| {
-            let (text, mut values) = (String::from_utf8_lossy(bytes), defaults.clone());
-            for (name, given) in text.lines().filter_map(|line| line.split_once('=')) {
-                if let Some(value) = values.get_mut(name) {
-                    *value = (given.to_string(), Origin::Flag);
-                }
+            let text = String::from_utf8_lossy(bytes);
+            let given: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once('=')).collect();
+            let values = Values::parse(|setting| Some((given.get(setting.name)?.to_string(), Origin::Flag)));
+            if let Ok(values) = values {
+                let _ = (values.config(), values.logging(), values.warnings());
             }
-            let values = Values { values };
-            let _ = (values.config(), values.logging());
         });
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Command;
 
+use super::kind::Kind;
 use super::*;
 
 pub fn gather(arguments_given: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Values> {
@@ -87,10 +88,10 @@ fn bad_values_name_the_flag_the_value_and_what_is_allowed() {
             "needs --peer-cert-file and --peer-key-file, or --peer-auto-tls",
         ),
         (&["--initial-cluster-state", "old"], "new or existing"),
-        (&["--max-txn-ops", "0"], "must be a number, 1 or more"),
+        (&["--max-in-flight", "0"], "expected an integer, 1 or more"),
         (
             &["--heartbeat-interval", "soon"],
-            "milliseconds, or such as 500ms",
+            "expected milliseconds, or a duration such as 500ms",
         ),
         (
             &["--cert-file", "x"],
@@ -130,7 +131,7 @@ fn what_is_kept_is_read_as_etcd_does() {
         assert_eq!(config.expect("valid").auto_compaction, expected, "{mode} {text}");
     }
     assert!(refusal(&["--auto-compaction-mode", "hourly"]).contains("periodic or revision"));
-    assert!(refusal(&["--auto-compaction-retention", "soon"]).contains("hours, or such as 30m"));
+    assert!(refusal(&["--auto-compaction-retention", "soon"]).contains("expected hours, or a duration"));
 }
 
 #[test]
@@ -161,7 +162,7 @@ fn the_quota_is_read_as_etcd_does() {
 #[test]
 fn what_has_no_effect_is_said() {
     let values = gather(&["--max-wals", "5", "--enable-v2"], &[]).expect("gathered");
-    assert_eq!(values.without_effect().len(), 2);
+    assert_eq!(values.warnings().len(), 2);
     assert!(values.config().is_ok());
 }
 
@@ -342,4 +343,162 @@ fn variables_that_look_like_settings_and_are_none_are_told_without_their_values(
 fn a_duration_that_no_clock_can_add_is_refused() {
     let refusal = refusal(&["--heartbeat-interval", "18446744073709551615s"]);
     assert!(refusal.contains("at most 292 years"), "{refusal}");
+}
+
+/// Validates as `serve` and `--print-config` do.
+fn validate(arguments_given: &[&str]) -> anyhow::Result<(Config, Logging)> {
+    let values = gather(arguments_given, &[])?;
+    Ok((values.config()?, values.logging()?))
+}
+
+/// Values that are valid for some other type, or nearly valid for this one.
+fn wrong_values(setting: &Setting) -> &'static [&'static str] {
+    match (setting.kind, setting.name) {
+        (Kind::Text | Kind::List, _) => &["a\nb"],
+        (Kind::Secret, _) => &[],
+        (Kind::Urls, _) => &[
+            "true",
+            "2379",
+            "a:1",
+            "http://a",
+            "http://a:1 http://b:1",
+            "http://a:1;http://b:1",
+        ],
+        (Kind::Bool, _) => &["2", "1s", "enabled"],
+        (Kind::Choice(_), _) => &["true", "1", "banana"],
+        (Kind::Integer(..), _) => &["true", "1m", "1KiB", "1.5", "1,000", "99999999999999999999"],
+        (Kind::Size, _) => &["true", "10s", "1.500", "1,500", "-1", "99999EiB"],
+        (Kind::SizeLimit, _) => &["true", "10s", "1.500", "1,500", "99999EiB"],
+        (Kind::Millis | Kind::Seconds, _) => &["true", "1MiB", "5M", "1.5", "-1", "-1s", "1000y"],
+        (Kind::GoDuration, _) => &["true", "1MiB", "5M", "1.5", "-soon", "1000y"],
+        (Kind::Custom, "auth-token") => &["true", "jwt", "jwt,sign-method=RS256,ttl=300", "jwt,pubkey=a"],
+        (Kind::Custom, "auto-compaction-retention") => &["true", "1GiB", "30M", "-1"],
+        (Kind::Custom, "log-rotation-config-json") => &["true", "{\"maxsize\": \"1MB\"}"],
+        (Kind::Custom, _) => &["true", "1s", "banana"],
+    }
+}
+
+#[test]
+fn every_setting_rejects_values_of_the_wrong_type() {
+    for setting in SETTINGS {
+        for value in wrong_values(setting) {
+            let flag = format!("--{}={value}", setting.name);
+            let mut given = vec![flag.as_str()];
+            if setting.name == "discovery-nameserver" {
+                given.push("--discovery-srv=localhost");
+            }
+            let error = format!("{:#}", validate(&given).expect_err(&flag));
+            let label = format!("--{} {value:?} (flag): ", setting.name);
+            assert!(error.starts_with(&label), "{error}");
+        }
+    }
+}
+
+#[test]
+fn every_default_is_valid_for_its_type() {
+    for setting in SETTINGS.iter().filter(|setting| !setting.default.is_empty()) {
+        assert!(setting.kind.parse(setting.default).is_ok(), "{}", setting.name);
+    }
+}
+
+#[test]
+fn units_depend_on_the_type() {
+    let config = |flag: &str| validate(&[flag]).expect(flag).0;
+    for text in ["60", "1m", "60s", " 60\r"] {
+        let ttl = config(&format!("--auth-token-ttl={text}")).auth_token_ttl;
+        assert_eq!(ttl, Duration::from_secs(60), "{text}");
+    }
+    assert_eq!(
+        config("--election-timeout=1m").election_timeout,
+        Duration::from_secs(60)
+    );
+    assert_eq!(config("--max-request-bytes=1.5MiB").max_request_bytes, 3 << 19);
+    assert_eq!(config("--snapshot-count=10_000").snapshot_count, 10_000);
+    assert_eq!(
+        config("--grpc-keepalive-interval=-1s").connections.ping_interval,
+        None
+    );
+    let error = refusal(&[
+        "--auto-compaction-mode=revision",
+        "--auto-compaction-retention=1h",
+    ]);
+    assert!(error.contains("expected a number of revisions"), "{error}");
+}
+
+#[test]
+fn empty_and_zero_values_select_the_default() {
+    let defaults = format!("{:?}", validate(&[]).expect("valid"));
+    for flag in [
+        "--auth-token=",
+        "--auth-token-ttl=0",
+        "--auto-compaction-mode=",
+        "--auto-compaction-retention=",
+        "--bcrypt-cost=0",
+        "--config-file=",
+        "--experimental-watch-progress-notify-interval=0s",
+        "--host-whitelist=",
+        "--listen-metrics-urls=",
+        "--log-format=",
+        "--log-level=",
+        "--max-request-bytes=0",
+        "--max-txn-ops=0",
+        "--metrics=",
+        "--tls-max-version=",
+        "--tls-min-version=",
+        "--wal-dir=",
+    ] {
+        assert_eq!(
+            format!("{:?}", validate(&[flag]).expect(flag)),
+            defaults,
+            "{flag}"
+        );
+    }
+}
+
+/// An unset variable in a template must not turn off authentication, or bootstrap a new cluster.
+#[test]
+fn empty_values_that_etcd_rejects_stay_errors() {
+    for name in [
+        "name",
+        "client-cert-auth",
+        "initial-cluster-state",
+        "heartbeat-interval",
+    ] {
+        let error = refusal(&[&format!("--{name}=")]);
+        assert!(error.starts_with(&format!("--{name} \"\"")), "{error}");
+    }
+    assert!(validate(&["--cors="]).expect("valid").0.http.cors.is_empty());
+}
+
+#[test]
+fn out_of_range_values_that_etcd_accepts_are_replaced_with_a_warning() {
+    let values = gather(&["--max-request-bytes=104857600", "--bcrypt-cost=3"], &[]).expect("valid");
+    let config = values.config().expect("valid");
+    assert_eq!((config.max_request_bytes, config.bcrypt_cost), (32 << 20, 10));
+    let warnings = values.warnings().join("\n");
+    assert!(
+        warnings.contains("using 33554432") && warnings.contains("using 10"),
+        "{warnings}"
+    );
+}
+
+#[test]
+fn initial_cluster_need_not_list_a_member_that_has_data() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let data_dir = format!("--data-dir={}", dir.path().display());
+    let given = [&data_dir, "--initial-cluster=other=http://127.0.0.1:1"];
+    assert!(refusal(&given).contains("is not in it"));
+    std::fs::create_dir(dir.path().join("member")).expect("created");
+    assert!(validate(&given).is_ok());
+    assert!(gather(&given, &[]).expect("valid").warnings()[0].contains("is not in it"));
+}
+
+#[test]
+fn secrets_are_neither_printed_nor_logged() {
+    let values = gather(&["--discovery-password=hunter2"], &[]).expect("valid");
+    let shown = format!("{values}{:?}", values.warnings());
+    assert!(
+        shown.contains("discovery-password") && !shown.contains("hunter2"),
+        "{shown}"
+    );
 }

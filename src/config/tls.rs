@@ -35,7 +35,11 @@ pub(super) const CLIENTS: TlsSettings = TlsSettings {
     allowed_cn: None,
     allowed_hostname: "client-cert-allowed-hostname",
     skip_address: None,
-    listen: &["listen-client-urls", "listen-metrics-urls"],
+    listen: &[
+        "listen-client-urls",
+        "listen-client-http-urls",
+        "listen-metrics-urls",
+    ],
     dial: &[],
     discovery: None,
 };
@@ -65,7 +69,7 @@ impl Values {
         self.check_authority(names)?;
         let (cert, key) = (names.of("cert-file"), names.of("key-file"));
         let (ca, auto) = (names.of("trusted-ca-file"), names.of("auto-tls"));
-        let makes_its_own = self.boolean(&auto)?;
+        let makes_its_own = self.boolean(&auto);
         let is_served = self.is_encrypted(names.listen);
         let may_find = names.discovery.is_some_and(|name| self.is_given(name));
         if !is_served && !may_find && !self.is_encrypted(names.dial) {
@@ -89,7 +93,7 @@ impl Values {
 
     fn tls_options(&self, names: &TlsSettings) -> anyhow::Result<Options> {
         let path = |name: &str| PathBuf::from(self.get(name));
-        let skips_address = names.skip_address.map(|name| self.boolean(name)).transpose()?;
+        let skips_address = names.skip_address.map(|name| self.boolean(name));
         Ok(Options {
             files: Files {
                 cert: path(&names.of("cert-file")),
@@ -118,7 +122,7 @@ impl Values {
             return Ok(());
         }
         let must_show = names.of("client-cert-auth");
-        if self.boolean(&must_show)? {
+        if self.boolean(&must_show) {
             bail!("--{must_show}: needs --{ca}");
         }
         for name in names
@@ -199,6 +203,7 @@ mod tests {
                 "http://127.0.0.1:2379,https://10.0.0.1:2379",
             ],
             ["--listen-metrics-urls", "https://10.0.0.1:2381"],
+            ["--listen-client-http-urls", "https://10.0.0.1:2382"],
         ] {
             let (clients, peers) = both(&[&urls[..], &FILES].concat());
             assert_eq!(options(clients).files.cert, PathBuf::from("c.pem"), "{urls:?}");

@@ -43,17 +43,12 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
 }
 
 fn filter(level: &str) -> anyhow::Result<EnvFilter> {
-    // etcd's names for levels above error.
-    let level = match level {
-        "dpanic" | "panic" | "fatal" => "error",
-        level => level,
-    };
-    let filter = match std::env::var("RUST_LOG") {
-        Ok(filter) => filter,
+    let filter = match std::env::var("RUST_LOG").ok().filter(|filter| !filter.is_empty()) {
+        Some(filter) => filter,
         // openraft logs each step, and each request that its caller gave up, as an error. What matters of it is logged
         // from its metrics.
-        Err(_) if !level.contains(['=', ',']) => format!("{level},openraft=off,sled=warn,h2=warn"),
-        Err(_) => level.to_string(),
+        None if !level.contains(['=', ',']) => format!("{level},openraft=off,sled=warn,h2=warn"),
+        None => level.to_string(),
     };
     EnvFilter::try_new(&filter).map_err(|error| anyhow::anyhow!("--log-level {level:?}: {error}"))
 }

@@ -1,7 +1,7 @@
 //! The configuration file: TOML, etcd's format in YAML or JSON, or lines of `KEY=value`.
 //!
 //! The keys are the names of the flags. etcd's format puts some of them into sections under shorter names, and writes some durations in
-//! nanoseconds. [`SECTIONS`] and [`NANOSECONDS`] list these cases, so that a file for etcd has the same meaning here:
+//! nanoseconds. [`SECTIONS`] and [`Kind::GoDuration`] cover these cases, so that a file for etcd has the same meaning here:
 //!
 //! ```yaml
 //! name: n1
@@ -27,6 +27,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 
 use self::tree::{Entry, Node};
+use super::kind::Kind;
 use super::settings::{find, suggestion};
 
 /// How a file is written.
@@ -84,21 +85,6 @@ const SECTIONS: &[Section] = &[
     },
 ];
 
-/// The durations that etcd's format has in nanoseconds.
-const NANOSECONDS: &[&str] = &[
-    "backend-batch-interval",
-    "compact-hash-check-time",
-    "compaction-sleep-interval",
-    "corrupt-check-time",
-    "downgrade-check-time",
-    "grpc-keepalive-interval",
-    "grpc-keepalive-min-time",
-    "grpc-keepalive-timeout",
-    "warning-apply-duration",
-    "warning-unary-request-duration",
-    "watch-progress-notify-interval",
-];
-
 /// Settings by name, each with its value as text, and its file and line.
 pub type FileValues = BTreeMap<&'static str, (String, String)>;
 
@@ -119,8 +105,8 @@ pub fn read(path: &Path) -> anyhow::Result<FileValues> {
     Ok(file.found)
 }
 
-/// UTF-8, or UTF-16 with a byte-order mark, as PowerShell's `>` writes it.
-fn decode(bytes: &[u8]) -> anyhow::Result<String> {
+/// Decodes a text file: UTF-8, or UTF-16 with a byte-order mark, as PowerShell's `>` writes it.
+pub fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (units, rest) = bytes.as_chunks::<2>();
         let text = String::from_utf16(&units.iter().map(|pair| unit(*pair)).collect::<Vec<_>>());
@@ -193,7 +179,10 @@ impl File<'_> {
         let Some(setting) = find(name) else {
             bail!("{location}: unknown setting {key:?}{}", suggestion(name));
         };
-        let Some(value) = self.value(setting.name, node) else {
+        if matches!(node, Node::List(_)) && !setting.kind.accepts_list() {
+            bail!("{location}: {key:?}: expected a single value, not a list");
+        }
+        let Some(value) = self.value(setting.kind, node) else {
             bail!("{location}: {key:?}: expected a value, or a list of values, not settings below it");
         };
         if matches!(node, Node::Nothing) {
@@ -205,16 +194,16 @@ impl File<'_> {
         }
     }
 
-    fn value(&self, name: &str, node: &Node) -> Option<String> {
+    fn value(&self, kind: Kind, node: &Node) -> Option<String> {
         match node {
             Node::Nothing => Some(String::new()),
             Node::Text(text) => Some(text.clone()),
-            Node::Number(number) if self.form == Form::Yaml && NANOSECONDS.contains(&name) => {
+            Node::Number(number) if self.form == Form::Yaml && matches!(kind, Kind::GoDuration) => {
                 Some(format!("{number}ns"))
             }
             Node::Number(number) => Some(number.clone()),
             Node::List(nodes) => {
-                let values: Option<Vec<String>> = nodes.iter().map(|node| self.value(name, node)).collect();
+                let values: Option<Vec<String>> = nodes.iter().map(|node| self.value(kind, node)).collect();
                 Some(values?.join(","))
             }
             Node::Section(_) => None,

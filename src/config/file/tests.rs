@@ -104,9 +104,9 @@ fn a_file_with_every_key_of_etcds_sample_is_taken() {
         values.get("cipher-suites"),
         "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"
     );
-    let warned = values.without_effect();
+    let warned = values.warnings();
     assert!(
-        warned.iter().any(|line| line.contains("max-wals 5")),
+        warned.iter().any(|line| line.contains("max-wals \"5\"")),
         "{warned:?}"
     );
     assert!(!warned.iter().any(|line| line.contains("wal-dir")), "{warned:?}");
@@ -231,16 +231,21 @@ fn what_is_wrong_with_a_file_is_told_with_its_line() {
             "peer-transport-security: yes\n",
             "\"peer-transport-security\" is a section",
         ),
+        (
+            "a.yml",
+            "data-dir: [a, b]\n",
+            "a.yml:1: \"data-dir\": expected a single value",
+        ),
         ("a.yml", "max-txn-ops: many\n", "--max-txn-ops \"many\" ("),
         (
             "a.yml",
             "\n\nclient-transport-security:\n  client-cert-auth: maybe\n",
-            "a.yml:4): true or false",
+            "a.yml:4): expected true or false",
         ),
         (
             "a.json",
             "{\"name\": \"a\",\n\"heartbeat-interval\": true}",
-            "a.json:2): milliseconds, or such as 500ms",
+            "a.json:2): expected milliseconds",
         ),
         ("a.json", "{\"name\": \"a\"", "line "),
         ("a.toml", "name: a\n", "TOML parse error at line 1"),
