@@ -64,11 +64,17 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
     match data_dir.recovery() {
         Recovery::Done if forced => {
             tracing::warn!(
-                "this member was made a new cluster before: --force-new-cluster has no effect, remove it"
+                "ignored --force-new-cluster, which was already applied to this data directory: remove the flag. To \
+                 recover from another loss of quorum, stop this member and run `pontoon recover`"
             );
         }
         Recovery::None if !forced => {}
         Recovery::Done => {}
+        Recovery::None if data_dir.cluster_id()? == 0 => anyhow::bail!(
+            "--force-new-cluster: this data directory does not belong to a Pontoon cluster yet. Remove the flag if it is \
+             left over from an earlier recovery. To recover from a loss of quorum, run `pontoon recover` on a surviving \
+             member; for etcd's data, run `pontoon snapshot restore` on member/snap/db"
+        ),
         Recovery::None | Recovery::Begun => {
             let findings = force_new_cluster(data_dir, data_dir.recovery() == Recovery::Begun)?;
             tracing::warn!(
