@@ -46,6 +46,7 @@ mod readme;
 mod rebuild;
 mod recovery;
 mod served;
+mod settings;
 mod store_counts;
 mod tls;
 mod tls_admission;

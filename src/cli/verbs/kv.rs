@@ -107,7 +107,12 @@ pub fn put_command() -> Command {
 
 pub fn del_command() -> Command {
     let command = Command::new("del").about("Delete a key or a range");
-    key_range_args(command, "Delete").arg(flag("prev-kv", "Print the pairs as they were before"))
+    key_range_args(command, "Delete")
+        .arg(flag("prev-kv", "Print the pairs as they were before"))
+        .arg(flag(
+            "range",
+            "Accepted for compatibility with etcdctl: RANGE_END alone selects a range",
+        ))
 }
 
 pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {

@@ -30,13 +30,10 @@ pub fn commands() -> Vec<Command> {
                 "cluster",
                 "On all members of the cluster, at the addresses they advertise",
             ))
-            .arg(
-                value(
-                    "data-dir",
-                    "Not supported: members reclaim their space while they run",
-                )
-                .hide(true),
-            ),
+            .arg(value(
+                "data-dir",
+                "Accepted for compatibility with etcdutl; does nothing, as members are defragmented online",
+            )),
         Command::new("downgrade")
             .about("Ask whether the cluster may go back to an older version")
             .subcommand_required(true)
@@ -117,11 +114,18 @@ async fn downgrade(context: &Context, verb: &str, matches: &ArgMatches) -> Resul
     Ok(ExitCode::SUCCESS)
 }
 
+/// Whether this is `defrag --data-dir`, which needs no connection.
+pub fn is_offline_defrag(verb: &str, matches: &ArgMatches) -> bool {
+    verb == "defrag" && !text(matches, "data-dir").is_empty()
+}
+
+/// Succeeds, because init containers and `ExecStartPre` lines run it before they start a member.
+pub fn offline_defrag() -> Result<ExitCode, CommandError> {
+    output::line("Nothing to do offline: run `pontoon defrag` while the member is running")?;
+    Ok(ExitCode::SUCCESS)
+}
+
 async fn defrag(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    if !text(matches, "data-dir").is_empty() {
-        let reason = "--data-dir: not supported, as members reclaim their space while they run";
-        return Err(CommandError::unsupported(reason));
-    }
     let mut failed = false;
     for endpoint in endpoints(context, matches).await? {
         match context

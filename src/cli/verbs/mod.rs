@@ -89,9 +89,10 @@ pub fn commands(command: Command) -> Command {
 
 pub async fn run(matches: &ArgMatches, verb: &str, verb_matches: &ArgMatches) -> ExitCode {
     let result = match verb {
-        // This needs no connection.
+        // These need no connection.
         "explain" => explain::run(verb_matches),
         "options" => print_options(),
+        _ if maintenance::is_offline_defrag(verb, verb_matches) => maintenance::offline_defrag(),
         _ => match Context::new(matches, verb_matches).await {
             Ok(context) => dispatch(&context, verb, verb_matches).await,
             Err(failed) => Err(failed),

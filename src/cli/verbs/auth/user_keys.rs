@@ -1,5 +1,6 @@
 //! `user add-key`, `user revoke-key`, `user list-keys`, `login-proof`: logins by key instead of by password.
 
+use std::io::Read;
 use std::path::Path;
 
 use base64::Engine;
@@ -41,11 +42,15 @@ pub async fn print_login_proof(context: &Context) -> Result<(), CommandError> {
 /// The keys in a file: one a line, as in `id_ed25519.pub` and `authorized_keys`.
 pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
     let unusable = |why: String| CommandError::bad_arguments(format!("{path}: {why}"));
-    let file = match path {
-        "-" => std::io::read_to_string(std::io::stdin()),
-        _ => std::fs::read_to_string(Path::new(path)),
+    let bytes = match path {
+        "-" => {
+            let mut bytes = Vec::new();
+            std::io::stdin().read_to_end(&mut bytes).map(|_| bytes)
+        }
+        _ => std::fs::read(Path::new(path)),
     };
-    let file = file.map_err(|error| unusable(error.to_string()))?;
+    let bytes = bytes.map_err(|error| unusable(error.to_string()))?;
+    let file = crate::config::decode_text(&bytes).map_err(|error| unusable(error.to_string()))?;
     let lines = file.lines().map(str::trim);
     let keys: Result<Vec<_>, _> = lines
         .filter(|line| !line.is_empty() && !line.starts_with('#'))

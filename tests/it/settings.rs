@@ -1,0 +1,143 @@
+//! Settings and commands as etcd's units, manifests and scripts use them.
+
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::memory::memory_dir;
+use crate::support::process::{Process, tail};
+
+/// Runs the binary under this name. Returns stdout on success, and stderr on failure.
+fn run(name: &str, args: &[&str]) -> Result<String, String> {
+    let output = Command::new(BINARY)
+        .arg0(name)
+        .args(args)
+        .env_clear()
+        .output()
+        .expect("it runs");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(text(&output.stderr))
+    }
+}
+
+#[test]
+fn print_config_validates() {
+    for flag in [
+        "--heartbeat-interval=often",
+        "--log-level=warning",
+        "--election-timeout=200",
+        "--auto-tls",
+    ] {
+        let error = run("pontoon", &["serve", "--print-config", flag]).expect_err(flag);
+        assert!(error.starts_with("pontoon: --"), "{flag}: {error}");
+    }
+}
+
+#[test]
+fn etcd_version_is_the_first_line() {
+    let version = run("etcd", &["--version"]).expect("printed");
+    assert!(
+        version.starts_with("etcd Version: 3.5.") && version.contains("\npontoon Version: "),
+        "{version}"
+    );
+}
+
+#[test]
+fn offline_defrag_succeeds_without_client_certificates() {
+    let dir = memory_dir();
+    let data_dir = format!("--data-dir={}", dir.path().display());
+    for name in ["etcdutl", "etcdctl"] {
+        run(name, &["defrag", &data_dir, "--cacert=missing.pem"]).expect(name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn del_accepts_range_flag() {
+    let cluster = Cluster::start(1).await;
+    for key in ["a", "b", "c"] {
+        cluster.client(0).put(key, "v").await.expect("written");
+    }
+    let endpoint = &cluster.members[0].client_url;
+    let deleted = run("etcdctl", &["--endpoints", endpoint, "del", "--range", "a", "c"]);
+    assert_eq!(deleted.as_deref(), Ok("2\n"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readiness_reaches_an_abstract_notify_socket_whose_queue_was_full() {
+    let cluster = Cluster::prepare(1, &[]).await;
+    let name = format!("pontoon-test-{}", std::process::id());
+    let address = SocketAddr::from_abstract_name(&name).expect("a valid name");
+    let systemd = UnixDatagram::bind_addr(&address).expect("bound");
+    systemd.set_read_timeout(Some(PATIENCE)).expect("set");
+    let filler = UnixDatagram::unbound().expect("a socket");
+    filler.set_nonblocking(true).expect("set");
+    while filler.send_to_addr(b"STATUS=other", &address).is_ok() {}
+    let mut command = cluster.command(0);
+    command.env("NOTIFY_SOCKET", format!("@{name}"));
+    let _member = Process::spawn(command, memory_dir());
+    cluster.await_serving(0).await;
+    let mut message = [0; 4096];
+    while !message.starts_with(b"READY=1\n") {
+        tokio::task::block_in_place(|| systemd.recv(&mut message)).expect("a notification");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_with_data_ignores_an_outdated_initial_cluster() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.client(0).put("k", "v").await.expect("written");
+    cluster.kill(0);
+    let other = format!("other={}", cluster.members[0].peer_url);
+    cluster.set_finds(0, &["--initial-cluster", &other]);
+    cluster.restart(0).await;
+    assert_eq!(
+        cluster.client(0).get("k").await.expect("read").as_deref(),
+        Some("v")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leftover_force_new_cluster_flag_names_pontoon_recover() {
+    let mut cluster = Cluster::prepare(1, &["--force-new-cluster"]).await;
+    let log = cluster.members[0].log_file();
+    cluster.spawn(0);
+    assert!(!cluster.ends(0).await.success());
+    assert!(tail(&log).contains("pontoon recover"), "{}", tail(&log));
+
+    // Bootstrap, apply the flag, and then leave it in.
+    for flags in [&[][..], &["--force-new-cluster"], &["--force-new-cluster"]] {
+        std::fs::write(&log, "").expect("truncated");
+        cluster.set_flags(flags);
+        cluster.restart(0).await;
+        cluster.kill(0);
+    }
+    let log = std::fs::read_to_string(&log).expect("a log");
+    assert!(log.contains("pontoon recover"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn public_key_is_read_from_a_utf16_file() {
+    let cluster = Cluster::start(1).await;
+    let endpoints = format!("--endpoints={}", cluster.members[0].client_url);
+    let key = BASE64_STANDARD.encode([&b"\0\0\0\x0bssh-ed25519\0\0\0\x20"[..], &[9; 32]].concat());
+    let text = format!("\u{feff}ssh-ed25519 {key}\r\n");
+    let file = cluster.dir().join("key.pub");
+    std::fs::write(
+        &file,
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>(),
+    )
+    .expect("written");
+    run("pontoon", &[&endpoints, "user", "add", "alice", "--no-password"]).expect("user added");
+    run(
+        "pontoon",
+        &[&endpoints, "user", "add-key", "alice", &file.to_string_lossy()],
+    )
+    .expect("key added");
+}
