@@ -40,8 +40,13 @@ impl LeaseKeyIndex {
 
     /// A lease's keys, in key order.
     pub fn keys(&self, lease: i64) -> impl Iterator<Item = &Key> {
+        self.keys_from(lease, &[])
+    }
+
+    /// A lease's keys that are not less than `from`, in key order.
+    pub fn keys_from(&self, lease: i64, from: &[u8]) -> impl Iterator<Item = &Key> + use<'_> {
         self.keys
-            .range((lease, Key::default())..)
+            .range((lease, Key::from(from))..)
             .take_while(move |(other, _)| *other == lease)
             .map(|(_, key)| key)
     }

@@ -20,7 +20,7 @@
 //! | [`index`] | key → metadata of its versions; in memory, rebuilt at start |
 //! | [`versions`] | the versions with their values: recent ones in memory, the rest in the engine, and caches |
 //! | `lease_index` | lease → its keys |
-//! | `write` | the changes of one command |
+//! | `write`, `write_budget` | the changes of one command, and a limit on its work |
 //! | `view`, `changes`, `version_reader` | reads at a revision, events for watches, loading of values |
 //! | `read_budget` | what one read may take, and its slices |
 //! | `open`, `persist`, `gc`, `defrag` | the engine's side: start, saving in the background, reclaiming space |
@@ -42,8 +42,10 @@ mod version_reader;
 pub mod versions;
 mod view;
 mod write;
+mod write_budget;
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use arc_swap::ArcSwap;
@@ -73,6 +75,10 @@ pub use self::snapshot::{
 pub use self::versions::block::Version;
 pub use self::view::View;
 pub use self::write::Write;
+pub use self::write_budget::WriteBudget;
+
+/// Receives the keys of a range one by one, and may end the scan.
+pub type KeyVisitor<'a> = &'a mut dyn FnMut(SplitKey<'_>, &VersionMeta) -> ControlFlow<()>;
 
 /// What range, compare and hash read from: a [`View`], or a [`Write`], which sees its own changes.
 pub trait Versions {
@@ -82,7 +88,25 @@ pub trait Versions {
     fn compacted(&self) -> i64;
 
     /// Calls `visit` with each key of the range that exists at a main revision, in key order.
-    fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta));
+    fn try_find(&self, range: &KeyRange, main: i64, visit: KeyVisitor<'_>);
+
+    /// Like `try_find`, for a visitor that never ends the scan.
+    fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
+        self.try_find(range, main, &mut |key, meta| {
+            visit(key, meta);
+            ControlFlow::Continue(())
+        });
+    }
+
+    /// How many more keys the read may collect from `find`.
+    fn keys_left(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Charges collected keys to the read's budget. Fails if they exceed `keys_left`.
+    fn spend_keys(&self, _count: usize) -> Result<()> {
+        Ok(())
+    }
 
     /// How many keys `find` may visit, up to `max`: for a caller to allocate before, and not under the store's lock.
     fn size_hint(&self, _range: &KeyRange, _max: usize) -> usize {
@@ -237,21 +261,9 @@ impl Inner {
         before
     }
 
-    fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
-        if let Some(key) = range.single_key() {
-            return self.find_one(key, Revision::end_of(main), visit);
-        }
-        let Some(bounds) = range.bounds() else { return };
-        for (key, versions) in self.index.range(bounds) {
-            if let Some(meta) = versions.at(main) {
-                visit(key, &meta);
-            }
-        }
-    }
-
-    fn find_one(&self, key: &Bytes, upto: Revision, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
+    fn find_one(&self, key: &Bytes, upto: Revision, visit: KeyVisitor<'_>) {
         if let Some(meta) = self.index.get(key).and_then(|versions| versions.upto(upto)) {
-            visit(SplitKey::whole(key), &meta);
+            let _ = visit(SplitKey::whole(key), &meta);
         }
     }
 }
@@ -298,8 +310,9 @@ impl Store {
     /// Makes all changes so far visible to readers, as one consistent state with Raft's metadata.
     pub fn publish(&self, raft_meta: Bytes) {
         let mut inner = self.lock();
-        let mut records = std::mem::take(&mut inner.unpublished_records);
-        inner.unsaved_records.append(&mut records);
+        // Not `append`, which rebuilds the whole map.
+        let records = std::mem::take(&mut inner.unpublished_records);
+        inner.unsaved_records.extend(records);
         inner.published = PublishedState {
             revision: inner.revision,
             compacted: inner.compacted,

@@ -15,6 +15,8 @@ const MAX_GROWTH: usize = 4;
 pub struct ReadBudget {
     /// Once more bytes were loaded, the next slice fails with [`OverBudget`](crate::storage::Error::OverBudget).
     pub max_bytes: Option<u64>,
+    /// A read that collects more keys fails in the same way. Deleted keys and keys that are only counted are free.
+    pub max_keys: Option<usize>,
     /// Makes it a bulk read, and is called after each of its slices. Such a read leaves the cache of pairs to others.
     pub pause: Option<Arc<dyn Fn() + Send + Sync>>,
 }

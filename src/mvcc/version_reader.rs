@@ -84,6 +84,16 @@ impl Store {
         Ok(())
     }
 
+    /// Like `load_each`, but stops at the first pair that is only in the engine. Returns whether it visited all pairs.
+    pub(super) fn load_from_memory(
+        &self,
+        inner: &Inner,
+        revisions: &[Revision],
+        visit: &mut dyn FnMut(&KeyValue),
+    ) -> bool {
+        self.visit_in_memory(inner, revisions, &mut Loaded::new(), visit) == revisions.len()
+    }
+
     /// Visits pairs up to the first that is not in memory; returns how many.
     fn visit_in_memory(
         &self,

@@ -6,17 +6,17 @@
 use std::fmt;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
 use super::index::key_versions::VersionMeta;
-use super::index::split_key::{Key, SplitKey};
+use super::index::split_key::Key;
 use super::read_budget::in_slices;
 use super::version_reader::{Caching, VERSIONS_PER_LOCK};
 use super::versions::block::Version;
 use super::versions::pair;
-use super::{KeyRange, ReadBudget, Revision, Store, Versions};
+use super::{KeyRange, KeyVisitor, ReadBudget, Revision, Store, Versions};
 use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Error, Result};
 
@@ -38,6 +38,7 @@ impl Store {
             upto: Revision::end_of(i64::MAX),
             budget: ReadBudget::default(),
             loaded_bytes: AtomicU64::new(0),
+            collected_keys: AtomicUsize::new(0),
         }
     }
 
@@ -55,6 +56,7 @@ pub struct View {
     upto: Revision,
     budget: ReadBudget,
     loaded_bytes: AtomicU64,
+    collected_keys: AtomicUsize,
 }
 
 impl fmt::Debug for View {
@@ -86,7 +88,7 @@ impl Versions for View {
 
     /// In slices, so that the writer is never blocked for long. What is written between two slices is newer than the
     /// view.
-    fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
+    fn try_find(&self, range: &KeyRange, main: i64, visit: KeyVisitor<'_>) {
         let upto = self.upto.min(Revision::end_of(main));
         if let Some(key) = range.single_key() {
             return self.store.read().find_one(key, upto, visit);
@@ -98,8 +100,10 @@ impl Versions for View {
             let mut visited = 0;
             let mut last = None;
             for (key, versions) in inner.index.range(bounds).take(KEYS_PER_LOCK) {
-                if let Some(meta) = versions.upto(upto) {
-                    visit(key, &meta);
+                if let Some(meta) = versions.upto(upto)
+                    && visit(key, &meta).is_break()
+                {
+                    return;
                 }
                 visited += 1;
                 last = Some(key);
@@ -111,6 +115,19 @@ impl Versions for View {
             drop(inner);
             self.end_slice(0);
         }
+    }
+
+    fn keys_left(&self) -> usize {
+        let max = self.budget.max_keys.unwrap_or(usize::MAX);
+        max.saturating_sub(self.collected_keys.load(Ordering::Relaxed))
+    }
+
+    fn spend_keys(&self, count: usize) -> Result<()> {
+        if count > self.keys_left() {
+            return Err(Error::OverBudget);
+        }
+        self.collected_keys.fetch_add(count, Ordering::Relaxed);
+        Ok(())
     }
 
     fn size_hint(&self, range: &KeyRange, max: usize) -> usize {
@@ -183,6 +200,7 @@ impl View {
             upto: Revision::end_of(i64::MAX),
             budget: ReadBudget::default(),
             loaded_bytes: AtomicU64::new(0),
+            collected_keys: AtomicUsize::new(0),
         }
     }
 
@@ -228,7 +246,7 @@ impl View {
     }
 
     /// A checksum of all that can be read at `main`: keys, values and earlier versions. Members with the same compacted
-    /// revision have the same checksum, however far each has collected garbage. In slices, as [`View::find`].
+    /// revision have the same checksum, however far each has collected garbage. In slices, as [`View::try_find`].
     pub fn hash(&self, main: i64) -> Result<u32> {
         let mut crc = 0;
         let mut after = None;

@@ -1,21 +1,28 @@
 //! The writer's side: the changes of one command, all at one main revision.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::RwLockWriteGuard;
 
 use bytes::Bytes;
 
 use super::index::key_versions::VersionMeta;
-use super::index::split_key::{Key, SplitKey};
+use super::index::split_key::Key;
 use super::version_reader::Caching;
 use super::versions::block::Version;
-use super::{Inner, KeyRange, Revision, Store, Versions};
+use super::versions::cache::compact_copy;
+use super::{Inner, KeyRange, KeyVisitor, Revision, Store, Versions, WriteBudget};
 use crate::pb::mvccpb::KeyValue;
-use crate::storage::Result;
+use crate::storage::{Error, Result};
 
 impl Store {
     /// Begins the changes of one command. They see each other; readers see nothing until [`Store::publish`].
     pub fn write(&self) -> Write<'_> {
+        self.write_within(WriteBudget::unlimited())
+    }
+
+    /// Like `write`, with a limit on the command's work.
+    pub fn write_within(&self, budget: WriteBudget) -> Write<'_> {
         let inner = self.lock();
         let main = inner.revision + 1;
         Write {
@@ -23,6 +30,8 @@ impl Store {
             inner,
             main,
             sub: 0,
+            budget,
+            undo: Vec::new(),
         }
     }
 }
@@ -32,18 +41,41 @@ pub struct Write<'a> {
     inner: RwLockWriteGuard<'a, Inner>,
     main: i64,
     sub: u32,
+    budget: WriteBudget,
+    /// The changes besides versions, oldest first.
+    undo: Vec<Undo>,
+}
+
+/// The state before one change.
+enum Undo {
+    Compacted(i64),
+    Record {
+        key: Bytes,
+        value: Option<Bytes>,
+        /// Its entry in `unpublished_records`.
+        unpublished: Option<Option<Bytes>>,
+    },
 }
 
 impl Write<'_> {
+    pub fn budget(&self) -> &WriteBudget {
+        &self.budget
+    }
+
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
+        if !self.budget.spend(key.len() + value.len()) {
+            return;
+        }
         let (main, revision) = (self.main, self.next());
-        let mut pair = KeyValue {
+        // The arguments are slices of a log entry, which may in turn be a slice of a message with many entries. Without
+        // a copy, one byte could keep megabytes in memory.
+        let mut pair = compact_copy(&KeyValue {
             key,
             value,
             lease,
             mod_revision: main,
             ..KeyValue::default()
-        };
+        });
         let before = self.inner.push(&pair.key, main, |before| {
             let meta = VersionMeta {
                 revision,
@@ -68,11 +100,15 @@ impl Write<'_> {
         let main = self.main;
         let mut deleted = Vec::new();
         for (key, versions) in self.inner.index.range_mut(bounds) {
-            let Some(before) = versions.at(main) else { continue };
+            let found = versions.at(main).map(|before| (key.to_bytes(), before.lease));
+            if !self.budget.spend(found.as_ref().map_or(0, |(key, _)| key.len())) {
+                break;
+            }
+            let Some((key, lease)) = found else { continue };
             let revision = Revision { main, sub: self.sub };
             self.sub += 1;
             versions.push(VersionMeta::tombstone(revision));
-            deleted.push((revision, key.to_bytes(), before.lease));
+            deleted.push((revision, key, lease));
         }
         let count = deleted.len() as i64;
         self.inner.live_keys -= deleted.len();
@@ -127,8 +163,14 @@ impl Write<'_> {
         self.meta(key).map(|meta| self.load(meta.revision)).transpose()
     }
 
+    /// Whether a key was put or deleted.
     pub fn has_changes(&self) -> bool {
         self.sub > 0
+    }
+
+    /// Whether keys, records and the compacted revision are all unchanged.
+    pub fn is_untouched(&self) -> bool {
+        !self.has_changes() && self.undo.is_empty()
     }
 
     /// Keys put and deleted so far.
@@ -138,12 +180,22 @@ impl Write<'_> {
 
     /// The keys attached to a lease now, in key order.
     pub fn lease_keys(&self, lease: i64) -> Vec<Bytes> {
-        self.inner.lease_keys.keys(lease).map(Key::to_bytes).collect()
+        let keys = self.inner.lease_keys.keys(lease);
+        keys.take_while(|key| self.budget.spend(key.len()))
+            .map(Key::to_bytes)
+            .collect()
+    }
+
+    /// The first key of a lease that is not less than `from`.
+    pub fn next_lease_key(&self, lease: i64, from: &[u8]) -> Option<Bytes> {
+        let next = self.inner.lease_keys.keys_from(lease, from).next();
+        next.filter(|key| self.budget.spend(key.len())).map(Key::to_bytes)
     }
 
     /// Sets the compacted revision, which the caller has checked.
     pub fn compact(&mut self, revision: i64) {
-        self.inner.compacted = revision;
+        let before = std::mem::replace(&mut self.inner.compacted, revision);
+        self.undo.push(Undo::Compacted(before));
     }
 
     /// An unversioned record.
@@ -157,19 +209,80 @@ impl Write<'_> {
 
     /// Sets an unversioned record, or removes it.
     pub fn set_record(&mut self, key: Bytes, value: Option<Bytes>) {
-        match &value {
-            Some(value) => drop(self.inner.records.insert(key.clone(), value.clone())),
-            None => drop(self.inner.records.remove(&key)),
+        self.budget.spend(value.as_ref().map_or(0, Bytes::len));
+        let before = set_entry(&mut self.inner.records, key.clone(), value.clone());
+        let unpublished = self.inner.unpublished_records.insert(key.clone(), value);
+        self.undo.push(Undo::Record {
+            key,
+            value: before,
+            unpublished,
+        });
+    }
+
+    /// Ends the command and undoes all of its changes. Nobody has seen them, as the store was locked throughout.
+    pub fn roll_back(mut self) {
+        let inner = &mut *self.inner;
+        while let Some(version) = inner.recent.pop_newest(self.main) {
+            inner.remove_newest(&version);
         }
-        self.inner.unpublished_records.insert(key, value);
+        while let Some(undo) = self.undo.pop() {
+            match undo {
+                Undo::Compacted(revision) => inner.compacted = revision,
+                Undo::Record {
+                    key,
+                    value,
+                    unpublished,
+                } => {
+                    set_entry(&mut inner.records, key.clone(), value);
+                    set_entry(&mut inner.unpublished_records, key, unpublished);
+                }
+            }
+        }
     }
 
     /// Ends the command, and returns the store's revision.
     pub fn finish(mut self) -> i64 {
+        assert!(
+            !self.budget.is_exhausted(),
+            "an incomplete command must be rolled back"
+        );
         if self.has_changes() {
             self.inner.revision = self.main;
         }
         self.inner.revision
+    }
+}
+
+/// Inserts or removes an entry, and returns its previous value.
+fn set_entry<T>(map: &mut BTreeMap<Bytes, T>, key: Bytes, value: Option<T>) -> Option<T> {
+    match value {
+        Some(value) => map.insert(key, value),
+        None => map.remove(&key),
+    }
+}
+
+impl Inner {
+    /// Removes a key's newest version from the index and from everything that is derived from the index.
+    fn remove_newest(&mut self, version: &Version) {
+        let KeyValue {
+            key, value, lease, ..
+        } = &version.kv;
+        let (mut before, mut is_empty) = (None, false);
+        self.index.update(key, |versions| {
+            let versions = versions?;
+            versions.pop();
+            (before, is_empty) = (versions.at(i64::MAX), versions.is_empty());
+            None
+        });
+        if is_empty {
+            self.index.remove(key);
+        }
+        let lease_before = before.map_or(0, |meta| meta.lease);
+        self.lease_keys
+            .reattach(&Key::from(&key[..]), *lease, lease_before);
+        self.live_keys = self.live_keys + usize::from(before.is_some()) - usize::from(!version.tombstone);
+        self.bytes -= (key.len() + value.len()) as u64;
+        self.unsaved_bytes -= version.size();
     }
 }
 
@@ -187,12 +300,38 @@ impl Versions for Write<'_> {
         self.inner.compacted
     }
 
-    fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
-        self.inner.find(range, main, visit);
+    fn try_find(&self, range: &KeyRange, main: i64, visit: KeyVisitor<'_>) {
+        if let Some(key) = range.single_key() {
+            self.budget.spend(0);
+            return self.inner.find_one(key, Revision::end_of(main), visit);
+        }
+        let Some(bounds) = range.bounds() else { return };
+        let keys = self.inner.index.range(bounds);
+        for (key, versions) in keys.take_while(|_| self.budget.spend(0)) {
+            if let Some(meta) = versions.at(main)
+                && visit(key, &meta).is_break()
+            {
+                return;
+            }
+        }
     }
 
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
-        self.store
-            .load_each(|| &*self.inner, revisions, Caching::of(revisions), visit)
+        if !self.budget.is_limited() {
+            let caching = Caching::of(revisions);
+            return self.store.load_each(|| &*self.inner, revisions, caching, visit);
+        }
+        let is_complete = self.store.load_from_memory(&self.inner, revisions, &mut |pair| {
+            self.budget.spend(pair.key.len() + pair.value.len());
+            visit(pair);
+        });
+        if !is_complete {
+            // A disk may take any time to respond.
+            self.budget.spend_unbounded();
+        }
+        if self.budget.is_exhausted() {
+            return Err(Error::OverBudget);
+        }
+        Ok(())
     }
 }

@@ -51,7 +51,8 @@ pub(super) fn apply_op(
         return Err(unknown(position));
     }
     if !is_back(KnownFault::WriteForAll) {
-        auth.permit(&principal, command.op.as_ref(), &|lease| write.lease_keys(lease))?;
+        let next_lease_key = |lease, from: &[u8]| write.next_lease_key(lease, from);
+        auth.permit(&principal, command.op.as_ref(), &next_lease_key)?;
     }
     alarm::admit(write, command.op.as_ref())?;
     match command.op.as_ref() {
@@ -85,6 +86,10 @@ pub(super) fn apply_op(
         }
         Some(Op::Auth(AuthChange { change: None })) => Err(unknown(position)),
         Some(Op::Auth(change)) => {
+            // Users and roles are kept outside the store, where changes are neither measured nor rolled back.
+            if !write.budget().spend_unbounded() {
+                return Err(storage::Error::OverBudget.into());
+            }
             Arc::make_mut(auth).change(write, change)?;
             Ok(Response::Done(Done {}))
         }

@@ -9,7 +9,6 @@ use crate::error::Error;
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use crate::pb::pontoon::command::Command;
 use crate::pb::pontoon::command::command::Op;
 
 pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
@@ -23,33 +22,6 @@ pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
     } else {
         Err(Error::InvalidSortOption)
     }
-}
-
-/// Whether a command takes some microseconds to apply, whatever is stored: it touches few keys, all named.
-pub fn is_short(command: &Command) -> bool {
-    match &command.op {
-        Some(Op::Put(_) | Op::LeaseGrant(_) | Op::Authenticate(_) | Op::Compact(_)) => true,
-        Some(Op::DeleteRange(request)) => request.range_end.is_empty(),
-        Some(Op::Txn(request)) => is_short_txn(request),
-        _ => false,
-    }
-}
-
-/// Operations of a transaction that is short.
-const SHORT_TXN_OPS: usize = 8;
-
-fn is_short_txn(request: &TxnRequest) -> bool {
-    let is_short_op = |op: &RequestOp| match &op.request {
-        Some(Request::RequestPut(_)) | None => true,
-        Some(Request::RequestRange(request)) => request.range_end.is_empty(),
-        Some(Request::RequestDeleteRange(request)) => request.range_end.is_empty(),
-        Some(Request::RequestTxn(_)) => false,
-    };
-    let ops = || request.success.iter().chain(&request.failure);
-    ops().count() <= SHORT_TXN_OPS
-        && request.compare.len() <= SHORT_TXN_OPS
-        && request.compare.iter().all(|compare| compare.range_end.is_empty())
-        && ops().all(is_short_op)
 }
 
 pub fn check_put(request: &PutRequest) -> Result<(), Error> {

@@ -65,8 +65,13 @@ impl Intervals {
     }
 
     pub fn contains(&self, key: &Bytes) -> bool {
-        self.last_starting_at(key)
-            .is_some_and(|(_, until)| until.as_ref().is_none_or(|until| key < until))
+        self.end_of_interval_with(key).is_some()
+    }
+
+    /// The end of the interval that contains `key`, if any does.
+    pub fn end_of_interval_with(&self, key: &Bytes) -> Option<&Option<Bytes>> {
+        let (_, until) = self.last_starting_at(key)?;
+        until.as_ref().is_none_or(|until| key < until).then_some(until)
     }
 
     /// The last interval that starts at `key` or before it.

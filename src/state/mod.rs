@@ -48,8 +48,8 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 
 pub use self::check::{
-    all_serializable, check_delete_range, check_put, check_range, check_txn, is_read_only, is_short,
-    nesting_depth, quota_cost,
+    all_serializable, check_delete_range, check_put, check_range, check_txn, is_read_only, nesting_depth,
+    quota_cost,
 };
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
@@ -59,6 +59,7 @@ pub use self::range::chunks::{RangeChunks, is_in_key_order};
 pub use self::range::read_size::ReadSize;
 pub use self::range::{EncodedRange, ReadError};
 pub use self::reader::Reader;
+pub use self::txn::{defers_prev_kvs, has_deferred_prev_kvs};
 
 use self::apply::{apply_op, token_change};
 use self::auth::Auth;
@@ -69,7 +70,7 @@ use crate::storage::{self, Engine, ValuePointer};
 
 pub use crate::mvcc::{
     Changes, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES, SnapshotRecord,
-    SnapshotSource, View, snapshot_records, with_raft_meta,
+    SnapshotSource, View, WriteBudget, snapshot_records, with_raft_meta,
 };
 
 /// The state, owned by the task that applies commands.
@@ -124,40 +125,41 @@ impl State {
     ///
     /// An error means that this member must stop.
     pub fn apply(&mut self, position: EntryPosition, command: &Command) -> storage::Result<ApplyOutcome> {
-        self.apply_with(position, command, true)
+        let outcome = self.try_apply(position, command, true, WriteBudget::unlimited())?;
+        Ok(outcome.expect("an unlimited budget is never exhausted"))
     }
 
-    /// The same where nobody waits for the response: the pairs that it would return are not read.
-    pub fn apply_unanswered(
-        &mut self,
-        position: EntryPosition,
-        command: &Command,
-    ) -> storage::Result<ApplyOutcome> {
-        self.apply_with(position, command, false)
-    }
-
-    fn apply_with(
+    /// Like `apply`, but returns `None` and changes nothing if the command exhausts `budget`.
+    ///
+    /// Unless `is_answered`, nobody waits for the response, and the pairs that it would return are not read.
+    pub fn try_apply(
         &mut self,
         position: EntryPosition,
         command: &Command,
         is_answered: bool,
-    ) -> storage::Result<ApplyOutcome> {
-        let mut write = self.store.write();
+        budget: WriteBudget,
+    ) -> storage::Result<Option<ApplyOutcome>> {
+        let mut write = self.store.write_within(budget);
         let (mut leases, mut counts) = (LeaseChanges::new(), OpCounts::default());
         let outputs = (&mut leases, &mut counts);
-        let response = match apply_op(
+        let result = apply_op(
             &mut write,
             &mut self.auth,
             position,
             command,
             is_answered,
             outputs,
-        ) {
+        );
+        if write.budget().is_exhausted() {
+            write.roll_back();
+            return Ok(None);
+        }
+        let response = match result {
             Ok(response) => Ok(response),
             Err(ApplyError::Refused(error)) => {
                 // Commands are checked before they change anything: half a change must not become a revision.
                 assert!(
-                    !write.has_changes(),
+                    write.is_untouched(),
                     "command {position:?} was rejected after it changed something: {error}"
                 );
                 Err(error)
@@ -167,14 +169,14 @@ impl State {
         let change_count = write.change_count();
         let revision = write.finish();
         counts.end_pass();
-        Ok(ApplyOutcome {
+        Ok(Some(ApplyOutcome {
             tokens: token_change(command.op.as_ref(), &response),
             response,
             change_count,
             revision,
             leases,
             counts,
-        })
+        }))
     }
 
     /// Updates the member records to a new Raft membership.

@@ -58,7 +58,7 @@ impl Reader {
         self.view().compacted()
     }
 
-    /// How long a range takes to read.
+    /// The size at which the read of a range begins.
     pub fn range_size(&self, request: &RangeRequest) -> ReadSize {
         read_size::of_range(&self.current.load(), request)
     }

@@ -5,11 +5,12 @@
 //! for everything that could fail. Only then is anything changed. So a rejected transaction has no effect, and all
 //! members agree on the result.
 //!
-//! Where nobody waits for the response (`is_answered` is false) the pairs that it would return are not read.
+//! Where nobody waits for the response (`is_answered` is false) the pairs that it would return are not read. Neither are
+//! the `prev_kvs` of a range of keys, which may be the whole store: see [`defers_prev_kvs`].
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
 
@@ -29,6 +30,8 @@ use crate::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
+use crate::pb::mvccpb::KeyValue;
+use crate::pb::pontoon::command::reply;
 use crate::storage;
 
 pub fn put(
@@ -150,7 +153,15 @@ fn compares_succeed(
 fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result<bool> {
     let mut metas = Vec::new();
     let keys = KeyRange::new(&compare.key, &compare.range_end);
-    source.find(&keys, source.revision(), &mut |_, meta| metas.push(*meta));
+    let keys_left = source.keys_left();
+    source.try_find(&keys, source.revision(), &mut |_, meta| {
+        metas.push(*meta);
+        if metas.len() > keys_left {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    });
+    source.spend_keys(metas.len())?;
     let is_value = compare.target == CompareTarget::Value as i32;
     if metas.is_empty() {
         return Ok(!is_value
@@ -409,15 +420,42 @@ fn do_delete_range(
     }
     counts.delete();
     let keys = KeyRange::new(&request.key, &request.range_end);
-    let (mut found, mut prev_kvs) = (Vec::new(), Vec::new());
-    if request.prev_kv && is_answered {
-        write.find(&keys, i64::MAX, &mut |_, meta| found.push(meta.revision));
-        write.load_each(&found, &mut |pair| prev_kvs.push(pair.clone()))?;
+    let mut prev_kvs = Vec::new();
+    if request.prev_kv && is_answered && !defers_prev_kvs(request) {
+        prev_kvs.extend(write.get(&request.key)?);
     }
     let deleted = write.delete_range(&keys);
+    if deleted > 0 && defers_prev_kvs(request) {
+        prev_kvs.push(KeyValue::default());
+    }
     Ok(DeleteRangeResponse {
         header: header(write.revision()),
         deleted,
         prev_kvs,
     })
+}
+
+/// Whether the member that serves the client reads the `prev_kvs` of this delete after it is applied, so that other
+/// requests need not wait for the read. Until then the response has a placeholder: one pair with an empty key.
+pub fn defers_prev_kvs(request: &DeleteRangeRequest) -> bool {
+    request.prev_kv && !request.range_end.is_empty()
+}
+
+/// Whether a response has such a placeholder.
+pub fn has_deferred_prev_kvs(response: &reply::Response) -> bool {
+    fn in_delete(response: &DeleteRangeResponse) -> bool {
+        response.prev_kvs.first().is_some_and(|pair| pair.key.is_empty())
+    }
+    fn in_txn(response: &TxnResponse) -> bool {
+        response.responses.iter().any(|op| match &op.response {
+            Some(Response::ResponseDeleteRange(response)) => in_delete(response),
+            Some(Response::ResponseTxn(response)) => in_txn(response),
+            _ => false,
+        })
+    }
+    match response {
+        reply::Response::DeleteRange(response) => in_delete(response),
+        reply::Response::Txn(response) => in_txn(response),
+        _ => false,
+    }
 }

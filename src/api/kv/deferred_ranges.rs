@@ -1,8 +1,9 @@
-//! The ranges of a transaction that also writes are read after it, as all writes wait while a transaction is applied.
+//! Ranges that a write returns are read after it is applied, as every other request waits during apply. These are the
+//! ranges of a transaction that also writes, and the `prev_kvs` of a deleted range.
 //!
-//! In the log such a range only counts its keys. That checks permission and revision. The response then shows what the
-//! range saw: a revision, or the first so many changes of the transaction's own. Versions never change, so the pairs are
-//! read later, like those of any other range. A single key is read in its place.
+//! In the log such a range only counts its keys, which checks permissions and the revision. The response then shows what
+//! the operation saw: a revision, or the first so many changes of the transaction's own. Versions never change, so the
+//! pairs are read later, like those of any other range. A single key is read during apply.
 
 use std::sync::Arc;
 
@@ -11,10 +12,14 @@ use prost::Message;
 use crate::error::Error;
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::response_op::Response;
-use crate::pb::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use crate::pb::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+};
+use crate::pb::mvccpb::KeyValue;
 use crate::server::Server;
-use crate::state::{ReadError, ReadSize, Reader, Revision, View};
+use crate::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs};
 
+/// The deferred reads of a transaction.
 pub struct DeferredRanges {
     /// As the client sent it.
     request: TxnRequest,
@@ -28,7 +33,11 @@ impl DeferredRanges {
         let mut has_any = false;
         for_each_deferred(request, &mut |_| has_any = true);
         let original = has_any.then(|| request.clone())?;
-        for_each_deferred(request, &mut |range| range.count_only = true);
+        for_each_deferred(request, &mut |op| {
+            if let Request::RequestRange(range) = op {
+                range.count_only = true;
+            }
+        });
         Some(DeferredRanges {
             request: original,
             pinned: Arc::new(reader.view()),
@@ -37,44 +46,33 @@ impl DeferredRanges {
 
     /// Reads them into the response.
     pub async fn read(self, server: &Server, response: &mut TxnResponse) -> Result<(), ReadError> {
-        let mut pending = PendingRanges::default();
-        pending.collect(&self.request, response);
-        let mut bytes = 0;
-        for (request, upto, range) in pending.ranges {
-            let read = self.read_range(server, request, upto).await?;
-            bytes += read.encoded_len() as u64;
-            if bytes > ReadSize::Bulk.max_bytes() {
-                return Err(Error::ResponseTooLarge.into());
-            }
-            (range.kvs, range.more) = (read.kvs, read.more);
-            if bytes > ReadSize::Short.max_bytes() {
-                // Short reads run in this task.
-                tokio::task::yield_now().await;
-            }
-        }
-        Ok(())
+        let mut pending = PendingReads::default();
+        pending.add_txn(&self.request, response);
+        pending.read(server, &self.pinned).await
+    }
+}
+
+/// The deferred read of a delete outside a transaction.
+pub struct DeferredPrevKvs {
+    request: DeleteRangeRequest,
+    /// See [`DeferredRanges::pinned`].
+    pinned: Arc<View>,
+}
+
+impl DeferredPrevKvs {
+    /// Returns `None` if the response of apply is complete.
+    pub fn of(reader: &Reader, request: &DeleteRangeRequest) -> Option<DeferredPrevKvs> {
+        defers_prev_kvs(request).then(|| DeferredPrevKvs {
+            request: request.clone(),
+            pinned: Arc::new(reader.view()),
+        })
     }
 
-    async fn read_range(
-        &self,
-        server: &Server,
-        request: &RangeRequest,
-        upto: Revision,
-    ) -> Result<RangeResponse, ReadError> {
-        let mut size = server.reader().range_size(request);
-        loop {
-            let reader = server.reader().with_budget(server.long_work().budget(size));
-            let (pinned, request) = (self.pinned.clone(), request.clone());
-            let read = async move { reader.pinned_range(&pinned, &request, upto) };
-            match server.long_work().read(size, read).await? {
-                Err(ReadError::Refused(Error::ResponseTooLarge)) => {
-                    size = size.next().ok_or(Error::ResponseTooLarge)?
-                }
-                // A snapshot took the revision away. The writes were made, so this must not look like a refusal.
-                Err(ReadError::Refused(_)) => return Err(Error::Timeout.into()),
-                read => return read,
-            }
-        }
+    /// Reads the deleted pairs into the response.
+    pub async fn read(self, server: &Server, response: &mut DeleteRangeResponse) -> Result<(), ReadError> {
+        let mut pending = PendingReads::default();
+        pending.add_delete(&self.request, response);
+        pending.read(server, &self.pinned).await
     }
 }
 
@@ -82,30 +80,42 @@ fn is_deferred(range: &RangeRequest) -> bool {
     !range.range_end.is_empty() && !range.count_only
 }
 
-fn for_each_deferred(txn: &mut TxnRequest, visit: &mut impl FnMut(&mut RangeRequest)) {
-    for op in txn.success.iter_mut().chain(&mut txn.failure) {
-        match &mut op.request {
-            Some(Request::RequestRange(range)) if is_deferred(range) => visit(range),
-            Some(Request::RequestTxn(nested)) => for_each_deferred(nested, visit),
+fn for_each_deferred(txn: &mut TxnRequest, visit: &mut impl FnMut(&mut Request)) {
+    let ops = txn.success.iter_mut().chain(&mut txn.failure);
+    for op in ops.filter_map(|op| op.request.as_mut()) {
+        match op {
+            Request::RequestRange(range) if is_deferred(range) => visit(op),
+            Request::RequestDeleteRange(delete) if defers_prev_kvs(delete) => visit(op),
+            Request::RequestTxn(nested) => for_each_deferred(nested, visit),
             _ => {}
         }
     }
 }
 
-/// The deferred ranges of the branches that ran.
+/// A range to read, and its place in the response.
+struct PendingRead<'a> {
+    request: RangeRequest,
+    /// The last change that it sees.
+    upto: Revision,
+    kvs: &'a mut Vec<KeyValue>,
+    /// A delete has no such field.
+    more: Option<&'a mut bool>,
+}
+
+/// The deferred reads of the operations that ran.
 #[derive(Default)]
-struct PendingRanges<'a> {
-    /// Each with the last change that it sees, and its place in the response.
-    ranges: Vec<(&'a RangeRequest, Revision, &'a mut RangeResponse)>,
-    /// Keys that the transaction has put or deleted so far.
+struct PendingReads<'a> {
+    reads: Vec<PendingRead<'a>>,
+    /// Keys that the command has put or deleted so far.
     changes: u32,
 }
 
-impl<'a> PendingRanges<'a> {
-    fn collect(&mut self, request: &'a TxnRequest, response: &'a mut TxnResponse) {
-        let branch = match response.succeeded {
-            true => &request.success,
-            false => &request.failure,
+impl<'a> PendingReads<'a> {
+    fn add_txn(&mut self, request: &TxnRequest, response: &'a mut TxnResponse) {
+        let branch = if response.succeeded {
+            &request.success
+        } else {
+            &request.failure
         };
         let requests = branch.iter().filter_map(|op| op.request.as_ref());
         let responses = response
@@ -114,27 +124,101 @@ impl<'a> PendingRanges<'a> {
             .filter_map(|op| op.response.as_mut());
         for op in requests.zip(responses) {
             match op {
-                (Request::RequestRange(request), Response::ResponseRange(range)) => {
-                    let upto = self.last_seen(request, range);
-                    self.ranges
-                        .extend(is_deferred(request).then_some((request, upto, range)));
+                (Request::RequestRange(request), Response::ResponseRange(response)) => {
+                    self.add_range(request, response);
+                }
+                (Request::RequestDeleteRange(request), Response::ResponseDeleteRange(response)) => {
+                    self.add_delete(request, response);
                 }
                 (Request::RequestTxn(request), Response::ResponseTxn(response)) => {
-                    self.collect(request, response)
+                    self.add_txn(request, response);
                 }
                 (_, Response::ResponsePut(_)) => self.changes += 1,
-                (_, Response::ResponseDeleteRange(delete)) => self.changes += delete.deleted as u32,
                 _ => {}
             }
         }
     }
 
-    fn last_seen(&self, request: &RangeRequest, response: &RangeResponse) -> Revision {
+    fn add_range(&mut self, request: &RangeRequest, response: &'a mut RangeResponse) {
+        if !is_deferred(request) {
+            return;
+        }
         let main = response.header.unwrap_or_default().revision;
-        match self.changes.checked_sub(1) {
-            _ if request.revision > 0 => Revision::end_of(request.revision),
-            Some(sub) => Revision { main, sub },
-            None => Revision::end_of(main),
+        let upto = if request.revision > 0 {
+            Revision::end_of(request.revision)
+        } else {
+            self.last_change(main).unwrap_or(Revision::end_of(main))
+        };
+        self.reads.push(PendingRead {
+            request: request.clone(),
+            upto,
+            kvs: &mut response.kvs,
+            more: Some(&mut response.more),
+        });
+    }
+
+    fn add_delete(&mut self, request: &DeleteRangeRequest, response: &'a mut DeleteRangeResponse) {
+        if defers_prev_kvs(request) && response.deleted > 0 {
+            // It has deleted something, so the header has the command's own revision.
+            let main = response.header.unwrap_or_default().revision;
+            self.reads.push(PendingRead {
+                request: RangeRequest {
+                    key: request.key.clone(),
+                    range_end: request.range_end.clone(),
+                    ..RangeRequest::default()
+                },
+                upto: self.last_change(main).unwrap_or(Revision::end_of(main - 1)),
+                kvs: &mut response.prev_kvs,
+                more: None,
+            });
+        }
+        self.changes += response.deleted as u32;
+    }
+
+    /// The latest change so far of the command with revision `main`.
+    fn last_change(&self, main: i64) -> Option<Revision> {
+        self.changes.checked_sub(1).map(|sub| Revision { main, sub })
+    }
+
+    async fn read(self, server: &Server, pinned: &Arc<View>) -> Result<(), ReadError> {
+        let mut bytes = 0;
+        for pending in self.reads {
+            let read = read_range(server, pinned, &pending.request, pending.upto).await?;
+            bytes += read.encoded_len() as u64;
+            if bytes > ReadSize::Bulk.max_bytes() {
+                return Err(Error::ResponseTooLarge.into());
+            }
+            *pending.kvs = read.kvs;
+            if let Some(more) = pending.more {
+                *more = read.more;
+            }
+            if bytes > ReadSize::Short.max_bytes() {
+                // Short reads run in this task.
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn read_range(
+    server: &Server,
+    pinned: &Arc<View>,
+    request: &RangeRequest,
+    upto: Revision,
+) -> Result<RangeResponse, ReadError> {
+    let mut size = server.reader().range_size(request);
+    loop {
+        let reader = server.reader().with_budget(server.long_work().budget(size));
+        let (pinned, request) = (pinned.clone(), request.clone());
+        let read = async move { reader.pinned_range(&pinned, &request, upto) };
+        match server.long_work().read(size, read).await? {
+            Err(ReadError::Refused(Error::ResponseTooLarge)) => {
+                size = size.next().ok_or(Error::ResponseTooLarge)?
+            }
+            // A snapshot took the revision away. The writes were made, so this must not look like a refusal.
+            Err(ReadError::Refused(_)) => return Err(Error::Timeout.into()),
+            read => return read,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! that may take long run apart from small requests ([`LongWork`](crate::server::runtimes::LongWork)).
 //!
 //! [`range`] is the fast path of the most frequent method, [`range_stream`] is RangeStream, and [`deferred_ranges`] keeps
-//! ranges out of transactions that write. [`bulk_response`] sends what is very large.
+//! the ranges that writes return out of apply. [`bulk_response`] sends what is very large.
 
 pub mod bulk_response;
 pub mod deferred_ranges;
@@ -20,7 +20,7 @@ use prost::Message;
 use tonic::{Request, Response, Status};
 
 use self::bulk_response::Bulk;
-use self::deferred_ranges::DeferredRanges;
+use self::deferred_ranges::{DeferredPrevKvs, DeferredRanges};
 use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::error::Error;
 use crate::pb::etcdserverpb::kv_server::Kv as Service;
@@ -158,7 +158,7 @@ impl Api {
             who,
             request,
             // Read-only: there are no leases to check.
-            permit: |auth, who, request| auth.permit_txn(who, request, &|_| Vec::new()),
+            permit: |auth, who, request| auth.permit_txn(who, request, &|_, _| None),
             run: Reader::read_txn,
         };
         self.read(size, read).await
@@ -265,18 +265,17 @@ impl Service for Api {
         let who = credentials(&request);
         let request = request.into_inner();
         state::check_delete_range(&request).map_err(status)?;
-        match self
-            .server
-            .propose_as(&who, Op::DeleteRange(request))
-            .await
-            .map_err(status)?
-        {
-            reply::Response::DeleteRange(mut response) => {
-                response.header = self.complete(response.header);
-                self.maybe_large(response)
-            }
-            _ => Err(unexpected()),
+        let deferred = DeferredPrevKvs::of(self.server.reader(), &request);
+        let reply = self.server.propose_as(&who, Op::DeleteRange(request)).await;
+        let reply::Response::DeleteRange(mut response) = reply.map_err(status)? else {
+            return Err(unexpected());
+        };
+        if let Some(deferred) = deferred {
+            let read = deferred.read(&self.server, &mut response).await;
+            read.map_err(|error| read_error(&self.server, error))?;
         }
+        response.header = self.complete(response.header);
+        self.maybe_large(response)
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {

@@ -172,6 +172,14 @@ impl KeyVersions {
         }
     }
 
+    /// Removes the newest version.
+    pub fn pop(&mut self) {
+        match &mut self.0 {
+            Repr::Many(versions) => drop(versions.pop()),
+            one => *one = Repr::Many(Box::default()),
+        }
+    }
+
     /// The version visible at a main revision; none if the key did not exist then.
     pub fn at(&self, main: i64) -> Option<VersionMeta> {
         self.upto(Revision::end_of(main))

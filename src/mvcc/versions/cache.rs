@@ -166,7 +166,7 @@ impl<T> ClockCache<T> {
 }
 
 /// The same pair in a buffer of its own.
-fn compact_copy(pair: &KeyValue) -> KeyValue {
+pub fn compact_copy(pair: &KeyValue) -> KeyValue {
     let mut bytes = BytesMut::with_capacity(pair.key.len() + pair.value.len());
     bytes.extend_from_slice(&pair.key);
     bytes.extend_from_slice(&pair.value);

@@ -14,8 +14,8 @@ use crate::mvcc::revision::Revision;
 use crate::pb::mvccpb::KeyValue;
 use crate::storage::CompactDeque;
 
-/// What a version takes besides its key and value: its place in the queue and, about, the overhead of the log entry
-/// whose buffer both share.
+/// What a version takes besides its key and value: its place in the queue and, roughly, the overhead of the buffer
+/// that holds both.
 const OVERHEAD: usize = size_of::<Version>() + 100;
 
 /// A version that is removed from the middle leaves a gap, a version without a pair, so that positions stay valid.
@@ -71,6 +71,19 @@ impl RecentVersions {
         }
         self.bytes += memory_size(&version);
         self.versions.push_back(version);
+    }
+
+    /// Removes and returns the newest version, if it belongs to main revision `main`.
+    pub fn pop_newest(&mut self, main: i64) -> Option<Version> {
+        self.versions
+            .back()
+            .filter(|newest| newest.revision.main == main)?;
+        let newest = self.versions.pop_back()?;
+        self.bytes -= memory_size(&newest);
+        if newest.revision.sub == 0 {
+            self.starts.pop_back();
+        }
+        Some(newest)
     }
 
     /// The version at a revision, if it is in memory.

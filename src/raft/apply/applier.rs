@@ -11,14 +11,19 @@
 //! So whoever has a response or an event can read what it reports. A response that nobody waits for on this member is
 //! not computed: of all members one answers a transaction, and only that one reads its ranges.
 //!
+//! A caller that must not block passes a deadline. Then the batch ends early, when the deadline has passed or when a
+//! command exhausts [`ENTRY_BUDGET`]. Such a command is rolled back, and is left to the caller with the entries after it.
+//!
 //! The engine is written behind: a thread commits all published batches in one transaction, with their
 //! metadata, and collects garbage in slices ([`PersistThread`]). After a crash the log is replayed from
 //! there. If the engine falls too far behind, apply waits for it, which bounds memory.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::ApplyResponder;
 use prost::Message;
@@ -39,11 +44,18 @@ use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Reply, StoredMembership, Types};
 use crate::state::{
-    self, EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange,
+    EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange, WriteBudget,
 };
 
 /// Apply waits while more applied bytes than this are not in the engine yet.
 const MAX_UNPERSISTED_BYTES: usize = 128 << 20;
+
+/// The work of one command under a deadline, in bytes: about a thousand keys, or a millisecond. The state machine has no
+/// clock, so the deadline itself is only checked between commands.
+const ENTRY_BUDGET: usize = 128 << 10;
+
+/// A point in time by the runtime's clock, which a simulation controls.
+pub(super) type Deadline = tokio::time::Instant;
 
 /// Called with each change of auth tokens as it is applied.
 pub type TokenSink = Arc<dyn Fn(TokenChange) + Send + Sync>;
@@ -91,18 +103,21 @@ pub(super) struct CommittedEntry {
 pub(super) enum Change {
     Nothing,
     Command(Command),
+    /// A command that is still encoded, as decoding alone could exceed [`ENTRY_BUDGET`].
+    LargeCommand(Bytes),
     Membership(StoredMembership),
 }
 
 impl CommittedEntry {
-    /// Decodes the entry's command.
+    /// Decodes the entry's command, unless it is large.
     pub fn new(entry: Entry, responder: Option<ApplyResponder<Types>>) -> io::Result<Self> {
         let log_id = entry.log_id;
         let change = match entry.payload {
             EntryPayload::Blank => Change::Nothing,
-            EntryPayload::Normal(command) => {
-                Change::Command(Command::decode(command.0).map_err(io::Error::other)?)
+            EntryPayload::Normal(command) if command.0.len() > ENTRY_BUDGET => {
+                Change::LargeCommand(command.0)
             }
+            EntryPayload::Normal(command) => Change::Command(decode(command.0)?),
             EntryPayload::Membership(membership) => {
                 Change::Membership(StoredMembership::new(Some(log_id), membership))
             }
@@ -114,24 +129,18 @@ impl CommittedEntry {
         })
     }
 
-    /// Whether users, roles or their permissions may be others after it.
-    pub fn changes_permissions(&self) -> bool {
-        matches!(
-            &self.change,
-            Change::Command(Command {
-                op: Some(Op::Auth(_)),
-                ..
-            })
-        )
-    }
-
-    /// Whether applying it takes some microseconds, whatever is stored.
-    pub fn is_short(&self) -> bool {
+    /// Whether it may change users, roles or their permissions.
+    pub fn may_change_permissions(&self) -> bool {
         match &self.change {
-            Change::Command(command) => state::is_short(command),
-            Change::Nothing | Change::Membership(_) => true,
+            Change::Command(command) => matches!(command.op, Some(Op::Auth(_))),
+            Change::LargeCommand(_) => true,
+            Change::Nothing | Change::Membership(_) => false,
         }
     }
+}
+
+fn decode(command: Bytes) -> io::Result<Command> {
+    Command::decode(command).map_err(io::Error::other)
 }
 
 /// Owns the state.
@@ -203,12 +212,26 @@ impl Applier {
         self.state.snapshot()
     }
 
-    /// Applies a batch, and answers its proposers. An error means that this member must stop.
-    pub fn apply(&mut self, arrived_at: Instant, entries: Vec<CommittedEntry>) -> io::Result<()> {
-        let count = entries.len();
+    /// Applies a batch, and answers its proposers. With a deadline, entries may remain in `entries`; without one, none do.
+    ///
+    /// An error means that this member must stop.
+    pub fn apply(
+        &mut self,
+        arrived_at: Instant,
+        entries: &mut VecDeque<CommittedEntry>,
+        deadline: Option<Deadline>,
+    ) -> io::Result<()> {
+        let mut count = 0;
         let mut responses = Responses::default();
-        for entry in entries {
-            self.apply_entry(entry, &mut responses)?;
+        while deadline.is_none_or(|deadline| Deadline::now() < deadline)
+            && let Some(entry) = entries.front_mut()
+            && self.apply_entry(entry, deadline.is_some(), &mut responses)?
+        {
+            entries.pop_front();
+            count += 1;
+        }
+        if count == 0 {
+            return Ok(());
         }
         self.publish();
         for (responder, reply) in responses.proposed {
@@ -234,61 +257,76 @@ impl Applier {
         self.persist_thread.wait_below(MAX_UNPERSISTED_BYTES);
     }
 
-    fn apply_entry(&mut self, entry: CommittedEntry, responses: &mut Responses) -> io::Result<()> {
-        let CommittedEntry {
-            log_id,
-            change,
-            responder,
-        } = entry;
+    /// Returns whether the entry was applied, which it always is unless `is_limited`.
+    fn apply_entry(
+        &mut self,
+        entry: &mut CommittedEntry,
+        is_limited: bool,
+        responses: &mut Responses,
+    ) -> io::Result<bool> {
+        let log_id = entry.log_id;
         if let Some(last) = self.applied_meta.applied
             && log_id.index != last.index + 1
         {
             let text = format!("entry {} follows entry {}", log_id.index, last.index);
             return Err(io::Error::other(text));
         }
-        let (id, reply) = match change {
-            Change::Nothing => (0, Reply(Ok(Response::Done(Done {})))),
-            Change::Command(command) => self.apply_command(log_id, &command, responder.is_some())?,
-            Change::Membership(membership) => (0, self.apply_membership(membership)),
+        let budget = if is_limited {
+            WriteBudget::of_bytes(ENTRY_BUDGET)
+        } else {
+            WriteBudget::unlimited()
+        };
+        let is_proposed_here = entry.responder.is_some();
+        let applied = match &entry.change {
+            Change::Nothing => Some((0, Reply(Ok(Response::Done(Done {}))))),
+            Change::Command(command) => self.apply_command(log_id, command, is_proposed_here, budget)?,
+            Change::LargeCommand(_) if is_limited => None,
+            Change::LargeCommand(command) => {
+                self.apply_command(log_id, &decode(command.clone())?, is_proposed_here, budget)?
+            }
+            Change::Membership(membership) => Some((0, self.apply_membership(membership.clone()))),
+        };
+        let Some((id, reply)) = applied else {
+            return Ok(false);
         };
         self.applied_meta.applied = Some(log_id);
-        match responder {
+        match entry.responder.take() {
             Some(responder) => responses.proposed.push((responder, reply)),
             None if self.context.forwarded_proposals.has_pending() => responses.forwarded.push((id, reply)),
             None => {}
         }
-        Ok(())
+        Ok(true)
     }
 
-    /// Returns the command's id and its reply.
+    /// Returns the command's id and its reply, or `None` if it exhausted the budget and changed nothing.
     fn apply_command(
         &mut self,
         log_id: LogId,
         command: &Command,
         is_proposed_here: bool,
-    ) -> io::Result<(u64, Reply)> {
-        self.members_changed |= matches!(
-            command.op,
-            Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_))
-        );
+        budget: WriteBudget,
+    ) -> io::Result<Option<(u64, Reply)>> {
         let id = command.header.as_ref().map_or(0, |header| header.id);
         let position = EntryPosition {
             term: log_id.leader_id.term,
             index: log_id.index,
         };
         let is_answered = is_proposed_here || self.context.forwarded_proposals.is_pending(id);
-        let outcome = match is_answered {
-            true => self.state.apply(position, command),
-            false => self.state.apply_unanswered(position, command),
+        let outcome = self.state.try_apply(position, command, is_answered, budget);
+        let Some(outcome) = outcome.map_err(io::Error::other)? else {
+            return Ok(None);
         };
-        let outcome = outcome.map_err(io::Error::other)?;
+        self.members_changed |= matches!(
+            command.op,
+            Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_))
+        );
         self.count_ops(outcome.counts);
         self.leases.extend(outcome.leases);
         if let Some(change) = outcome.tokens {
             (self.context.token_sink)(change);
         }
         self.new_revisions.add(outcome.revision, outcome.change_count);
-        Ok((id, Reply(outcome.response)))
+        Ok(Some((id, Reply(outcome.response))))
     }
 
     fn apply_membership(&mut self, membership: StoredMembership) -> Reply {

@@ -9,16 +9,18 @@
 //!   apply thread                    └─► 3 … 9     └─► a view at 9    └─► 10 11
 //! ```
 //!
-//! A batch of short entries, such as puts, is applied at once if the queue is empty: a millisecond at most, where waking a
-//! thread for each cost a tenth of all writes.
+//! Waking that thread for every batch costs a tenth of the write throughput. So while the queue is empty, openraft's task
+//! applies entries itself, until it has spent [`TURN`] or a command exhausts its budget. The rest of the batch is queued.
+//! No command is classified in advance: what counts is the work that it actually does.
 //!
 //! openraft counts entries as applied once they are queued. Nothing relies on it for more than their order: who
 //! waits for an entry watches the applied index, and a snapshot is taken through the same queue.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
@@ -26,7 +28,7 @@ use openraft::{OptionalSend, RaftSnapshotBuilder};
 use tokio::sync::{mpsc, oneshot};
 
 use super::applied_meta::AppliedMeta;
-use super::applier::{Applier, CommittedEntry};
+use super::applier::{Applier, CommittedEntry, Deadline};
 pub use super::applier::{LeaseSink, StateMachineContext, TokenSink};
 use super::snapshot_loader::SnapshotLoader;
 use crate::journal::Event;
@@ -41,6 +43,8 @@ use crate::threads::{self, Thread};
 const MAX_BATCH: usize = 256;
 /// Bytes of one batch; one more entry may exceed it.
 const MAX_BATCH_BYTES: usize = 1 << 20;
+/// How long openraft's task reads and applies entries before it yields to heartbeats and votes.
+const TURN: Duration = Duration::from_millis(5);
 /// Batches that wait for the apply thread.
 const QUEUE_CAPACITY: usize = 16;
 
@@ -108,18 +112,20 @@ impl StateMachine {
         self.tasks.send(task).await.map_err(|_| stopped())
     }
 
-    /// Applies a batch here if that is quick, else queues it.
-    async fn apply_batch(&self, batch: Vec<CommittedEntry>) -> io::Result<()> {
+    /// Applies as much of a batch here as the deadline and the budget allow, and queues the rest.
+    async fn apply_batch(&self, mut batch: VecDeque<CommittedEntry>, deadline: Deadline) -> io::Result<()> {
         let arrived_at = Instant::now();
-        let is_quick = batch.iter().all(CommittedEntry::is_short);
-        if is_quick && self.unfinished.load(Ordering::Acquire) == 0 {
+        if self.unfinished.load(Ordering::Acquire) == 0 {
             let mut applier = lock(&self.applier);
             if !applier.is_ahead() {
-                return applier.apply(arrived_at, batch);
+                applier.apply(arrived_at, &mut batch, Some(deadline))?;
             }
         }
+        if batch.is_empty() {
+            return Ok(());
+        }
         let apply = move |applier: &mut Applier| {
-            applier.apply(arrived_at, batch)?;
+            applier.apply(arrived_at, &mut batch, None)?;
             applier.wait_until_persisted();
             Ok(())
         };
@@ -170,20 +176,21 @@ async fn run(
     }
 }
 
-/// Takes the next batch from openraft. It ends with a change of permissions: see [`State::publish`].
-async fn next_batch<S>(entries: &mut S) -> io::Result<Vec<CommittedEntry>>
+/// Takes the next batch from openraft. It ends at the deadline, or with a change of permissions: see
+/// [`State::publish`].
+async fn next_batch<S>(entries: &mut S, deadline: Deadline) -> io::Result<VecDeque<CommittedEntry>>
 where
     S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
 {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let (mut batch, mut bytes) = (VecDeque::new(), 0);
     while batch.len() < MAX_BATCH && bytes < MAX_BATCH_BYTES {
         let Some((entry, responder)) = entries.try_next().await? else {
             break;
         };
         bytes += entry.size();
         let entry = CommittedEntry::new(entry, responder)?;
-        let is_last = entry.changes_permissions();
-        batch.push(entry);
+        let is_last = entry.may_change_permissions() || Deadline::now() >= deadline;
+        batch.push_back(entry);
         if is_last {
             break;
         }
@@ -208,12 +215,17 @@ impl RaftStateMachine<Types> for StateMachine {
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
         let applied = async {
+            let mut deadline = Deadline::now() + TURN;
             loop {
-                let batch = next_batch(&mut entries).await?;
+                let batch = next_batch(&mut entries, deadline).await?;
                 if batch.is_empty() {
                     return Ok(());
                 }
-                self.apply_batch(batch).await?;
+                self.apply_batch(batch, deadline).await?;
+                if Deadline::now() >= deadline {
+                    tokio::task::yield_now().await;
+                    deadline = Deadline::now() + TURN;
+                }
             }
         };
         applied.await.inspect_err(|error| report(&self.failure, error))
@@ -321,7 +333,7 @@ mod tests {
     use crate::raft::log::entry::new_log_id;
     use crate::raft::{CommandBytes, Entry};
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_change_of_permissions_ends_a_batch() {
         let put = || Op::Put(PutRequest::default());
         let ops = [put(), Op::Auth(AuthChange::default()), put(), put()];
@@ -335,7 +347,12 @@ mod tests {
         });
         let mut entries = futures::stream::iter(entries);
         let mut lengths = Vec::new();
-        while let Some(length) = next_batch(&mut entries).await.ok().map(|batch| batch.len()) {
+        let deadline = Deadline::now() + TURN;
+        while let Some(length) = next_batch(&mut entries, deadline)
+            .await
+            .ok()
+            .map(|batch| batch.len())
+        {
             if length == 0 {
                 break;
             }

@@ -3,6 +3,10 @@
 //! It is one of three: the *reply* of apply (an etcd error travels as its text); *not proposed*, after which the
 //! command may be proposed again; or *unknown*, after which it may not. A message that can't be decoded counts as
 //! unknown, since the command may have been applied.
+//!
+//! The forwarding member computes the reply itself when it applies the entry, and needs the leader's only if a snapshot
+//! replaces that entry ([`super::forwarded`]). Outcomes are encoded on the leader's consensus thread. So a reply that is
+//! large, or that lacks deferred pairs, is not sent: it travels as *unknown*, which leaves the command pending.
 
 use bytes::Bytes;
 use prost::Message;
@@ -12,6 +16,10 @@ use crate::pb::pontoon::command::{self, reply};
 use crate::pb::pontoon::peer;
 use crate::raft::ProposeError;
 use crate::raft::Reply;
+use crate::state::has_deferred_prev_kvs;
+
+/// The largest reply that is sent. A full batch of them is encoded within milliseconds, and fits into one message.
+const MAX_REPLY_BYTES: usize = 16 << 10;
 
 /// The outcome of a command that another member forwarded.
 pub(crate) struct ForwardResult(pub Result<Reply, ProposeError>);
@@ -21,6 +29,11 @@ impl ForwardResult {
     pub fn into_wire(self) -> peer::Forwarded {
         use peer::forwarded::Result as Wire;
         let result = match self.0 {
+            Ok(Reply(Ok(response)))
+                if response.encoded_len() > MAX_REPLY_BYTES || has_deferred_prev_kvs(&response) =>
+            {
+                Wire::Unknown("the command was applied, but its reply is too large to forward".to_string())
+            }
             Ok(reply) => Wire::Reply(reply_to_wire(reply)),
             Err(ProposeError::NotProposed(why)) => Wire::NotProposed(why),
             Err(ProposeError::Unknown(why)) => Wire::Unknown(why),
@@ -61,5 +74,36 @@ fn reply_from_wire(bytes: Bytes) -> Result<Reply, ProposeError> {
             .ok_or(unreadable(text)),
         Some(response) => Ok(Reply(Ok(response))),
         None => Err(unreadable("it is empty".to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pb::etcdserverpb::DeleteRangeResponse;
+    use crate::pb::mvccpb::KeyValue;
+
+    fn round_trip(key: &'static str, value_len: usize) -> Result<Reply, ProposeError> {
+        let pair = KeyValue {
+            key: key.into(),
+            value: vec![0; value_len].into(),
+            ..KeyValue::default()
+        };
+        let response = reply::Response::DeleteRange(DeleteRangeResponse {
+            header: None,
+            deleted: 1,
+            prev_kvs: vec![pair],
+        });
+        ForwardResult::from_wire(ForwardResult(Ok(Reply(Ok(response)))).into_wire())
+    }
+
+    #[test]
+    fn large_or_incomplete_replies_travel_as_unknown() {
+        assert!(matches!(round_trip("key", 1000), Ok(Reply(Ok(_)))));
+        assert!(matches!(
+            round_trip("key", 1 << 20),
+            Err(ProposeError::Unknown(_))
+        ));
+        assert!(matches!(round_trip("", 0), Err(ProposeError::Unknown(_))));
     }
 }

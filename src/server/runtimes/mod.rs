@@ -157,6 +157,7 @@ impl LongWork {
     pub fn budget(&self, size: ReadSize) -> ReadBudget {
         ReadBudget {
             max_bytes: Some(size.max_bytes()),
+            max_keys: size.max_keys(),
             pause: (size == ReadSize::Bulk).then(|| {
                 let throttle = self.throttle.clone();
                 Arc::new(move || throttle.pause_thread()) as _

@@ -396,14 +396,14 @@ impl Auth {
 
     fn put_user(&mut self, write: &mut Write<'_>, user: User) {
         let name = text(&user.name);
-        write.set_record(keys::user(&name), Some(user.encode_to_vec().into()));
+        let user = store_record(write, keys::user(&name), &user);
         self.users.insert_mut(name.clone(), user);
         self.merge_permissions(&name);
     }
 
     fn put_role(&mut self, write: &mut Write<'_>, role: Role) {
         let name = text(&role.name);
-        write.set_record(keys::role(&name), Some(role.encode_to_vec().into()));
+        let role = store_record(write, keys::role(&name), &role);
         self.roles.insert_mut(name.clone(), role);
         for user in self.users_of(&name) {
             self.merge_permissions(&text(&user.name));
@@ -422,6 +422,14 @@ impl Auth {
         };
         write.set_record(keys::auth_status(), Some(status.encode_to_vec().into()));
     }
+}
+
+/// Stores a record, and returns a copy that shares the stored bytes. The original has slices of a log entry, and would
+/// keep that entry's whole buffer in memory.
+fn store_record<T: Message + Default>(write: &mut Write<'_>, key: Bytes, record: &T) -> T {
+    let encoded = Bytes::from(record.encode_to_vec());
+    write.set_record(key, Some(encoded.clone()));
+    T::decode(encoded).expect("it was just encoded")
 }
 
 fn decode_all<T: Message + Default>(records: Vec<(Bytes, Bytes)>, name: impl Fn(&T) -> &Bytes) -> ByName<T> {

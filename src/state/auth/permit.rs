@@ -28,8 +28,8 @@ pub enum Access {
     Write,
 }
 
-/// Returns the keys attached to a lease.
-pub type LeaseKeys<'a> = &'a dyn Fn(i64) -> Vec<Bytes>;
+/// Returns the first key of a lease that is not less than the given key.
+pub type LeaseKeys<'a> = &'a dyn Fn(i64, &[u8]) -> Option<Bytes>;
 
 impl Auth {
     /// Rejects a command that its user may not run.
@@ -49,7 +49,7 @@ impl Auth {
             // It needs no permission: the user is about to authenticate.
             Some(Op::Authenticate(_)) => Ok(()),
             Some(Op::LeaseGrant(_)) => self.permit_user(principal),
-            Some(Op::LeaseRevoke(request)) => self.permit_lease(principal, request.id, lease_keys),
+            Some(Op::LeaseRevoke(request)) => self.permit_lease_keys(principal, request.id, lease_keys),
             // The lease clock's commands come from the system itself.
             Some(
                 Op::Compact(_)
@@ -158,22 +158,46 @@ impl Auth {
             key(Access::Read, &request.key)?;
         }
         if request.lease != 0 {
-            self.permit_lease(principal, request.lease, lease_keys)?;
+            self.permit_lease_keys(principal, request.lease, lease_keys)?;
         }
         Ok(())
     }
 
     /// Ending or renewing a lease requires write access to all its keys.
-    pub fn permit_lease(
+    ///
+    /// One lookup skips all keys within a permitted interval. So the cost depends on the user's permissions, and not on
+    /// the number of keys.
+    pub fn permit_lease_keys(
         &self,
         principal: &Principal<'_>,
         lease: i64,
         lease_keys: LeaseKeys<'_>,
     ) -> Result<(), Error> {
         self.permit_user(principal)?;
-        lease_keys(lease)
-            .iter()
-            .try_for_each(|key| self.permit_keys(principal, Access::Write, key, &Bytes::new()))
+        if !self.enabled || principal.system || self.is_root(principal.user) {
+            return Ok(());
+        }
+        let merged = self.merged.get(principal.user).ok_or(Error::PermissionDenied)?;
+        let mut next = lease_keys(lease, &[]);
+        while let Some(key) = next {
+            let end = merged.write.end_of_interval_with(&key);
+            let end = end.ok_or(Error::PermissionDenied)?;
+            next = end.as_ref().and_then(|end| lease_keys(lease, end));
+        }
+        Ok(())
+    }
+
+    /// Like `permit_lease_keys`, given a function that lists all keys of a lease. It is called at most once.
+    pub fn permit_lease(
+        &self,
+        principal: &Principal<'_>,
+        lease: i64,
+        all_keys: &dyn Fn(i64) -> Vec<Bytes>,
+    ) -> Result<(), Error> {
+        let keys = std::cell::LazyCell::new(|| all_keys(lease));
+        self.permit_lease_keys(principal, lease, &|_, from| {
+            keys.get(keys.partition_point(|key| &key[..] < from)).cloned()
+        })
     }
 
     /// Whether a caller may know that a lease is there: it may read or write each of its keys.

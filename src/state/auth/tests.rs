@@ -417,3 +417,35 @@ fn a_login_by_key_counts_once_and_goes_with_the_key() {
     let again = script.change(Change::UserRevokeKey(change("one")));
     assert_eq!(again, Err(Error::PublicKeyNotFound));
 }
+
+#[test]
+fn the_check_of_a_lease_looks_up_one_key_per_permitted_interval() {
+    let mut script = script_with_users();
+    script
+        .grant_permission("writer", Type::Write, "x", "\0")
+        .expect("allowed");
+    let auth = script.state.reader().auth();
+    let check = |user, prefixes: &[&str]| {
+        let keys = prefixes
+            .iter()
+            .flat_map(|prefix| (0..1000).map(move |at| format!("{prefix}{at:03}")));
+        let keys: Vec<Bytes> = keys.map(Bytes::from).collect();
+        let lookups = std::cell::Cell::new(0);
+        let next_key = |_, from: &[u8]| {
+            lookups.set(lookups.get() + 1);
+            keys.iter().find(|key| &key[..] >= from).cloned()
+        };
+        let principal = Principal {
+            user,
+            revision: auth.revision(),
+            system: false,
+        };
+        (auth.permit_lease_keys(&principal, 7, &next_key), lookups.get())
+    };
+    assert_eq!(check("alice", &["a", "b", "x", "z"]), (Ok(()), 2));
+    assert_eq!(
+        check("alice", &["a", "c", "x"]),
+        (Err(Error::PermissionDenied), 2)
+    );
+    assert_eq!(check("root", &["a", "c"]), (Ok(()), 0));
+}

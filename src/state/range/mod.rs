@@ -4,6 +4,7 @@ pub mod chunks;
 pub mod read_size;
 
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
 use crate::error::Error;
 use crate::mvcc::index::key_versions::VersionMeta;
@@ -87,7 +88,7 @@ pub struct EncodedRange {
 
 /// Reads the range at main revision `at`. The response has no header yet.
 pub fn range(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<RangeResponse> {
-    let Selection { found, more, count } = select(source, request, at);
+    let Selection { found, more, count } = select(source, request, at)?;
     let (kvs, more) = match is_by_value(request) {
         true => sorted_by_value(source, request, &found)?,
         false => (load(source, &found, request.keys_only)?, more),
@@ -120,7 +121,7 @@ pub fn encode_range(
             count: response.count,
         });
     }
-    let Selection { found, more, count } = select_revisions(view, request, at);
+    let Selection { found, more, count } = select_revisions(view, request, at)?;
     let pieces = view.encode(&found, &mut kvs)?;
     Ok(EncodedRange {
         kvs,
@@ -135,7 +136,7 @@ fn is_by_value(request: &RangeRequest) -> bool {
 }
 
 /// Selects the keys. A range sorted by value is neither sorted nor cut here.
-fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> Selection {
+fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection> {
     let needs_key = request.keys_only && !is_by_value(request);
     let (mut found, count) = collect(source, request, at, |name, meta| Found {
         key: match needs_key {
@@ -143,7 +144,7 @@ fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> Selection 
             false => Bytes::new(),
         },
         meta: *meta,
-    });
+    })?;
     let mut more = false;
     if !is_by_value(request) {
         sort(&mut found, request, |a, b, target| {
@@ -151,22 +152,22 @@ fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> Selection 
         });
         more = apply_limit(&mut found, limit(request));
     }
-    Selection { found, more, count }
+    Ok(Selection { found, more, count })
 }
 
 /// The same for those who need only the revisions: by key, that takes a quarter of the memory.
-fn select_revisions(view: &View, request: &RangeRequest, at: i64) -> Selection<Revision> {
+fn select_revisions(view: &View, request: &RangeRequest, at: i64) -> storage::Result<Selection<Revision>> {
     if request.sort_target != SortTarget::Key as i32 {
-        let Selection { found, more, count } = select(view, request, at);
+        let Selection { found, more, count } = select(view, request, at)?;
         let found = revisions(&found);
-        return Selection { found, more, count };
+        return Ok(Selection { found, more, count });
     }
-    let (mut found, count) = collect(view, request, at, |_, meta| meta.revision);
+    let (mut found, count) = collect(view, request, at, |_, meta| meta.revision)?;
     if request.sort_order == SortOrder::Descend as i32 {
         found.reverse();
     }
     let more = apply_limit(&mut found, limit(request));
-    Selection { found, more, count }
+    Ok(Selection { found, more, count })
 }
 
 /// What is kept of each key that may be returned, in key order, and the number of keys in the range.
@@ -175,20 +176,27 @@ fn collect<T>(
     request: &RangeRequest,
     at: i64,
     keep: impl Fn(SplitKey<'_>, &VersionMeta) -> T,
-) -> (Vec<T>, i64) {
+) -> storage::Result<(Vec<T>, i64)> {
     let keys = KeyRange::new(&request.key, &request.range_end);
     let max_found = match request.count_only {
         true => 0,
         false => keys_to_collect(request, limit(request)).unwrap_or(usize::MAX),
     };
-    let (mut found, mut count) = (Vec::with_capacity(source.size_hint(&keys, max_found)), 0);
-    source.find(&keys, at, &mut |name, meta| {
+    let keys_left = source.keys_left();
+    let mut found = Vec::with_capacity(source.size_hint(&keys, max_found.min(keys_left)));
+    let mut count = 0;
+    source.try_find(&keys, at, &mut |name, meta| {
         count += 1;
         if found.len() < max_found && matches_filter(request, meta) {
             found.push(keep(name, meta));
+            if found.len() > keys_left {
+                return ControlFlow::Break(());
+            }
         }
+        ControlFlow::Continue(())
     });
-    (found, count)
+    source.spend_keys(found.len())?;
+    Ok((found, count))
 }
 
 /// Sorting by value requires all pairs to be loaded.

@@ -1,17 +1,16 @@
-//! How long a read will take, estimated from the index before it begins. The server runs reads of each size apart, so
-//! that none waits behind a larger one.
+//! The sizes of reads. The server runs reads of each size separately, so that none waits for a larger one.
 //!
-//! The index does not know how large values are. A read that meets more bytes than its size allows gives up, and is made
-//! again as one of the next size.
+//! Before a read begins, the index shows whether it visits only a few entries. It does not show how many of them are
+//! deleted or filtered out, nor how large the values are. So no read begins as a bulk read. A read that finds more keys or
+//! bytes than its size allows gives up, and is repeated at the next size.
 
-use super::chunks::is_in_key_order;
 use crate::mvcc::{KeyRange, Store};
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{RangeRequest, TxnRequest};
 
-/// Reading more keys than this takes longer than some tens of microseconds.
+/// Visiting more index entries than this takes longer than some tens of microseconds.
 const MAX_SHORT_KEYS: usize = 64;
-/// And more than this longer than some milliseconds.
+/// Loading or sorting more keys than this takes longer than some milliseconds.
 const MAX_LONG_KEYS: usize = 10_000;
 /// The length of a gRPC message has four bytes.
 const MAX_RESPONSE_GIB: u64 = 4;
@@ -36,6 +35,11 @@ impl ReadSize {
         }
     }
 
+    /// The keys that a read of this size may load, sort or compare.
+    pub fn max_keys(self) -> Option<usize> {
+        (self != ReadSize::Bulk).then_some(MAX_LONG_KEYS)
+    }
+
     pub fn next(self) -> Option<ReadSize> {
         match self {
             ReadSize::Short => Some(ReadSize::Long),
@@ -45,68 +49,33 @@ impl ReadSize {
     }
 }
 
-/// The keys of some ranges.
-#[derive(Default)]
-struct Keys {
-    /// A range counts all its keys, whatever its limit.
-    counted: usize,
-    loaded: usize,
-}
-
-impl Keys {
-    fn add(&mut self, store: &Store, range: &KeyRange, max_loaded: usize) {
-        let count = store.count_keys(range, MAX_LONG_KEYS + 1);
-        self.counted += count;
-        self.loaded += count.min(max_loaded);
-    }
-
-    fn add_range(&mut self, store: &Store, request: &RangeRequest) {
-        let max_loaded = match usize::try_from(request.limit) {
-            _ if request.count_only => 0,
-            Ok(limit @ 1..) if is_in_key_order(request) => limit,
-            _ => usize::MAX,
-        };
-        self.add(
-            store,
-            &KeyRange::new(&request.key, &request.range_end),
-            max_loaded,
-        );
-    }
-
-    fn size(&self) -> ReadSize {
-        if self.loaded > MAX_LONG_KEYS {
-            ReadSize::Bulk
-        } else if self.counted > MAX_SHORT_KEYS {
-            ReadSize::Long
-        } else {
-            ReadSize::Short
+/// The size at which a read of these ranges begins. A scan visits every index entry of its range, whatever the limit.
+fn initial_size(store: &Store, ranges: impl IntoIterator<Item = KeyRange>) -> ReadSize {
+    let mut entries = 0;
+    for range in ranges {
+        entries += store.count_keys(&range, MAX_SHORT_KEYS + 1);
+        if entries > MAX_SHORT_KEYS {
+            return ReadSize::Long;
         }
     }
+    ReadSize::Short
 }
 
 pub fn of_range(store: &Store, request: &RangeRequest) -> ReadSize {
     if request.range_end.is_empty() {
         return ReadSize::Short;
     }
-    let mut keys = Keys::default();
-    keys.add_range(store, request);
-    keys.size()
+    initial_size(store, [KeyRange::new(&request.key, &request.range_end)])
 }
 
 /// Of a read-only transaction. Both branches count, as it is not known yet which one runs.
 pub fn of_txn(store: &Store, request: &TxnRequest) -> ReadSize {
-    let mut keys = Keys::default();
-    for compare in &request.compare {
-        keys.add(
-            store,
-            &KeyRange::new(&compare.key, &compare.range_end),
-            usize::MAX,
-        );
-    }
-    for op in request.success.iter().chain(&request.failure) {
-        if let Some(Request::RequestRange(range)) = &op.request {
-            keys.add_range(store, range);
-        }
-    }
-    keys.size()
+    let compares = request.compare.iter();
+    let compares = compares.map(|compare| KeyRange::new(&compare.key, &compare.range_end));
+    let ops = request.success.iter().chain(&request.failure);
+    let ranges = ops.filter_map(|op| match &op.request {
+        Some(Request::RequestRange(range)) => Some(KeyRange::new(&range.key, &range.range_end)),
+        _ => None,
+    });
+    initial_size(store, compares.chain(ranges))
 }

@@ -271,7 +271,10 @@ fn a_command_that_nobody_waits_for_has_the_same_effect() {
             op: Some(op),
         };
         let one = answered.state.apply(position, &command).expect("applied");
-        let two = other.state.apply_unanswered(position, &command).expect("applied");
+        let two = other
+            .state
+            .try_apply(position, &command, false, WriteBudget::unlimited());
+        let two = two.expect("applied").expect("within the budget");
         assert_eq!(
             (one.change_count, one.revision, one.counts),
             (two.change_count, two.revision, two.counts)

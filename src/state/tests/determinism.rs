@@ -240,6 +240,56 @@ fn members_respond_alike_whatever_they_persist() {
     }
 }
 
+#[test]
+fn rolled_back_commands_leave_no_trace() {
+    let mut rollbacks = 0;
+    for seed in 0..20 {
+        println!("seed {seed}");
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (mut steady, mut limited) = (Member::blank(), Member::blank());
+        let mut log = Vec::new();
+        for index in 1..=500 {
+            let op = Some(op(&mut rng, &steady.state, index));
+            let command = Command { header: None, op };
+            let position = EntryPosition {
+                term: term(index),
+                index,
+            };
+            let before = limited.state.reader().hash().expect("readable");
+            let budget = WriteBudget::of_bytes(rng.random_range(0..1000));
+            let attempt = limited.state.try_apply(position, &command, true, budget);
+            let response = match attempt.expect("nothing local fails") {
+                Some(outcome) => limited.publish(index, outcome),
+                None => {
+                    rollbacks += 1;
+                    limited.state.publish(Bytes::from((index - 1).to_string()));
+                    assert_eq!(limited.state.reader().hash().expect("readable"), before);
+                    limited.apply(index, &command)
+                }
+            };
+            assert_eq!(response, steady.apply(index, &command), "entry {index}");
+            log.push(command);
+            if rng.random_bool(0.1) {
+                steady.persister.save().expect("saved");
+                limited.persister.save().expect("saved");
+            }
+            let totals = |member: &Member| {
+                let (reader, store) = (member.state.reader(), &member.state.store);
+                let sizes = (
+                    store.logical_bytes(),
+                    store.unsaved_bytes(),
+                    store.cache_usage().recent,
+                );
+                (sizes, reader.key_count(), leases_with_keys(&reader))
+            };
+            assert_eq!(totals(&limited), totals(&steady), "entry {index}");
+        }
+        let hash = |member: Member| member.state.reader().hash().expect("readable");
+        assert_eq!(hash(limited.restart(&log)), hash(steady));
+    }
+    assert!(rollbacks > 500, "only {rollbacks} rollbacks");
+}
+
 /// As if the checksums of the snapshot's file were right.
 #[test]
 fn damaged_records_of_a_snapshot_are_refused_or_read() {

@@ -1,5 +1,6 @@
 //! The state as a whole, on an engine in memory: a member, and commands that the tests share.
 
+mod budget;
 mod commands;
 mod determinism;
 mod reads;
@@ -12,8 +13,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    EntryPosition, FIRST_LEVEL, Lease, LeaseChange, Options, Persister, ReadError, ReadSize, Reader,
-    Revision, State,
+    ApplyOutcome, EntryPosition, FIRST_LEVEL, Lease, LeaseChange, Options, Persister, ReadError, ReadSize,
+    Reader, Revision, State, WriteBudget,
 };
 use crate::error::Error;
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
@@ -66,6 +67,11 @@ impl Member {
             index,
         };
         let outcome = self.state.apply(position, command).expect("nothing local fails");
+        self.publish(index, outcome)
+    }
+
+    /// Publishes an applied command. Returns its response, its events and its lease changes, encoded.
+    fn publish(&mut self, index: u64, outcome: ApplyOutcome) -> Vec<u8> {
         self.state.publish(Bytes::from(index.to_string()));
         let response = outcome
             .response

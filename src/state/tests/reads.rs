@@ -41,8 +41,28 @@ fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
     assert!(read(&too_late, Revision { main: 4, sub: 0 }).is_err());
 }
 
+/// Whether a read is served below the bulk size: it does not begin there, and stays within the budget of a long read.
+fn is_served_as_long(reader: &Reader, ranges: &[RangeRequest]) -> bool {
+    let op = |range: &RangeRequest| RequestOp {
+        request: Some(Request::RequestRange(range.clone())),
+    };
+    let txn = TxnRequest {
+        success: ranges.iter().map(op).collect(),
+        ..TxnRequest::default()
+    };
+    let long = reader.with_budget(ReadBudget {
+        max_keys: ReadSize::Long.max_keys(),
+        ..ReadBudget::default()
+    });
+    let sizes = ranges.iter().map(|range| reader.range_size(range));
+    sizes
+        .chain([reader.txn_size(&txn)])
+        .all(|size| size != ReadSize::Bulk)
+        && long.read_txn(&txn).0.is_ok()
+}
+
 #[test]
-fn bulk_reads_are_those_that_load_very_many_keys() {
+fn bulk_reads_are_those_that_find_very_many_live_keys() {
     let mut member = Member::blank();
     let put = |at: usize| {
         Op::Put(PutRequest {
@@ -69,27 +89,33 @@ fn bulk_reads_are_those_that_load_very_many_keys() {
         sort_order: SortOrder::Descend.into(),
         ..page.clone()
     };
-    for long in [until("k1"), page, count] {
-        assert_eq!(reader.range_size(&long), ReadSize::Long, "{long:?}");
-    }
-    for bulk in [until("l"), sorted] {
-        assert_eq!(reader.range_size(&bulk), ReadSize::Bulk, "{bulk:?}");
-    }
-    let twice = |range| TxnRequest {
-        success: vec![
-            RequestOp {
-                request: Some(Request::RequestRange(range))
-            };
-            2
-        ],
-        ..TxnRequest::default()
+    let filtered = RangeRequest {
+        max_create_revision: 10,
+        ..sorted.clone()
     };
-    assert_eq!(reader.txn_size(&twice(until("k00010"))), ReadSize::Short);
-    assert_eq!(
-        reader.txn_size(&twice(until("k06"))),
-        ReadSize::Bulk,
-        "ranges add up"
-    );
+    let before_most = RangeRequest {
+        revision: 10,
+        ..until("l")
+    };
+    for long in [until("k1"), page, count, filtered, before_most] {
+        assert!(
+            is_served_as_long(&reader, std::slice::from_ref(&long)),
+            "{long:?}"
+        );
+    }
+    let bulk = [vec![until("l")], vec![sorted], vec![until("k06"), until("k06")]];
+    for ranges in &bulk {
+        assert!(!is_served_as_long(&reader, ranges), "{ranges:?}");
+    }
+    let delete = DeleteRangeRequest {
+        key: "k00001".into(),
+        range_end: "l".into(),
+        prev_kv: false,
+    };
+    applied(&mut member, vec![Op::DeleteRange(delete)]);
+    for ranges in &bulk {
+        assert!(is_served_as_long(&reader, ranges), "tombstones count: {ranges:?}");
+    }
 }
 
 #[test]
@@ -185,7 +211,7 @@ fn a_read_gives_up_when_its_budget_is_spent() {
     let (member, all) = with_values(10, SLICE_BYTES);
     let reader = member.state.reader().with_budget(ReadBudget {
         max_bytes: Some(4 * SLICE_BYTES as u64),
-        pause: None,
+        ..ReadBudget::default()
     });
     let is_spent = |error| matches!(error, Some(ReadError::Refused(Error::ResponseTooLarge)));
     assert!(is_spent(reader.range(&all).err()));
@@ -218,8 +244,8 @@ fn a_bulk_read_comes_in_pieces_and_writes_go_on_in_its_pauses() {
         counted.fetch_add(1, Ordering::Relaxed);
     };
     let reader = member.state.reader().with_budget(ReadBudget {
-        max_bytes: None,
         pause: Some(Arc::new(overwrite)),
+        ..ReadBudget::default()
     });
     let pieces = reader
         .encoded_range(&all, BytesMut::new())

@@ -1,0 +1,60 @@
+//! A limit on the work of one command.
+//!
+//! The cost of a command depends on what is stored: a delete may find one key or a million. So a [`Write`](super::Write)
+//! counts the work as it happens, in bytes copied or read, plus a fixed cost for each key that it visits. Once the budget
+//! is exhausted, scans and loads stop early and their results are incomplete. The caller must then
+//! [roll back](super::Write::roll_back), and may run the command again with a larger budget.
+//!
+//! The budget decides where a command runs, never what it does, so members need not agree on it.
+
+use std::cell::Cell;
+
+/// Visiting or changing a key costs about as much as handling this many bytes.
+const KEY_COST: usize = 128;
+
+/// The work that a command may still do.
+#[derive(Debug, Clone)]
+pub struct WriteBudget(Cell<Remaining>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Remaining {
+    Unlimited,
+    Bytes(usize),
+    Exhausted,
+}
+
+impl WriteBudget {
+    /// A budget that is never exhausted.
+    pub fn unlimited() -> WriteBudget {
+        WriteBudget(Cell::new(Remaining::Unlimited))
+    }
+
+    /// A budget of this many bytes. It does not cover any read from the disk.
+    pub fn of_bytes(bytes: usize) -> WriteBudget {
+        WriteBudget(Cell::new(Remaining::Bytes(bytes)))
+    }
+
+    /// Whether the command must be rolled back.
+    pub fn is_exhausted(&self) -> bool {
+        self.0.get() == Remaining::Exhausted
+    }
+
+    pub(super) fn is_limited(&self) -> bool {
+        self.0.get() != Remaining::Unlimited
+    }
+
+    /// Charges one key and `bytes` of data. Returns whether the command may continue.
+    pub(super) fn spend(&self, bytes: usize) -> bool {
+        if let Remaining::Bytes(left) = self.0.get() {
+            let left = left.checked_sub(KEY_COST.saturating_add(bytes));
+            self.0.set(left.map_or(Remaining::Exhausted, Remaining::Bytes));
+        }
+        !self.is_exhausted()
+    }
+
+    /// Charges work that cannot be measured or interrupted, which only an unlimited budget covers. Returns whether the
+    /// command may do it.
+    pub fn spend_unbounded(&self) -> bool {
+        self.spend(usize::MAX)
+    }
+}

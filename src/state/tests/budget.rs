@@ -1,0 +1,135 @@
+//! What a command costs: its work under a budget, and the memory that it retains.
+
+use super::*;
+use crate::pb::etcdserverpb::Compare;
+use crate::state::has_deferred_prev_kvs;
+
+const BUDGET: usize = 64 << 10;
+/// More keys than the budget covers.
+const KEYS: usize = 2000;
+const LEASE: i64 = 7;
+
+/// A member with `KEYS` keys under the prefix "k", all attached to `LEASE`.
+fn filled() -> Member {
+    let put = |at: usize| {
+        Op::Put(PutRequest {
+            key: format!("k{at:05}").into(),
+            lease: LEASE,
+            ..PutRequest::default()
+        })
+    };
+    let mut member = Member::blank();
+    applied(
+        &mut member,
+        [grant(LEASE)].into_iter().chain((0..KEYS).map(put)).collect(),
+    );
+    member
+}
+
+fn fits_budget(member: &mut Member, op: Op) -> bool {
+    let command = Command {
+        header: None,
+        op: Some(op),
+    };
+    let position = EntryPosition { term: 1, index: 1 };
+    let outcome = member
+        .state
+        .try_apply(position, &command, true, WriteBudget::of_bytes(BUDGET));
+    member.state.publish(Bytes::new());
+    outcome.expect("nothing local fails").is_some()
+}
+
+fn delete_until(range_end: &'static str) -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key: "k".into(),
+        range_end: range_end.into(),
+        prev_kv: true,
+    }
+}
+
+#[test]
+fn the_same_command_fits_the_budget_or_not_by_what_it_finds() {
+    let compare = Compare {
+        key: "k".into(),
+        range_end: "l".into(),
+        ..Compare::default()
+    };
+    let ops = [
+        Op::DeleteRange(delete_until("l")),
+        Op::LeaseRevoke(LeaseRevokeRequest { id: LEASE }),
+        Op::LeaseExpire(LeaseExpire {
+            term: 1,
+            id: LEASE,
+            granted_at: 1,
+        }),
+        Op::Txn(TxnRequest {
+            compare: vec![compare],
+            ..TxnRequest::default()
+        }),
+    ];
+    let mut large = filled();
+    for op in ops {
+        assert!(!fits_budget(&mut large, op.clone()), "{op:?}");
+        assert_eq!(large.state.reader().key_count(), KEYS);
+        let mut small = Member::blank();
+        applied(&mut small, vec![grant(LEASE), attach("k1", LEASE)]);
+        assert!(fits_budget(&mut small, op.clone()), "{op:?}");
+    }
+    assert!(fits_budget(&mut large, attach("one more", LEASE)));
+}
+
+#[test]
+fn a_read_from_the_engine_exceeds_any_budget() {
+    let mut member = filled();
+    let replace = |key: &'static str| {
+        Op::Put(PutRequest {
+            key: key.into(),
+            prev_kv: true,
+            ..PutRequest::default()
+        })
+    };
+    assert!(fits_budget(&mut member, replace("k00000")));
+    member.persister.save().expect("saved");
+    assert!(!fits_budget(&mut member, replace("k00001")));
+}
+
+#[test]
+fn apply_reads_the_previous_pair_of_one_key_but_not_of_a_range() {
+    let one = DeleteRangeRequest {
+        key: "k00000".into(),
+        ..delete_until("")
+    };
+    let deletes = [one, delete_until("l"), delete_until("l")];
+    let responses = applied(&mut filled(), deletes.map(Op::DeleteRange).into());
+    let is_deferred = responses.iter().flatten().map(has_deferred_prev_kvs);
+    assert_eq!(Vec::from_iter(is_deferred), [false, true, false]);
+}
+
+#[test]
+fn the_state_retains_no_part_of_a_log_entry() {
+    use crate::pb::authpb::Permission;
+    use crate::pb::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
+    use crate::pb::pontoon::command::AuthChange;
+    use crate::pb::pontoon::command::auth_change::Change;
+
+    let entry = Bytes::from(vec![b'x'; 1 << 20]);
+    let auth = |change| Op::Auth(AuthChange { change: Some(change) });
+    let ops = vec![
+        Op::Put(PutRequest {
+            key: entry.slice(..1),
+            value: entry.slice(1..2),
+            ..PutRequest::default()
+        }),
+        auth(Change::RoleAdd(AuthRoleAddRequest { name: "role".into() })),
+        auth(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest {
+            name: "role".into(),
+            perm: Some(Permission {
+                key: entry.slice(..1),
+                ..Permission::default()
+            }),
+        })),
+    ];
+    let mut member = Member::blank();
+    assert!(applied(&mut member, ops).iter().all(Result::is_ok));
+    assert!(entry.is_unique());
+}
