@@ -3,6 +3,7 @@
 //! Events are encoded once and shared by all the streams that send them. Therefore this service builds the response body itself
 //! ([`WatchResponseBody`]) from encoded messages, and tonic only decodes the requests.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::pin::Pin;
@@ -24,7 +25,11 @@ use crate::server::auth::{Authenticator, Credentials};
 use crate::server::watches::{EncodedHeader, Requests, Responses};
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 use crate::transport::codec::ProtobufCodec;
-use crate::transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix};
+use crate::transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix, write_prefix_before};
+
+/// A larger message is sent in pieces of about this size. One revision can have gigabytes of events, and copying them at
+/// once would block the worker.
+const PIECE_BYTES: usize = 1 << 20;
 
 /// The Watch service.
 #[derive(Clone)]
@@ -52,6 +57,7 @@ impl WatchServer {
         WatchResponseBody {
             server: self.server.clone(),
             responses,
+            unsent: VecDeque::new(),
             end_status,
             reader_task,
             is_over: false,
@@ -84,6 +90,8 @@ async fn forward_requests(
 struct WatchResponseBody {
     server: Arc<Server>,
     responses: Responses,
+    /// The remaining events of a large message.
+    unsent: VecDeque<Bytes>,
     /// The status with which the request side ended. It ends the responses too.
     end_status: Arc<OnceLock<Status>>,
     reader_task: tokio::task::JoinHandle<()>,
@@ -100,7 +108,10 @@ impl Drop for WatchResponseBody {
 impl WatchResponseBody {
     /// The messages that are ready, in one buffer. An error ends the stream.
     fn poll_messages(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
-        let messages = match ready!(self.responses.poll_batch(cx)) {
+        if !self.unsent.is_empty() {
+            return Poll::Ready(Ok(self.next_piece()));
+        }
+        let mut messages = match ready!(self.responses.poll_batch(cx)) {
             Ok(messages) => messages,
             Err(error) => {
                 return Poll::Ready(Err(self
@@ -110,6 +121,9 @@ impl WatchResponseBody {
                     .unwrap_or_else(|| status(error))));
             }
         };
+        // A batch ends with the message that fills it, so only the last one can be large.
+        let is_large = messages.last().is_some_and(|last| last.size() > PIECE_BYTES);
+        let large = is_large.then(|| messages.pop()).flatten();
         let room = messages
             .iter()
             .map(|message| PREFIX_LEN + message.encoded_len_at_most());
@@ -127,7 +141,29 @@ impl WatchResponseBody {
             write_length_prefix(&mut framed[begin..])?;
             newest = Some((message.revision, header));
         }
+        if let Some(message) = large {
+            let header = EncodedHeader::new(&header(&self.server, message.revision));
+            let begin = framed.len();
+            framed.put_bytes(0, PREFIX_LEN);
+            let events = message.split(&header, &mut framed);
+            write_prefix_before(&mut framed[begin..], events.iter().map(Bytes::len).sum())?;
+            self.unsent = events.into_vec().into();
+        }
         Poll::Ready(Ok(framed.freeze()))
+    }
+
+    /// The next piece of a large message.
+    fn next_piece(&mut self) -> Bytes {
+        let mut piece = BytesMut::with_capacity(PIECE_BYTES);
+        while piece.len() < PIECE_BYTES
+            && let Some(event) = self.unsent.pop_front()
+        {
+            piece.put_slice(&event);
+        }
+        if self.unsent.is_empty() {
+            self.unsent = VecDeque::new();
+        }
+        piece.freeze()
     }
 }
 

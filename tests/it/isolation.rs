@@ -4,36 +4,45 @@ use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::range_request::SortTarget;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
 use pontoon::pb::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    AuthenticateRequest, CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
+    RangeResponse, TxnRequest, TxnResponse, WatchCreateRequest,
 };
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http;
+use crate::support::leases::{Leases, attach};
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
-use crate::support::rpc::{Client, Request, Response, everything, op, put_request};
+use crate::support::rpc::{Client, Request, Response, channel, enable_auth, everything, op, put_request};
+use crate::support::watcher::{WatchStream, watch, watch_all};
 
 /// Enough keys that one worker thread would need several heartbeats to answer a range of them.
 const KEYS: usize = 100_000;
 const PUTS_PER_TXN: usize = 100;
 
 async fn fill(client: &Client, keys: usize) {
+    fill_with_lease(client, keys, 0).await;
+}
+
+async fn fill_with_lease(client: &Client, keys: usize, lease: i64) {
     let mut writers = Vec::new();
     for first in (0..keys).step_by(keys / 8) {
         let mut client = client.clone();
         writers.push(tokio::spawn(async move {
             for from in (first..first + keys / 8).step_by(PUTS_PER_TXN) {
                 let put = |number| {
-                    op(Op::RequestPut(put_request(
-                        format!("{number:07}").as_bytes(),
-                        &[b'v'; 64],
-                    )))
+                    op(Op::RequestPut(PutRequest {
+                        lease,
+                        ..put_request(format!("{number:07}").as_bytes(), &[b'v'; 64])
+                    }))
                 };
                 let txn = TxnRequest {
                     success: (from..from + PUTS_PER_TXN).map(put).collect(),
@@ -79,14 +88,180 @@ async fn large_requests_cost_nobody_the_lead() {
         ..TxnRequest::default()
     };
     client.call(Request::Txn(txn)).await.expect("written and read");
-    let delete = DeleteRangeRequest {
-        key: everything().key,
-        range_end: everything().range_end,
-        prev_kv: true,
-    };
-    client.call(Request::Delete(delete)).await.expect("deleted");
+    client.call(delete_everything(true)).await.expect("deleted");
     assert_eq!(term(&cluster).await, before, "nobody campaigned meanwhile");
     assert_eq!(consensus_stalls(url).await, 0);
+}
+
+fn delete_everything(prev_kv: bool) -> Request {
+    Request::Delete(DeleteRangeRequest {
+        key: everything().key,
+        range_end: everything().range_end,
+        prev_kv,
+    })
+}
+
+/// A field of a member's `/proc/PID/status`, in MiB.
+fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
+    let id = cluster.members[member].process_id().expect("it runs");
+    let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("it runs");
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
+    let kib = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
+    kib.expect("a size") >> 10
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_does_not_build_the_large_response_of_a_forwarded_delete() {
+    const MEGABYTES: usize = 250;
+    let cluster = Cluster::start_with(3, &["--election-timeout", "3000"]).await;
+    let leader = cluster.leader().await;
+    let (mut client, value) = (cluster.client(leader), "v".repeat(1 << 20));
+    for number in 0..MEGABYTES {
+        client
+            .put(&format!("{number:03}"), &value)
+            .await
+            .expect("written");
+    }
+    let (term_before, peak_before) = (term(&cluster).await, memory_mib(&cluster, leader, "VmHWM"));
+    let deleted = cluster
+        .client((leader + 1) % 3)
+        .call(delete_everything(true))
+        .await;
+    let Ok(Response::Delete(deleted)) = deleted else {
+        panic!("the delete failed: {:?}", deleted.err());
+    };
+    assert_eq!(deleted.prev_kvs.len(), MEGABYTES);
+    assert!(deleted.prev_kvs.iter().all(|pair| pair.value == value));
+    // The leader has handled the forwarded command once it has applied a later one.
+    client.put("after", "").await.expect("written");
+    let growth = memory_mib(&cluster, leader, "VmHWM") - peak_before;
+    assert!(
+        growth < MEGABYTES as u64 / 2,
+        "the leader's peak memory grew by {growth} MiB"
+    );
+    assert_eq!(term(&cluster).await, term_before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_with_very_many_keys_does_not_stall_consensus() {
+    const LEASE: i64 = 7;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let url = &cluster.members[0].client_url;
+    Leases::new(url).grant(LEASE, 3600).await.expect("granted");
+    fill_with_lease(&cluster.client(0), 40_000, LEASE).await;
+    let login = AuthenticateRequest {
+        name: "root".to_string(),
+        password: "secret".to_string(),
+    };
+    let mut auth = enable_auth(url, &login.password).await;
+    let token = auth
+        .authenticate(login)
+        .await
+        .expect("logged in")
+        .into_inner()
+        .token;
+    let kv = KvClient::new(channel(url));
+    let put = |number| {
+        let mut request = tonic::Request::new(attach(&format!("more/{number}"), LEASE));
+        request
+            .metadata_mut()
+            .insert("token", token.parse().expect("ASCII"));
+        let mut kv = kv.clone();
+        async move { kv.put(request).await.expect("written") }
+    };
+    futures::future::join_all((0..200).map(put)).await;
+    let revoke = format!(r#"{{"ID":{LEASE}}}"#);
+    let headers = [("Authorization", token.as_str())];
+    // On a busy machine the request may time out before it is applied.
+    http::ask(url, "POST", "/v3/lease/revoke", &headers, revoke.as_bytes()).await;
+    let count = br#"{"key":"AA==","range_end":"AA==","count_only":true}"#;
+    wait_for(PATIENCE, "the keys to be deleted", || async {
+        let left = http::ask(url, "POST", "/v3/kv/range", &headers, count)
+            .await
+            .json();
+        (left["header"].is_object() && left["count"].is_null()).then_some(())
+    })
+    .await;
+    assert_eq!(consensus_stalls(url).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_values_do_not_keep_large_log_entries_in_memory() {
+    const MEGABYTES: u64 = 500;
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0);
+    client.put("config", "").await.expect("written");
+    let compare = Compare {
+        key: "config".into(),
+        target: CompareTarget::Value.into(),
+        result: CompareResult::NotEqual.into(),
+        target_union: Some(TargetUnion::Value(vec![0; 1 << 20].into())),
+        ..Compare::default()
+    };
+    for number in 0..MEGABYTES {
+        let txn = TxnRequest {
+            compare: vec![compare.clone()],
+            success: vec![op(Op::RequestPut(put_request(&number.to_be_bytes(), b"x")))],
+            ..TxnRequest::default()
+        };
+        let response = client.call(Request::Txn(txn)).await;
+        assert!(matches!(response, Ok(Response::Txn(txn)) if txn.succeeded));
+    }
+    let resident = memory_mib(&cluster, 0, "RssAnon");
+    assert!(resident < MEGABYTES / 2, "{resident} MiB are resident");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
+    let mut cluster = Cluster::start(1).await;
+    fill(&cluster.client(0), KEYS).await;
+    // After a restart, the previous pairs must be read from the disk.
+    cluster.terminate(0).await;
+    cluster.restart(0).await;
+    let url = &cluster.members[0].client_url;
+    let mut large = WatchStream::open(url).await.expect("a stream");
+    large
+        .create(WatchCreateRequest {
+            prev_kv: true,
+            ..watch_all(0)
+        })
+        .await;
+    cluster
+        .client(0)
+        .call(delete_everything(false))
+        .await
+        .expect("deleted");
+
+    let (began, mut longest_wait) = (Instant::now(), Duration::ZERO);
+    // The counter rises when the events are queued.
+    let is_queued = async || {
+        let metrics = http::get(url, "/metrics").await.text();
+        !metrics
+            .lines()
+            .any(|line| line == "etcd_debugging_mvcc_events_total 0")
+    };
+    let mut rounds = 0;
+    loop {
+        let round_began = Instant::now();
+        let mut other = WatchStream::open(url).await.expect("a stream");
+        assert!(other.create(watch("other", "", 0)).await.created);
+        let is_last = is_queued().await;
+        (longest_wait, rounds) = (longest_wait.max(round_began.elapsed()), rounds + 1);
+        if is_last {
+            break;
+        }
+    }
+    let total = began.elapsed();
+    assert!(
+        longest_wait < total / 2,
+        "one of {rounds} watches waited {longest_wait:?} of {total:?}"
+    );
+    let events = large.events(KEYS).await;
+    assert!(
+        events
+            .iter()
+            .all(|event| event.prev_kv.as_ref().is_some_and(|pair| pair.value.len() == 64))
+    );
 }
 
 /// How often a member's consensus thread was held for longer than an election timeout.
@@ -213,6 +388,47 @@ async fn bulk_ranges_of_a_transaction_see_the_writes_before_them_and_no_others()
             .collect::<String>()
     });
     assert_eq!(new_keys.collect::<Vec<_>>(), ["a", "ab", "b", "bc", "bcd", ""]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prev_kvs_of_deleted_ranges_reflect_earlier_operations_of_the_transaction() {
+    let cluster = Cluster::start(3).await;
+    let mut client = cluster.client(cluster.follower().await);
+    for key in ["a", "b", "c", "d"] {
+        client.put(key, "old").await.expect("written");
+    }
+    let delete = |key: &'static str, range_end: &'static str| {
+        op(Op::RequestDeleteRange(DeleteRangeRequest {
+            key: key.into(),
+            range_end: range_end.into(),
+            prev_kv: true,
+        }))
+    };
+    let put = op(Op::RequestPut(put_request(b"e", b"new")));
+    let txn = TxnRequest {
+        success: vec![
+            delete("a", "c"),
+            delete("a", "c"),
+            delete("c", ""),
+            put,
+            delete("a", "\0"),
+        ],
+        ..TxnRequest::default()
+    };
+    let Ok(Response::Txn(response)) = client.call(Request::Txn(txn)).await else {
+        panic!("the transaction failed");
+    };
+    let deleted = response.responses.into_iter().filter_map(|op| match op.response {
+        Some(OpAnswer::ResponseDeleteRange(delete)) => {
+            let pairs = delete
+                .prev_kvs
+                .iter()
+                .flat_map(|pair| [&pair.key[..], &pair.value[..]].concat());
+            Some(pairs.map(char::from).collect::<String>())
+        }
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(deleted), ["aoldbold", "", "cold", "doldenew"]);
 }
 
 fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {

@@ -1,19 +1,24 @@
 //! Sorts events by watcher and packs them into batches: alike for live events and for those that are read back from
 //! the store.
+//!
+//! [`FanOut`] alternates between two steps. `select` finds the watchers of some events, and is short enough to run under the
+//! hub's lock. `encode` may read previous pairs from the disk, and needs no watcher data.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::interval_tree::WatcherIntervalTree;
 use super::message::{EncodedEvent, Events};
-use crate::pb::mvccpb::Event;
 use crate::pb::mvccpb::event::EventType;
-use crate::state::View;
+use crate::pb::mvccpb::{Event, KeyValue};
 use crate::storage;
 
 /// Events of several revisions are packed into one message up to about this size, which is below the default limit
 /// of clients.
 const BATCH_BYTES: usize = 512 << 10;
+
+/// One call of [`FanOut::select`] ends after this many events or matches.
+const MAX_SELECTED: usize = 1024;
 
 /// Which events of its keys a watcher receives.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -83,36 +88,95 @@ struct Delivery {
     event: Bytes,
 }
 
-/// Packs events for all the watchers in an index.
-pub fn fan_out<'a>(
-    events: &[Event],
-    index: &WatcherIntervalTree,
-    filter: &dyn Fn(u64) -> Option<&'a WatchFilter>,
-    view: &View,
-) -> storage::Result<BatchesByWatcher> {
-    let (mut deliveries, mut watchers) = (Vec::new(), Vec::new());
-    for event in events {
-        let Some(kv) = &event.kv else { continue };
-        index.watchers_of(&kv.key, &mut |number| watchers.push(number));
-        let encoded = EncodedEvent::new(event);
-        for watcher in watchers.drain(..) {
-            let Some(filter) = filter(watcher).filter(|it| it.wants(event, kv.mod_revision)) else {
-                continue;
-            };
+/// A watcher that wants an event.
+struct Match {
+    watcher: u64,
+    /// The event's position.
+    event: usize,
+    prev_kv: bool,
+}
+
+/// Packs events for all the watchers that want them.
+pub struct FanOut<'a> {
+    events: &'a [Event],
+    /// The events before this position are selected.
+    selected: usize,
+    /// Selected, but not encoded yet.
+    matches: Vec<Match>,
+    deliveries: Vec<Delivery>,
+}
+
+impl<'a> FanOut<'a> {
+    pub fn new(events: &'a [Event]) -> FanOut<'a> {
+        FanOut {
+            events,
+            selected: 0,
+            matches: Vec::new(),
+            deliveries: Vec::new(),
+        }
+    }
+
+    /// Whether `select` has seen all events.
+    pub fn is_done(&self) -> bool {
+        self.selected == self.events.len()
+    }
+
+    /// Finds the watchers of the next events.
+    pub fn select<'f>(
+        &mut self,
+        index: &WatcherIntervalTree,
+        filter: &dyn Fn(u64) -> Option<&'f WatchFilter>,
+    ) {
+        let end = self.events.len().min(self.selected + MAX_SELECTED);
+        while self.selected < end && self.matches.len() < MAX_SELECTED {
+            let (position, event) = (self.selected, &self.events[self.selected]);
+            self.selected += 1;
+            let Some(kv) = &event.kv else { continue };
             // A created key has no previous pair, also if it was deleted in the same revision.
             let is_creation = kv.create_revision == kv.mod_revision;
-            let event = match filter.prev_kv && !is_creation {
-                true => encoded.with_previous(|| view.prev_kv(&kv.key, kv.mod_revision))?,
-                false => encoded.plain(),
-            };
-            deliveries.push(Delivery {
-                watcher,
-                revision: kv.mod_revision,
-                event,
+            index.watchers_of(&kv.key, &mut |watcher| {
+                if let Some(filter) = filter(watcher).filter(|it| it.wants(event, kv.mod_revision)) {
+                    self.matches.push(Match {
+                        watcher,
+                        event: position,
+                        prev_kv: filter.prev_kv && !is_creation,
+                    });
+                }
             });
         }
     }
-    Ok(group_by_watcher(deliveries))
+
+    /// Encodes the selected events. `previous` reads the pair that an event's pair replaced.
+    pub fn encode(
+        &mut self,
+        mut previous: impl FnMut(&KeyValue) -> storage::Result<Option<KeyValue>>,
+    ) -> storage::Result<()> {
+        self.deliveries.reserve(self.matches.len());
+        for matches in self.matches.chunk_by(|one, next| one.event == next.event) {
+            let event = &self.events[matches[0].event];
+            let Some(kv) = &event.kv else { continue };
+            let encoded = EncodedEvent::new(event);
+            for found in matches {
+                let event = if found.prev_kv {
+                    encoded.with_previous(|| previous(kv))?
+                } else {
+                    encoded.plain()
+                };
+                self.deliveries.push(Delivery {
+                    watcher: found.watcher,
+                    revision: kv.mod_revision,
+                    event,
+                });
+            }
+        }
+        self.matches.clear();
+        Ok(())
+    }
+
+    /// The batches of all encoded events.
+    pub fn finish(self) -> BatchesByWatcher {
+        group_by_watcher(self.deliveries)
+    }
 }
 
 /// Groups by watcher, each group in the order of events. The input is mostly sorted already.

@@ -29,14 +29,12 @@ impl Keys {
     /// From a request's key and range end, by etcd's conventions. `None` if the range is empty. An empty key is the
     /// first of all keys.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Option<Keys> {
-        let key = match key.is_empty() {
-            true => Bytes::from_static(b"\0"),
-            false => key.clone(),
-        };
+        // Copies, as the arguments would keep the stream's receive buffer in memory for the watcher's lifetime.
+        let key = Bytes::copy_from_slice(if key.is_empty() { b"\0" } else { key });
         match &range_end[..] {
             [] => Some(Keys::One(key)),
             [0] => Some(Keys::Span(key, None)),
-            end => (key[..] < *end).then(|| Keys::Span(key, Some(range_end.clone()))),
+            end => (key[..] < *end).then(|| Keys::Span(key, Some(Bytes::copy_from_slice(end)))),
         }
     }
 

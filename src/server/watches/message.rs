@@ -104,13 +104,27 @@ impl Message {
 
     /// Appends the encoded response to a buffer, with this header.
     pub fn encode(&self, header: &EncodedHeader, out: &mut BytesMut) {
+        self.encode_head(header, out);
+        self.encoded_events()
+            .iter()
+            .for_each(|event| out.put_slice(event));
+    }
+
+    /// Appends everything but the events, and returns the events, which complete the response.
+    pub fn split(self, header: &EncodedHeader, out: &mut BytesMut) -> Events {
+        self.encode_head(header, out);
+        match self.content {
+            Content::Control(_) => Events::new(),
+            Content::Events { events, .. } => events,
+        }
+    }
+
+    fn encode_head(&self, header: &EncodedHeader, out: &mut BytesMut) {
         out.put_slice(header.as_slice());
         match &self.content {
             Content::Control(response) => response.encode_raw(out),
             Content::Events {
-                watch_id,
-                fragment,
-                events,
+                watch_id, fragment, ..
             } => {
                 if *watch_id != 0 {
                     int64::encode(WATCH_ID, watch_id, out);
@@ -118,7 +132,6 @@ impl Message {
                 if *fragment {
                     bool::encode(FRAGMENT, fragment, out);
                 }
-                events.iter().for_each(|event| out.put_slice(event));
             }
         }
     }

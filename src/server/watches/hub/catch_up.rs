@@ -1,12 +1,15 @@
 //! Catching up: past events from the store, for unsynced watchers.
 
+use std::sync::MutexGuard;
+use std::time::Duration;
+
 use tokio::time::Instant;
 
 use super::live::Enqueued;
 use super::{Hub, canceled};
 use crate::mvcc::Versions;
 use crate::pb::etcdserverpb::WatchResponse;
-use crate::server::watches::fan_out::{BatchesByWatcher, fan_out};
+use crate::server::watches::fan_out::{BatchesByWatcher, FanOut};
 use crate::server::watches::message::Message;
 use crate::server::watches::registry::{Registry, UnsyncedGroup};
 use crate::state::Changes;
@@ -14,9 +17,25 @@ use crate::storage;
 
 /// Bytes of versions that are read from the store at once.
 const CATCH_UP_READ_BYTES: usize = 1 << 20;
-/// A watcher that is at most this many revisions behind is served under one hold of the lock. Otherwise it might
-/// never catch up with a busy writer.
-const MAX_LOCKED_CATCH_UP: i64 = 1000;
+/// Live delivery is paused during the read for a watcher that is at most this many revisions behind. Otherwise the watcher
+/// might never catch up with a busy writer.
+const MAX_PAUSED_REVISIONS: i64 = 1000;
+/// One revision can be of any size, so live delivery resumes after this long even if the read is not finished.
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+
+/// Holds up live delivery for a limited time.
+struct LivePause<'a> {
+    delivery: Option<MutexGuard<'a, ()>>,
+    until: Instant,
+}
+
+impl LivePause<'_> {
+    fn end_if_due(&mut self) {
+        if self.delivery.is_some() && Instant::now() >= self.until {
+            self.delivery = None;
+        }
+    }
+}
 
 /// What was read for a group of watchers.
 struct CatchUpRead {
@@ -34,19 +53,19 @@ impl Hub {
         let Some(group) = registry.next_unsynced_group() else {
             return Ok(false);
         };
-        let from = group.first();
-        if registry.revision - from <= MAX_LOCKED_CATCH_UP {
-            let read = self.read(&group)?;
-            self.deliver_past(&mut registry, group, read, now);
-        } else {
-            drop(registry);
-            let read = self.read(&group)?;
-            self.deliver_past(&mut self.lock(), group, read, now);
-        }
+        let is_near = registry.revision - group.first() <= MAX_PAUSED_REVISIONS;
+        drop(registry);
+        let mut pause = LivePause {
+            delivery: is_near.then(|| self.lock_delivery()),
+            until: Instant::now() + MAX_PAUSE,
+        };
+        let read = self.read(&group, &mut pause)?;
+        let _delivery = pause.delivery.unwrap_or_else(|| self.lock_delivery());
+        self.deliver_past(&mut self.lock(), group, read, now);
         Ok(true)
     }
 
-    fn read(&self, group: &UnsyncedGroup) -> storage::Result<CatchUpRead> {
+    fn read(&self, group: &UnsyncedGroup, pause: &mut LivePause<'_>) -> storage::Result<CatchUpRead> {
         let view = self.reader.view();
         let compacted = view.compacted();
         let first = group.filters.values().map(|filter| filter.next);
@@ -64,9 +83,17 @@ impl Hub {
                 .get(&number)
                 .filter(|filter| filter.next >= compacted)
         };
-        let batches = fan_out(&events, &group.index, &filter, &view)?;
+        let mut fan_out = FanOut::new(&events);
+        while !fan_out.is_done() {
+            pause.end_if_due();
+            fan_out.select(&group.index, &filter);
+            fan_out.encode(|kv| {
+                pause.end_if_due();
+                view.prev_kv(&kv.key, kv.mod_revision)
+            })?;
+        }
         Ok(CatchUpRead {
-            batches,
+            batches: fan_out.finish(),
             last,
             compacted,
         })

@@ -7,40 +7,64 @@ use tokio::time::Instant;
 use super::Hub;
 use crate::pb::mvccpb::Event;
 use crate::raft::apply::change_feed::FeedItem;
-use crate::server::watches::fan_out::{EventBatch, EventBatches, fan_out};
+use crate::server::watches::fan_out::{EventBatch, EventBatches, FanOut};
 use crate::server::watches::message::{Message, fragments};
 use crate::server::watches::registry::{Registry, Watcher};
+use crate::state::{Changes, View};
 use crate::storage;
 
 impl Hub {
     /// Delivers live events to the synced watchers.
     pub fn dispatch(&self, item: FeedItem, now: Instant) -> storage::Result<()> {
+        let _delivery = self.lock_delivery();
         let mut registry = self.lock();
         self.recheck_permissions(&mut registry);
         match item {
-            FeedItem::Changes(changes, view) if changes.last > registry.revision => {
-                let known = changes
-                    .events
-                    .partition_point(|event| mod_revision(event) <= registry.revision);
-                let batches = {
-                    let filter = |number| registry.watchers.get(&number).map(|watcher| &watcher.filter);
-                    fan_out(&changes.events[known..], &registry.synced, &filter, &view)?
-                };
-                let mut enqueued = Enqueued::default();
-                for (number, batches) in batches {
-                    self.enqueue(&mut registry, number, batches, changes.last, now, &mut enqueued);
-                }
-                registry.revision = changes.last;
+            FeedItem::Changes(changes, view) => {
+                let delivered = registry.revision;
                 drop(registry);
-                self.wake_streams(enqueued);
+                // Earlier revisions were read from the store.
+                if changes.last > delivered {
+                    self.deliver_changes(&changes, delivered, &view, now)?;
+                }
             }
-            // These were read from the store before.
-            FeedItem::Changes(..) => {}
             FeedItem::Gap(revision) => {
                 registry.skip_to(revision);
                 self.catch_up_signal.notify_one();
             }
         }
+        Ok(())
+    }
+
+    /// Delivers the events after revision `delivered`. A watcher that is created meanwhile cannot miss any: they are in
+    /// the store already, so it either starts after them or is unsynced.
+    fn deliver_changes(
+        &self,
+        changes: &Changes,
+        delivered: i64,
+        view: &View,
+        now: Instant,
+    ) -> storage::Result<()> {
+        let known = changes
+            .events
+            .partition_point(|event| mod_revision(event) <= delivered);
+        let mut fan_out = FanOut::new(&changes.events[known..]);
+        while !fan_out.is_done() {
+            let registry = self.lock();
+            let filter = |number| registry.watchers.get(&number).map(|watcher| &watcher.filter);
+            fan_out.select(&registry.synced, &filter);
+            drop(registry);
+            fan_out.encode(|kv| view.prev_kv(&kv.key, kv.mod_revision))?;
+        }
+        let batches = fan_out.finish();
+        let mut enqueued = Enqueued::default();
+        let mut registry = self.lock();
+        for (number, batches) in batches {
+            self.enqueue(&mut registry, number, batches, changes.last, now, &mut enqueued);
+        }
+        registry.revision = changes.last;
+        drop(registry);
+        self.wake_streams(enqueued);
         Ok(())
     }
 

@@ -18,6 +18,9 @@
 //! * The events of one revision are queued together or not at all. If there is no space, the watcher becomes
 //!   unsynced, from that revision on.
 //!
+//! Client requests take the hub's lock on the runtime's workers, so events are never read or encoded under it. A second
+//! lock, which only the two delivery threads take, keeps watchers from changing sides in the middle of a delivery.
+//!
 //! Permissions are checked again whenever users or roles have changed, before anything more is delivered. So nobody
 //! receives what was written after the permission to read it was revoked.
 
@@ -53,6 +56,8 @@ pub struct Options {
 /// All streams and watchers of a member.
 pub struct Hub {
     registry: Mutex<Registry>,
+    /// Held to change the registry's revision, or to make a watcher synced. Taken before `registry`.
+    delivery: Mutex<()>,
     reader: Reader,
     /// Told whether there are watchers.
     feed: ChangeFeed,
@@ -82,6 +87,7 @@ impl Hub {
     pub fn new(reader: Reader, feed: ChangeFeed, metrics: Arc<Metrics>, options: Options) -> Hub {
         Hub {
             registry: Mutex::new(Registry::new(reader.revision(), reader.auth())),
+            delivery: Mutex::default(),
             reader,
             feed,
             metrics,
@@ -93,6 +99,10 @@ impl Hub {
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_delivery(&self) -> MutexGuard<'_, ()> {
+        self.delivery.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens a stream. Returns its number, and the queue of its messages.
