@@ -41,6 +41,7 @@ mod metrics;
 mod page;
 mod permissions;
 mod playground;
+mod power_loss;
 mod range_stream;
 mod readme;
 mod rebuild;

@@ -15,6 +15,7 @@ pub mod model;
 pub mod observer;
 pub mod order;
 pub mod playground;
+pub mod power;
 pub mod process;
 pub mod proxy;
 pub mod rpc;
