@@ -129,6 +129,11 @@ impl Persister {
 
     fn gc_index(&self, compacted: i64, after: Bound<Key>, mut removed: Vec<Revision>, keys: usize) -> GcTask {
         let mut inner = self.store.lock();
+        let oldest_read = self.store.pins().keys().next().copied();
+        assert!(
+            compacted <= oldest_read.unwrap_or(inner.published.compacted),
+            "collecting up to revision {compacted} would remove versions that can be read"
+        );
         let mut empty = Vec::new();
         let (mut last, mut visited) = (None, 0);
         for (key, versions) in inner

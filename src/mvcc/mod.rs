@@ -310,6 +310,13 @@ impl Store {
     /// Makes all changes so far visible to readers, as one consistent state with Raft's metadata.
     pub fn publish(&self, raft_meta: Bytes) {
         let mut inner = self.lock();
+        let (before, revision, compacted) = (&inner.published, inner.revision, inner.compacted);
+        assert!(
+            before.revision <= revision && (before.compacted..=revision).contains(&compacted),
+            "cannot publish revision {revision}, compacted {compacted}, after {}, compacted {}",
+            before.revision,
+            before.compacted
+        );
         // Not `append`, which rebuilds the whole map.
         let records = std::mem::take(&mut inner.unpublished_records);
         inner.unsaved_records.extend(records);

@@ -195,6 +195,11 @@ impl Write<'_> {
     /// Sets the compacted revision, which the caller has checked.
     pub fn compact(&mut self, revision: i64) {
         let before = std::mem::replace(&mut self.inner.compacted, revision);
+        assert!(
+            (before..=self.inner.revision).contains(&revision),
+            "compaction to {revision} is outside {before}..={}",
+            self.inner.revision
+        );
         self.undo.push(Undo::Compacted(before));
     }
 
@@ -247,6 +252,15 @@ impl Write<'_> {
             "an incomplete command must be rolled back"
         );
         if self.has_changes() {
+            let last = Revision {
+                main: self.main,
+                sub: self.sub - 1,
+            };
+            assert_eq!(
+                self.inner.recent.newest(),
+                Some(last),
+                "a command makes exactly one revision"
+            );
             self.inner.revision = self.main;
         }
         self.inner.revision

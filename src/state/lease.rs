@@ -110,6 +110,11 @@ fn end(write: &mut Write<'_>, lease: &Lease, changes: &mut LeaseChanges, counts:
         counts.delete();
         write.delete(&key);
     }
+    assert!(
+        write.next_lease_key(lease.id, &[]).is_none() || write.budget().is_exhausted(),
+        "a key outlives lease {:x}",
+        lease.id
+    );
     write.set_record(keys::lease(lease.id), None);
     changes.push(LeaseChange::Revoked {
         id: lease.id,

@@ -162,7 +162,7 @@ impl KeyVersions {
 
     /// Adds the newest version.
     pub fn push(&mut self, meta: VersionMeta) {
-        debug_assert!(
+        assert!(
             self.with_versions(|versions| versions.last().is_none_or(|last| last.revision < meta.revision)),
             "versions come in order"
         );

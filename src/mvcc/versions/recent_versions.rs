@@ -46,6 +46,11 @@ impl RecentVersions {
         self.bytes
     }
 
+    /// The revision of the newest version.
+    pub fn newest(&self) -> Option<Revision> {
+        self.versions.back().map(|version| version.revision)
+    }
+
     /// Makes room for versions that are about to be added.
     pub fn reserve(&mut self, count: usize) {
         self.versions.reserve(count);
@@ -53,18 +58,13 @@ impl RecentVersions {
 
     /// Adds the newest version.
     pub fn push(&mut self, version: Version) {
-        debug_assert!(
-            self.versions
-                .back()
-                .is_none_or(|last| last.revision < version.revision),
-            "versions come in order"
-        );
+        assert!(self.newest() < Some(version.revision), "versions come in order");
         let Revision { main, sub } = version.revision;
         if self.starts.is_empty() {
             self.first_main = main;
         }
         let next = self.first_main + self.starts.len() as i64;
-        debug_assert!(main <= next, "no main revision is left out");
+        assert!(main <= next, "no main revision is left out");
         if main == next {
             let total = self.evicted.wrapping_add(self.versions.len() as u32);
             self.starts.push_back(total.wrapping_sub(sub));

@@ -265,10 +265,14 @@ impl Applier {
         responses: &mut Responses,
     ) -> io::Result<bool> {
         let log_id = entry.log_id;
+        // An error rather than an assertion, as log and state are separate files that could fail to match.
         if let Some(last) = self.applied_meta.applied
-            && log_id.index != last.index + 1
+            && (log_id.index != last.index + 1 || log_id.leader_id < last.leader_id)
         {
-            let text = format!("entry {} follows entry {}", log_id.index, last.index);
+            let text = format!(
+                "entry {} follows entry {} (terms {} and {})",
+                log_id.index, last.index, log_id.leader_id.term, last.leader_id.term
+            );
             return Err(io::Error::other(text));
         }
         let budget = if is_limited {

@@ -43,6 +43,12 @@ impl NewRevisions {
         }
         if self.change_count == 0 {
             self.first = revision;
+        } else {
+            assert_eq!(
+                revision,
+                self.last + 1,
+                "each entry that changes keys makes the next revision"
+            );
         }
         self.last = revision;
         self.change_count += change_count;

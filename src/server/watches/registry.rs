@@ -66,6 +66,8 @@ pub(super) struct Watcher {
     /// When its next progress notification is due, if nothing else is sent.
     pub progress: Option<Instant>,
     pub is_synced: bool,
+    /// The revision of the last event that was queued for it.
+    pub last_sent: i64,
 }
 
 /// The user of a watcher. Empty without authentication.
@@ -192,6 +194,7 @@ impl Registry {
             fragment: request.fragment,
             progress: None,
             is_synced: false,
+            last_sent: 0,
         })
     }
 

@@ -134,8 +134,20 @@ fn mod_revision(event: &Event) -> i64 {
 
 impl Watcher {
     /// Queues a batch if there is space, and returns whether there was.
-    fn send(&self, revision: i64, batch: EventBatch, fragment_bytes: usize, enqueued: &mut Enqueued) -> bool {
-        let events = batch.events.len() as u64;
+    fn send(
+        &mut self,
+        revision: i64,
+        batch: EventBatch,
+        fragment_bytes: usize,
+        enqueued: &mut Enqueued,
+    ) -> bool {
+        assert!(
+            batch.first > self.last_sent,
+            "a watcher would receive revision {} after revision {}",
+            batch.first,
+            self.last_sent
+        );
+        let (events, last) = (batch.events.len() as u64, batch.last);
         let offered = match self.fragment {
             true => self
                 .queue
@@ -145,6 +157,7 @@ impl Watcher {
                 .offer([Message::events(revision, self.id, batch.events)]),
         };
         let Ok(receiver) = offered else { return false };
+        self.last_sent = last;
         enqueued.receivers.extend(receiver);
         enqueued.events += events;
         true
