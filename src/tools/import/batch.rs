@@ -80,8 +80,6 @@ pub struct Batch {
     /// The index of each key in `changes`.
     positions: HashMap<Bytes, usize>,
     bytes: usize,
-    /// The source revision of the leased keys that this batch creates.
-    create_revision: Option<i64>,
 }
 
 impl Batch {
@@ -103,21 +101,33 @@ impl Batch {
     }
 
     fn insert(&mut self, change: Change) {
-        self.bytes += change.size();
-        if let Change::Create(kv) = &change {
-            self.create_revision = Some(kv.create_revision);
-        }
-        let Some(&position) = self.positions.get(change.key()) else {
-            self.positions.insert(change.key().clone(), self.changes.len());
-            self.changes.push(change);
-            return;
-        };
-        let earlier = &mut self.changes[position];
-        self.bytes -= earlier.size();
-        *earlier = match (&*earlier, change) {
-            (Change::Create(_), Change::Put(kv)) => Change::Create(kv),
+        let change = match (self.remove(change.key()), change) {
+            // A key that came and went, as lock keys do, needs no write and no revision of its own.
+            (Some(Change::Create(_)), Change::Delete(_)) => return,
+            (Some(Change::Create(_)), Change::Put(kv)) => Change::Create(kv),
             (_, change) => change,
         };
+        self.bytes += change.size();
+        self.positions.insert(change.key().clone(), self.changes.len());
+        self.changes.push(change);
+    }
+
+    fn remove(&mut self, key: &Bytes) -> Option<Change> {
+        let position = self.positions.remove(key)?;
+        let change = self.changes.swap_remove(position);
+        if let Some(moved) = self.changes.get(position) {
+            self.positions.insert(moved.key().clone(), position);
+        }
+        self.bytes -= change.size();
+        Some(change)
+    }
+
+    /// The source revision of the leased keys that this batch creates.
+    fn create_revision(&self) -> Option<i64> {
+        self.changes.iter().find_map(|change| match change {
+            Change::Create(kv) => Some(kv.create_revision),
+            _ => None,
+        })
     }
 }
 
@@ -169,15 +179,17 @@ impl Batches {
             Change::Create(kv) => {
                 is_new(change)
                     && batch
-                        .create_revision
+                        .create_revision()
                         .is_none_or(|other| other == kv.create_revision)
             }
             _ => is_new(change) || self.overwrites == Overwrites::Merge,
         };
         let new_keys = changes.iter().filter(|change| is_new(change)).count();
-        batch.changes.len() + new_keys <= self.max_ops
-            && batch.bytes + changes.iter().map(Change::size).sum::<usize>() <= MAX_BYTES
-            && changes.iter().all(is_compatible)
+        // A batch whose changes have cancelled out is reused, whatever the size.
+        batch.changes.is_empty()
+            || batch.changes.len() + new_keys <= self.max_ops
+                && batch.bytes + changes.iter().map(Change::size).sum::<usize>() <= MAX_BYTES
+                && changes.iter().all(is_compatible)
     }
 }
 
@@ -235,8 +247,14 @@ pub(super) mod tests {
     #[test]
     fn leased_keys_of_different_revisions_never_share_a_batch() {
         let packed = |revisions| packed(revisions, Overwrites::Merge);
-        assert_eq!(packed(&["+a +b", "a", "+c", "d"]), ["+a +b", "+c d"]);
+        assert_eq!(packed(&["+a +b", "a", "+c", "d"]), ["+b +a", "+c d"]);
         assert_eq!(packed(&["-a", "+a"]), ["-a", "+a"]);
+    }
+
+    #[test]
+    fn leased_key_that_is_created_and_deleted_is_not_written() {
+        let revisions = ["a", "+b", "c", "-b", "+b", "-b", "+d", "-c"];
+        assert_eq!(packed(&revisions, Overwrites::Merge), ["a +d -c"]);
     }
 
     #[test]

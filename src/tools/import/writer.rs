@@ -52,11 +52,12 @@ impl<'a> Writer<'a> {
             migration,
             batches: Batches::new(migration.max_ops, Overwrites::Merge),
             revision: None,
-            window: 1,
+            window: MAX_TXNS / 8,
         }
     }
 
-    /// Queues the changes of one revision, and writes while a full window is waiting.
+    /// Queues the changes of one revision, and writes while more than a window is waiting. The last batch, which may
+    /// still change, is therefore never sent.
     pub async fn push(&mut self, changes: Vec<Change>) -> Result<(), CommandError> {
         let before = self.batches.queue.len();
         self.batches.push(changes);
@@ -96,7 +97,7 @@ impl<'a> Writer<'a> {
         };
         let txns = chain(self.batches.queue.iter().take(self.window), revision);
         let sent = txns.len();
-        let changes = self.batches.queue.iter().take(sent).flat_map(Batch::changes);
+        let changes = self.batches.queue.iter().flat_map(Batch::changes);
         let needed = changes.filter_map(|change| Some(change.pair()?.lease)).collect();
         leases.ensure_at_target(needed, source, target).await?;
 
