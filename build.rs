@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const PROTOS: [&str; 8] = [
+const PROTOS: [&str; 9] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/rpc.proto",
@@ -11,6 +11,7 @@ const PROTOS: [&str; 8] = [
     "client.proto",
     "command.proto",
     "peer.proto",
+    "takeover.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -1,10 +1,10 @@
-//! What the log of an etcd has that its database lacks.
+//! Reads etcd's WAL: which member wrote it, where it ends, its membership changes, and the writes that the database lacks.
 //!
-//! etcd writes to its log first, and to the database in batches. After a good stop the database has everything. After a
-//! crash the end of the log has writes that the database file does not: a restore must not pass them over.
+//! etcd writes to its WAL first, and to the database in batches. After a graceful shutdown the database has everything.
+//! After a crash the WAL ends with writes that the database lacks, and a restore must not drop them.
 //!
-//! etcd 3.4 notes the index in its database only when keys, users or roles change. So after a good stop a last grant of a
-//! lease, or a delete of nothing, looks like such a write. A put behind it removes the doubt.
+//! etcd 3.4 stores the applied index in its database only when keys, users or roles change. So even after a graceful
+//! shutdown a final lease grant, or a delete that matched nothing, looks like such a write. A later put removes the doubt.
 //!
 //! ```text
 //! file   = record …, then zeros           named SEQUENCE-INDEX.wal, hexadecimal; INDEX: that of its first entry
@@ -12,17 +12,22 @@
 //! length = 56 bits, little-endian; the topmost byte is 0x80 + the length of the padding, if there is any
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use prost::Message;
-use prost::bytes::Buf;
+use prost::bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-/// The type of a record with an entry.
+use super::etcd_members::Change;
+
+// The record types of etcd's `wal` package.
+const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
+const CRC: i64 = 4;
+const SNAPSHOT: i64 = 5;
+
 /// Fields of requests that log in, or read users and roles. They go through the log too.
 const AUTH_READS: [u32; 6] = [1012, 1013, 1102, 1106, 1107, 1202];
 
@@ -30,8 +35,19 @@ const AUTH_READS: [u32; 6] = [1012, 1013, 1102, 1106, 1107, 1202];
 struct Record {
     #[prost(int64, tag = "1")]
     kind: i64,
-    #[prost(bytes = "vec", tag = "3")]
-    data: Vec<u8>,
+    /// CRC-32C of the data of all records so far.
+    #[prost(uint32, tag = "2")]
+    crc: u32,
+    #[prost(bytes = "bytes", tag = "3")]
+    data: Bytes,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Metadata {
+    #[prost(uint64, tag = "1")]
+    member_id: u64,
+    #[prost(uint64, tag = "2")]
+    cluster_id: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -39,13 +55,159 @@ struct Entry {
     /// 0 for a request; others change the membership.
     #[prost(int32, tag = "1")]
     kind: i32,
+    #[prost(uint64, tag = "2")]
+    term: u64,
     #[prost(uint64, tag = "3")]
     index: u64,
-    #[prost(bytes = "vec", tag = "4")]
-    data: Vec<u8>,
+    #[prost(bytes = "bytes", tag = "4")]
+    data: Bytes,
 }
 
-/// The directory of the log, if this is the database file of an etcd's data directory.
+#[derive(Clone, PartialEq, prost::Message)]
+struct SnapshotRecord {
+    #[prost(uint64, tag = "1")]
+    index: u64,
+    #[prost(uint64, tag = "2")]
+    term: u64,
+}
+
+/// A position in etcd's log. The greater one is more up to date, as in a Raft election.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Position {
+    pub term: u64,
+    pub index: u64,
+}
+
+/// A summary of etcd's WAL. Committed and uncommitted entries count alike, as etcd does not always store the commit index.
+#[derive(Default)]
+pub struct EtcdWal {
+    pub member_id: u64,
+    pub cluster_id: u64,
+    /// The last entry, or the snapshot that replaced the log.
+    pub last: Position,
+    /// The log has every entry after this index.
+    pub(super) complete_after: u64,
+    /// The snapshots that the WAL refers to. etcd ignores other `.snap` files.
+    pub(super) snapshots: BTreeSet<Position>,
+    /// By index.
+    pub(super) changes: BTreeMap<u64, Change>,
+    /// The last index that the database has applied.
+    applied: u64,
+    /// The indexes of the writes after `applied`.
+    unapplied: BTreeSet<u64>,
+}
+
+impl EtcdWal {
+    /// Reads the WAL of a database that has applied the entries up to `applied`.
+    pub fn read(dir: &Path, applied: u64) -> io::Result<EtcdWal> {
+        let mut wal = EtcdWal {
+            applied,
+            ..EtcdWal::default()
+        };
+        let files = segments(dir)?;
+        for file in &files {
+            let is_last = Some(file) == files.last();
+            let bytes = std::fs::read(file)?.into();
+            wal.read_segment(bytes, is_last).map_err(|error| {
+                io::Error::other(format!("etcd's WAL is damaged: {}: {error}", file.display()))
+            })?;
+        }
+        Ok(wal)
+    }
+
+    /// Fails unless the database has every write in the WAL.
+    pub fn check_applied(&self) -> io::Result<()> {
+        let problem = if self.applied > self.last.index {
+            "etcd's WAL ends before the last entry that its database applied".to_string()
+        } else if self.applied < self.complete_after {
+            "etcd's database is older than its WAL".to_string()
+        } else if !self.unapplied.is_empty() {
+            format!(
+                "etcd's WAL has {} writes that its database lacks",
+                self.unapplied.len()
+            )
+        } else {
+            return Ok(());
+        };
+        Err(io::Error::other(format!(
+            "{problem}: start etcd again on all members, put any key, shut etcd down gracefully, and retry"
+        )))
+    }
+
+    fn read_segment(&mut self, mut file: Bytes, is_last: bool) -> io::Result<()> {
+        let mut crc = 0;
+        while file.len() >= 8 {
+            let head = file.get_u64_le();
+            let (length, padding) = ((head & 0x00ff_ffff_ffff_ffff) as usize, (head >> 56 & 7) as usize);
+            let bytes = file.split_to(length.min(file.len()));
+            file.advance(padding.min(file.len()));
+            // A segment starts with the checksum of the segments before it.
+            let is_valid = |record: &Record| {
+                record.kind == CRC
+                    || record.kind > 0 && record.crc == crc32c::crc32c_append(crc, &record.data)
+            };
+            let Some(record) = Record::decode(bytes).ok().filter(is_valid) else {
+                // A crash can tear the last record, which was never acknowledged.
+                if (head == 0 || is_last) && is_zeroed(&file) {
+                    return Ok(());
+                }
+                return Err(io::Error::other("a record has a wrong checksum"));
+            };
+            crc = record.crc;
+            match record.kind {
+                METADATA => {
+                    let metadata = Metadata::decode(record.data)?;
+                    (self.member_id, self.cluster_id) = (metadata.member_id, metadata.cluster_id);
+                }
+                ENTRY => self.append(Entry::decode(record.data)?)?,
+                SNAPSHOT => {
+                    let SnapshotRecord { index, term } = SnapshotRecord::decode(record.data)?;
+                    self.add_snapshot(Position { term, index });
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, entry: Entry) -> io::Result<()> {
+        let Entry { term, index, .. } = entry;
+        if index.saturating_sub(1) > self.last.index {
+            self.complete_after = index - 1;
+        }
+        // A new leader may overwrite the end.
+        self.truncate(index);
+        self.last = Position { term, index };
+        let change = if entry.kind == 0 {
+            if index > self.applied && is_write(&entry.data) {
+                self.unapplied.insert(index);
+            }
+            Change::from_request(entry.data)
+        } else {
+            Some(Change::from_conf_change(entry.data)?)
+        };
+        self.changes.extend(change.map(|change| (index, change)));
+        Ok(())
+    }
+
+    fn add_snapshot(&mut self, snapshot: Position) {
+        self.snapshots.insert(snapshot);
+        // The leader sent this snapshot to replace the log.
+        if snapshot > self.last {
+            self.truncate(0);
+            self.last = snapshot;
+            self.complete_after = snapshot.index;
+        }
+    }
+
+    /// Drops the entries from `index` on.
+    fn truncate(&mut self, index: u64) {
+        self.changes.split_off(&index);
+        self.unapplied.split_off(&index);
+    }
+}
+
+/// The WAL directory, if this is the database file in an etcd data directory.
 pub fn beside(database: &Path) -> Option<PathBuf> {
     let directory = database.parent()?;
     let is_etcds = directory.ends_with("member/snap") && database.file_name()? == "db";
@@ -54,57 +216,30 @@ pub fn beside(database: &Path) -> Option<PathBuf> {
         .filter(|log| log.is_dir())
 }
 
-/// How many writes the log has after this index.
-pub fn writes_after(log: &Path, index: u64) -> io::Result<usize> {
-    let mut files: Vec<(u64, PathBuf)> = std::fs::read_dir(log)?
-        .filter_map(|entry| {
-            let path = entry.ok()?.path();
-            let (_, first) = path
-                .file_name()?
-                .to_str()?
-                .strip_suffix(".wal")?
-                .split_once('-')?;
-            Some((u64::from_str_radix(first, 16).ok()?, path))
-        })
-        .collect();
-    files.sort();
-    // Files before the last one that begins at or before the index have nothing newer.
-    let first = files
-        .iter()
-        .rposition(|(first, _)| *first <= index.saturating_add(1))
-        .unwrap_or(0);
-    let mut writes = BTreeMap::new();
-    for (_, path) in &files[first..] {
-        for entry in entries(&std::fs::read(path)?) {
-            // A new leader may overwrite the end.
-            writes.split_off(&entry.index);
-            writes.insert(entry.index, entry.kind == 0 && is_write(&entry.data));
-        }
-    }
-    Ok(writes
-        .range((Bound::Excluded(index), Bound::Unbounded))
-        .filter(|(_, is_write)| **is_write)
-        .count())
+/// Whether a directory contains a WAL of etcd.
+pub fn exists(dir: &Path) -> bool {
+    segments(dir).is_ok_and(|files| !files.is_empty())
 }
 
-/// The entries in a file, up to its end or to a record that was cut off.
-fn entries(mut file: &[u8]) -> Vec<Entry> {
-    let mut entries = Vec::new();
-    while file.len() >= 8 {
-        let head = file.get_u64_le();
-        let (length, padding) = ((head & 0x00ff_ffff_ffff_ffff) as usize, (head >> 56 & 7) as usize);
-        if length == 0 || file.len() < length + padding {
-            break;
-        }
-        let Ok(record) = Record::decode(&file[..length]) else {
-            break;
-        };
-        file.advance(length + padding);
-        if record.kind == ENTRY {
-            entries.extend(Entry::decode(&record.data[..]).ok());
+/// The segment files, in order.
+fn segments(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.ends_with(".wal") && name.contains('-') {
+            files.push(entry.path());
         }
     }
-    entries
+    files.sort();
+    Ok(files)
+}
+
+fn is_zeroed(bytes: &[u8]) -> bool {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    bytes
+        .chunks(ZEROS.len())
+        .all(|chunk| *chunk == ZEROS[..chunk.len()])
 }
 
 /// Whether a request changes keys, leases, users or roles. Which field it has says what it does.
@@ -131,53 +266,94 @@ fn is_write(mut request: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn record(entry: &Entry) -> Vec<u8> {
-        let record = Record {
-            kind: ENTRY,
-            data: entry.encode_to_vec(),
-        };
-        let bytes = record.encode_to_vec();
-        let padding = (8 - bytes.len() % 8) % 8;
-        let flag = if padding > 0 { 0x80 | padding as u64 } else { 0 };
-        let head = bytes.len() as u64 | flag << 56;
-        [&head.to_le_bytes()[..], &bytes, &vec![0; padding]].concat()
+    const PUT: u32 = 4;
+    const RANGE: u32 = 3;
+
+    fn segment(records: &[(i64, Vec<u8>)]) -> Vec<u8> {
+        let (mut file, mut crc) = (Vec::new(), 0);
+        for (kind, data) in records {
+            crc = crc32c::crc32c_append(crc, data);
+            let record = Record {
+                kind: *kind,
+                crc,
+                data: data.clone().into(),
+            };
+            let bytes = record.encode_to_vec();
+            let padding = (8 - bytes.len() % 8) % 8;
+            let flag = if padding > 0 { 0x80 | padding as u64 } else { 0 };
+            let head = bytes.len() as u64 | flag << 56;
+            file.extend([&head.to_le_bytes()[..], &bytes, &vec![0; padding]].concat());
+        }
+        file
     }
 
     /// A request with one field of this number.
     fn request(index: u64, field: u32) -> Entry {
         let mut data = Vec::new();
-        prost::encoding::bytes::encode(field, &vec![0_u8; 3], &mut data);
-        Entry { kind: 0, index, data }
+        prost::encoding::bytes::encode(field, &vec![1_u8; 3], &mut data);
+        Entry {
+            kind: 0,
+            term: 1,
+            index,
+            data: data.into(),
+        }
+    }
+
+    fn entry(index: u64, field: u32) -> (i64, Vec<u8>) {
+        (ENTRY, request(index, field).encode_to_vec())
+    }
+
+    fn read(segments: &[Vec<u8>], applied: u64) -> io::Result<EtcdWal> {
+        let dir = tempfile::TempDir::new().expect("a directory");
+        for (number, bytes) in segments.iter().enumerate() {
+            let file = dir.path().join(format!("{number:016x}-{:016x}.wal", 0));
+            std::fs::write(file, [&bytes[..], &[0; 100]].concat()).expect("written");
+        }
+        EtcdWal::read(dir.path(), applied)
     }
 
     #[test]
-    fn writes_after_the_database_are_counted() {
-        let dir = tempfile::TempDir::new().expect("a directory");
-        let write = |name: &str, entries: &[Entry]| {
-            let mut file: Vec<u8> = entries.iter().flat_map(record).collect();
-            file.resize(file.len() + 100, 0);
-            std::fs::write(dir.path().join(name), file).expect("written");
-        };
-        write(
-            "0000000000000000-0000000000000000.wal",
-            &[request(1, 4), request(2, 4)],
-        );
-        let later = [
-            request(3, 4),
-            request(4, 3),
-            request(5, 1300),
-            request(6, 1002),
-            request(7, 4),
+    fn writes_after_the_applied_index_are_counted() {
+        let mut segments = vec![
+            segment(&[entry(1, PUT), entry(2, PUT)]),
+            segment(&[entry(3, PUT), entry(4, RANGE), entry(5, 1300)]),
+            segment(&[entry(6, 1002), entry(7, PUT)]),
         ];
-        write("0000000000000001-0000000000000003.wal", &later);
-        let after = |index| writes_after(dir.path(), index).expect("read");
+        let after = |segments: &[Vec<u8>], index| read(segments, index).expect("read").unapplied.len();
         assert_eq!(
-            [after(0), after(2), after(3), after(6), after(7)],
+            [0, 2, 3, 6, 7].map(|index| after(&segments, index)),
             [5, 3, 2, 1, 0]
         );
         // A new leader had another entry for 6, and none for 7.
-        write("0000000000000002-0000000000000006.wal", &[request(6, 3)]);
-        assert_eq!([after(2), after(3)], [1, 0]);
+        segments.push(segment(&[entry(6, RANGE)]));
+        assert_eq!([2, 3].map(|index| after(&segments, index)), [1, 0]);
+    }
+
+    #[test]
+    fn database_must_lie_within_the_wal() {
+        let snapshot = SnapshotRecord { index: 9, term: 1 };
+        let records = [
+            entry(1, PUT),
+            (SNAPSHOT, snapshot.encode_to_vec()),
+            entry(10, RANGE),
+        ];
+        let check = |applied| read(&[segment(&records)], applied).expect("read").check_applied();
+        assert!(check(9).is_ok() && check(10).is_ok());
+        for (applied, reason) in [(1, "database is older"), (11, "WAL ends before")] {
+            let error = check(applied).expect_err("refused").to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_the_last_record_may_be_torn() {
+        let whole = segment(&[entry(1, PUT), entry(2, PUT)]);
+        let torn = whole[..whole.len() - 12].to_vec();
+        assert_eq!(read(std::slice::from_ref(&torn), 0).expect("read").last.index, 1);
+        assert!(read(&[torn, segment(&[entry(3, PUT)])], 0).is_err());
+        let mut flipped = whole;
+        flipped[20] ^= 1;
+        assert!(read(&[flipped], 0).is_err());
     }
 
     #[test]
@@ -191,7 +367,7 @@ mod tests {
 
     #[test]
     fn requests_of_api_v2_are_none_of_ours() {
-        let mut fields = request(1, 4).data;
+        let mut fields = request(1, 4).data.to_vec();
         assert!(is_write(&fields));
         prost::encoding::bytes::encode(2, &vec![0_u8; 3], &mut fields);
         assert!(!is_write(&fields));
@@ -207,12 +383,9 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_log_is_read_as_far_as_it_goes() {
-        let log = [record(&request(5, 3)), record(&request(6, 4))].concat();
-        crate::fuzz::fuzz(&[log], |bytes| {
-            for entry in entries(bytes) {
-                let _ = is_write(&entry.data);
-            }
+    fn damaged_segment_does_not_panic() {
+        crate::fuzz::fuzz(&[segment(&[entry(5, RANGE), entry(6, PUT)])], |bytes| {
+            let _ = EtcdWal::default().read_segment(Bytes::copy_from_slice(bytes), true);
         });
     }
 }

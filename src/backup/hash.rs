@@ -1,9 +1,11 @@
-//! The checksum by which members compare their keys and values, computed from a backup.
+//! Checksums by which members compare their keys and values, computed from a backup.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 
 use bytes::Bytes;
+use prost::Message;
+use sha2::{Digest, Sha256};
 
 use super::Backup;
 use crate::error::Error;
@@ -26,6 +28,22 @@ struct Hashed {
 }
 
 impl Backup {
+    /// A digest of the current keys, which is equal on all etcd members at the same revision. It leaves out what differs
+    /// between healthy members: the progress of a compaction, lease checkpoints, and the password salts of etcd 3.4.
+    pub fn digest(&self) -> io::Result<u64> {
+        let mut current: HashMap<[u8; 32], u32> = HashMap::new();
+        for version in self.versions()? {
+            let version = version?;
+            let key = Sha256::digest(&version.kv.key).into();
+            if version.tombstone {
+                current.remove(&key);
+            } else {
+                current.insert(key, crc32c::crc32c(&version.kv.encode_to_vec()));
+            }
+        }
+        Ok(current.into_values().map(u64::from).fold(0, u64::wrapping_add))
+    }
+
     /// The checksum at a revision; 0 is the newest one. Members hash in the order of keys, a backup has that of revisions: so
     /// each version is hashed alone, and the sums are combined.
     pub fn hash_kv(&self, revision: i64) -> io::Result<KvHash> {

@@ -12,8 +12,8 @@ use sha2::{Digest, Sha256};
 
 use super::bolt::{Bucket, Database};
 use super::{
-    AUTH, AUTH_ENABLED, AUTH_REVISION, CHECKSUM, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS,
-    META, ROLES, SCHEDULED, SECTOR, USERS, corrupt, parse_revision_key,
+    AUTH, AUTH_ENABLED, AUTH_REVISION, CHECKSUM, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, META, ROLES,
+    SCHEDULED, SECTOR, USERS, corrupt, parse_revision_key,
 };
 use crate::mvcc::{NEVER_COMPACTED, Revision, Version};
 use crate::pb::mvccpb::KeyValue;
@@ -55,18 +55,6 @@ pub struct Status {
     pub total_size: u64,
 }
 
-/// A member of the cluster that wrote the database.
-#[derive(Default, serde::Deserialize)]
-#[serde(default)]
-struct Member {
-    /// Empty if it was added and never started.
-    name: String,
-    #[serde(rename = "peerURLs")]
-    peer_urls: Vec<String>,
-    #[serde(rename = "isLearner")]
-    is_learner: bool,
-}
-
 pub struct Backup {
     database: Database<(File, u64)>,
     buckets: BTreeMap<Bytes, Bucket>,
@@ -102,18 +90,6 @@ impl Backup {
             }
         }
         Ok(0)
-    }
-
-    /// The voters of the cluster that wrote it, with their peer URLs.
-    pub fn voters(&self) -> io::Result<BTreeMap<String, Vec<String>>> {
-        let mut voters = BTreeMap::new();
-        for pair in self.pairs(MEMBERS)? {
-            let member: Member = serde_json::from_slice(&pair?.1).map_err(corrupt)?;
-            if !member.is_learner && !member.name.is_empty() {
-                voters.insert(member.name, member.peer_urls);
-            }
-        }
-        Ok(voters)
     }
 
     /// Reads the whole file and summarizes it.
@@ -156,9 +132,10 @@ impl Backup {
         for pair in self.pairs(META)? {
             let (key, value) = pair?;
             if key == SCHEDULED || key == FINISHED {
-                let (revision, _) =
-                    parse_revision_key(&value).ok_or_else(|| corrupt("the compacted revision is invalid"))?;
-                compacted = compacted.max(revision.main);
+                // Unlike the revision of a version, it can be 0.
+                let main = value.first_chunk().map(|main| i64::from_be_bytes(*main));
+                let main = main.filter(|main| *main == 0 || parse_revision_key(&value).is_some());
+                compacted = compacted.max(main.ok_or_else(|| corrupt("the compacted revision is invalid"))?);
             }
         }
         Ok(compacted)

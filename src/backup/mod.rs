@@ -25,6 +25,7 @@
 //! members, log position and alarms, as they belong to the old cluster.
 
 pub mod bolt;
+pub mod etcd_members;
 pub mod etcd_wal;
 mod hash;
 mod load;

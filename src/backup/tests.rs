@@ -269,7 +269,7 @@ fn damaged_backups_are_refused_or_can_be_read_once_restored() {
         let Ok(backup) = Backup::open(file.path(), true) else {
             return;
         };
-        let _ = (backup.status(), backup.voters(), backup.consistent_index());
+        let _ = (backup.status(), backup.digest(), backup.consistent_index());
         if let Ok(restored) = restore(&backup) {
             restored.view().hash(i64::MAX).expect("readable");
         }

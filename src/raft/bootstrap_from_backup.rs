@@ -2,7 +2,7 @@
 //!
 //! `restore` leaves each member with a snapshot file that has neither a log id nor members. When the members
 //! have discovered each other (`server/bootstrap`), one of them bootstraps the cluster: it rewrites the file
-//! as a snapshot of entry 1 in term 1, with all members as voters, and installs it as if an earlier leader
+//! as a snapshot of entry 1 in term 1, with the initial members as voters, and installs it as if an earlier leader
 //! had sent it (member 0, which does not exist). From then on this is ordinary Raft: the member campaigns,
 //! the others have empty logs and vote for it, and as the log before its snapshot is purged, it sends them
 //! the snapshot.
@@ -18,7 +18,6 @@
 //! If the member stops on the way, it starts again from the beginning: nobody has seen its snapshot yet.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
 use std::io;
 use std::path::Path;
 
@@ -30,7 +29,7 @@ use super::log::entry::new_log_id;
 use super::membership::member_specs;
 use super::replica::Replica;
 use super::snapshot::{self, SnapshotFile};
-use super::{Node, SnapshotMeta, StoredMembership, Vote};
+use super::{Node, Role, SnapshotMeta, StoredMembership, Vote};
 use crate::backup::RESTORED_LOG_INDEX;
 use crate::state;
 use crate::storage::fs::Fs;
@@ -51,20 +50,34 @@ pub fn write_initial_state(
     let mut hash = Sha256::new();
     let hashed = records.inspect(|record| {
         if let Ok(record) = record {
-            hash.update((record.len() as u64).to_le_bytes());
-            hash.update(record);
+            hash_record(&mut hash, record);
         }
     });
     snapshot::write(fs, path, &SnapshotMeta::default(), hashed)?;
-    Ok(hash.finalize().iter().fold(String::new(), |mut text, byte| {
-        // Writing to a string never fails.
-        let _ = write!(text, "{byte:02x}");
-        text
-    }))
+    Ok(hexadecimal(hash))
+}
+
+/// Returns the same hash as [`write_initial_state`], without writing anything.
+pub fn hash_initial_state(records: impl Iterator<Item = io::Result<Bytes>>) -> io::Result<String> {
+    let mut hash = Sha256::new();
+    for record in records {
+        hash_record(&mut hash, &record?);
+    }
+    Ok(hexadecimal(hash))
+}
+
+fn hash_record(hash: &mut Sha256, record: &[u8]) {
+    hash.update((record.len() as u64).to_le_bytes());
+    hash.update(record);
+}
+
+fn hexadecimal(hash: Sha256) -> String {
+    format!("{:x}", hash.finalize())
 }
 
 impl Replica {
-    /// Bootstraps a cluster of these members with the state at `path`. Fails unless the log is empty.
+    /// Bootstraps a cluster of these members with the state at `path`. Only the initial members
+    /// ([`Role::Founder`]) vote. Fails unless the log is empty.
     pub async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<u64, Node>,
@@ -89,7 +102,8 @@ impl Replica {
 }
 
 fn meta(members: BTreeMap<u64, Node>) -> io::Result<SnapshotMeta> {
-    let voters: BTreeSet<u64> = members.keys().copied().collect();
+    let initial = members.iter().filter(|(_, node)| node.role == Role::Founder);
+    let voters: BTreeSet<u64> = initial.map(|(id, _)| *id).collect();
     let membership = openraft::Membership::new(vec![voters], members).map_err(io::Error::other)?;
     let log_id = new_log_id(TERM, LEADER, RESTORED_LOG_INDEX);
     Ok(SnapshotMeta {

@@ -9,7 +9,7 @@ use hyper_util::service::TowerToHyperService;
 use tokio::sync::watch;
 
 use super::auth::jwt::Jwt;
-use super::bootstrap::{self, BootstrapConfig, StartupStatus, dns_discovery};
+use super::bootstrap::{self, BootstrapConfig, StartupStatus, TakeoverService, dns_discovery};
 use super::data_dir::{DataDir, etcd_takeover, force_new_cluster};
 use super::environment::Environment;
 use super::listen::bind::{BoundListener, Socket, bind};
@@ -71,7 +71,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         membership_requests,
         primary_lessor,
     );
-    serve_peers(&replica, peer_service, peers, &stopping, &environment)?;
+    serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
     let shutdown = ShutdownSignal {
         signals,
         removed: track_removal(replica.clone(), &bootstrap),
@@ -110,10 +110,7 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     let metrics = bind(&config.listen_metrics_urls, "--listen-metrics-urls").await?;
     let peers = bind(&config.listen_peer_urls, "--listen-peer-urls").await?;
     let jwt = wiring::jwt(config)?;
-    let data_dir = DataDir::open(&config.data_dir, &config.name)?;
-    if let Some(dir) = &config.wal_dir {
-        data_dir.place_log(dir)?;
-    }
+    let data_dir = DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref())?;
     if data_dir.is_removed() {
         return Err(removed(config, data_dir.member_id()?).into());
     }
@@ -145,11 +142,11 @@ async fn find_cluster(
     status: StartupStatus,
     tls: Option<Arc<ClientTls>>,
 ) -> anyhow::Result<BootstrapConfig> {
+    etcd_takeover::override_settings(config, data_dir)?;
     if let Some(discovery) = &config.discovery {
         let is_member = data_dir.cluster_id()? != 0;
         config.initial_cluster = dns_discovery::members(discovery, is_member, &status).await;
     }
-    etcd_takeover::adopt_members(config, data_dir)?;
     wiring::take_restored_cluster(config, data_dir)?;
     let bootstrap = wiring::bootstrap_config(config, data_dir, feature_level, status)?;
     bootstrap::join_existing(data_dir, &bootstrap, wiring::timing(config), tls).await?;
@@ -160,11 +157,15 @@ async fn find_cluster(
 fn serve_peers(
     replica: &Replica,
     service: PeerServer<PeerService>,
+    bootstrap: &BootstrapConfig,
     sockets: Vec<Socket>,
     stopping: &watch::Receiver<bool>,
     environment: &Environment,
 ) -> anyhow::Result<()> {
-    let routes = tonic::service::Routes::new(service).prepare().into_axum_router();
+    let routes = tonic::service::Routes::new(service)
+        .add_service(TakeoverService::server(replica.identity().clone(), bootstrap))
+        .prepare()
+        .into_axum_router();
     let service = MeteredService::new(routes, replica.metrics().clone());
     let _on_its_runtime = environment.consensus.handle().enter();
     let sockets = sockets.into_iter().map(Socket::on_current_runtime);

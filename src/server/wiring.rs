@@ -103,7 +103,7 @@ impl Member {
         let quota_guard = QuotaGuard::new(
             replica.clone(),
             proposer.clone(),
-            quota_config(config, environment),
+            quota_config(config, data_dir, environment),
         );
         let server = Server {
             lessor: Lessor::new(replica.clone(), primary_lessor.clone(), timeout),
@@ -178,17 +178,21 @@ fn replica_options(
         lease_sink: lease_clock.sink(),
         token_sink: Arc::new(move |change| tokens.apply(change)),
         metrics: metrics.clone(),
-        resources: resource_report(config, certificates, environment),
+        resources: resource_report(config, data_dir, certificates, environment),
     })
 }
 
 /// What the member's status says of its machine and settings.
 fn resource_report(
     config: &Config,
+    data_dir: &DataDir,
     certificates: &Certificates,
     environment: &Environment,
 ) -> ResourceReport {
-    let (space, presented) = (quota_config(config, environment), certificates.presented());
+    let (space, presented) = (
+        quota_config(config, data_dir, environment),
+        certificates.presented(),
+    );
     Arc::new(move || Resources {
         quota: space.quota.unwrap_or(0),
         free_disk: space.free_bytes().ok(),
@@ -220,12 +224,12 @@ fn proposal_limits(config: &Config, timeout: Duration) -> Limits {
     }
 }
 
-fn quota_config(config: &Config, environment: &Environment) -> QuotaConfig {
+fn quota_config(config: &Config, data_dir: &DataDir, environment: &Environment) -> QuotaConfig {
     QuotaConfig {
         fs: environment.fs.clone(),
         quota: config.quota_bytes,
         reserve: config.disk_reserve_bytes,
-        data_dir: config.data_dir.clone(),
+        data_dir: data_dir.path().to_path_buf(),
     }
 }
 
@@ -308,6 +312,7 @@ pub(super) fn bootstrap_config(
         founding_wait: config.founding_wait,
         join: config.join.clone(),
         restored,
+        takeover: data_dir.takeover(),
         status,
     })
 }

@@ -279,7 +279,8 @@ impl Member {
 
     /// Flips one bit of its log.
     pub fn flip_bit(&mut self, rng: &mut StdRng) -> Option<String> {
-        self.disk.flip_bit(&self.config.data_dir.join("wal"), rng)
+        self.disk
+            .flip_bit(&self.config.data_dir.join("member/pontoon/wal"), rng)
     }
 
     pub fn name(&self) -> String {

@@ -387,7 +387,7 @@ async fn one_restored_member_is_enough_and_different_backups_are_refused() {
         assert!(
             !cluster.members[member]
                 .data_dir()
-                .join("restored.snapshot")
+                .join("member/pontoon/restored.snapshot")
                 .exists()
         );
     }
@@ -446,7 +446,7 @@ async fn damaged_files_and_used_directories_are_refused() {
         let args = ["snapshot", "restore", text(&damaged), "--data-dir", text(&target)];
         let said = complains(&[&args, flags].concat());
         assert!(
-            !target.join("member.toml").exists(),
+            !target.join("member").exists(),
             "nothing is left that would start"
         );
         assert!(said.contains(text(&damaged)), "{said}");
@@ -478,7 +478,7 @@ async fn damaged_files_and_used_directories_are_refused() {
     };
     let said = starts(&cluster);
     assert!(said.contains("was restored with"), "{said}");
-    std::fs::write(used.join("restoring"), "").expect("written");
+    std::fs::write(used.join("member/pontoon/restoring"), "").expect("written");
     let said = starts(&cluster);
     assert!(said.contains("a restore into it was broken off"), "{said}");
 }
@@ -588,9 +588,9 @@ async fn the_stream_counts_down_and_ends_with_the_checksum() {
     let header = messages[0].header.as_ref().expect("a header");
     assert_eq!(header.revision, revision);
     // Its spool is gone once it is sent; how soon is the server's business.
-    let spool = cluster.members[0].data_dir().join("spool");
+    let spool = cluster.members[0].data_dir().join("member/pontoon/spool");
     wait_for(Duration::from_secs(30), "the spool to be empty", || {
-        let files = std::fs::read_dir(&spool).map_or(0, Iterator::count);
+        let files = std::fs::read_dir(&spool).expect("a directory").count();
         async move { (files == 0).then_some(()) }
     })
     .await;

@@ -14,7 +14,6 @@ use tonic::codec::CompressionEncoding;
 use tonic::transport::Endpoint;
 
 use crate::support::cluster::{BINARY, PATIENCE, machine};
-use crate::support::etcd::Etcd;
 use crate::support::http::post;
 use crate::support::memory::memory_dir;
 use crate::support::process::{await_exit, free_port, kill_and_reap, signal, spawn_logged, tail, wait_for};
@@ -185,11 +184,6 @@ async fn a_backup_is_restored_as_kubernetes_manuals_say() {
         assert_eq!(machine.value(0).await, "backed up");
         machine.stop().await;
     }
-    // From then on it is that member's.
-    let mut command = machine.etcd(0, &["--name=other", "--data-dir=new"]);
-    machine.start(&mut command);
-    let ended = tokio::time::timeout(PATIENCE, await_exit(&mut machine.running[0])).await;
-    assert!(!ended.expect("it ends").success());
 }
 
 /// etcd's page on disaster recovery: what the members were restored with is in their directories.
@@ -228,104 +222,6 @@ async fn three_members_are_restored_as_etcds_manual_says() {
     }
     for member in 0..3 {
         assert_eq!(machine.value(member).await, "backed up");
-    }
-}
-
-/// Whoever swaps the binary goes on with the same data, and can swap it back.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_data_of_an_etcd_is_taken_over() {
-    let mut machine = Machine::new(1).await;
-    let Some(etcd) = Etcd::find() else {
-        return println!("skipped: no etcd on this machine");
-    };
-    let own = format!("m1={}", machine.peer_url(0));
-    let flags = ["--name=m1", "--data-dir=data", "--initial-cluster", &own];
-    let theirs = |machine: &Machine| {
-        let mut command = Command::new(&etcd);
-        let like_ours = machine.etcd(0, &flags);
-        // Nothing gets to the database but at a good stop.
-        let rarely = ["--backend-batch-interval=1h", "--backend-batch-limit=1000000"];
-        command
-            .args(like_ours.get_args())
-            .args(rarely)
-            .current_dir(machine.dir.path());
-        command
-    };
-    machine.start(&mut theirs(&machine));
-    machine.put("of etcd").await;
-
-    // While it runs, and after it was killed, its database is not whole.
-    for (state, reason) in [
-        ("running", "that etcd is running"),
-        ("killed", "writes that its database lacks"),
-    ] {
-        if state == "killed" {
-            kill_and_reap(&mut machine.running[0]);
-            machine.running.clear();
-        }
-        let output = machine
-            .etcd(0, &flags[..2])
-            .args(["--listen-client-urls=unix://c", "--listen-peer-urls=unix://p"])
-            .output();
-        let output = output.expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(
-            !output.status.success() && said.contains(reason),
-            "{state}: {said}"
-        );
-    }
-    machine.start(&mut theirs(&machine));
-    assert_eq!(machine.value(0).await, "of etcd");
-    machine.stop().await;
-
-    for _ in 0..2 {
-        let mut command = machine.etcd(0, &flags);
-        machine.start(&mut command);
-        assert_eq!(machine.value(0).await, "of etcd");
-        machine.stop().await;
-    }
-    machine.start(&mut theirs(&machine));
-    assert_eq!(machine.value(0).await, "of etcd");
-    machine.stop().await;
-}
-
-/// etcd forgives these once it has data: the first member names itself alone and the second one joins, as kubeadm leaves
-/// them; the third names no cluster at all. And none has a `--data-dir`, as in Patroni's compose file.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcds_with_outdated_settings_are_taken_over_as_one_cluster() {
-    let mut machine = Machine::new(3).await;
-    let Some(etcd) = Etcd::find() else {
-        return println!("skipped: no etcd on this machine");
-    };
-    let urls = [0, 1, 2].map(|member| format!("m{member}={}", machine.peer_url(member)));
-    let first = |count: usize| format!("--initial-cluster={}", urls[..count].join(","));
-    for member in 0..3 {
-        let like_ours = machine.etcd(member, &[&format!("--name=m{member}"), &first(3)]);
-        let mut command = Command::new(&etcd);
-        command.args(like_ours.get_args()).current_dir(machine.dir.path());
-        machine.start(&mut command);
-    }
-    machine.put("of etcd").await;
-    for member in 0..3 {
-        assert_eq!(machine.value(member).await, "of etcd");
-    }
-    machine.stop().await;
-
-    let outdated: [&[&str]; 3] = [
-        &["--name=m0", &first(1)],
-        &["--name=m1", &first(2), "--initial-cluster-state=existing"],
-        &["--name=m2"],
-    ];
-    for (before, after) in [("of etcd", "taken over"), ("taken over", "restarted")] {
-        for (member, flags) in outdated.iter().enumerate() {
-            machine.start(&mut machine.etcd(member, flags));
-        }
-        assert_eq!(machine.value(0).await, before);
-        machine.put(after).await;
-        for member in 0..3 {
-            assert_eq!(machine.value(member).await, after);
-        }
-        machine.stop().await;
     }
 }
 

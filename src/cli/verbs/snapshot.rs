@@ -66,6 +66,10 @@ fn restore_command() -> Command {
             "The directory to create [default: NAME.pontoon]",
         ))
         .arg(value(
+            "wal-dir",
+            "The directory for the member's WAL [default: inside the data directory]",
+        ))
+        .arg(value(
             "initial-cluster",
             "All members of the new cluster, name=url,name=url [default: as the member is started]",
         ))
@@ -123,7 +127,7 @@ async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
     let status = match saved {
         Ok(status) => status,
         Err(failed) => {
-            // If this fails, the next backup overwrites the partial file.
+            // If this fails, the next backup removes the partial file.
             let _ = std::fs::remove_file(&partial_file);
             return Err(failed);
         }
@@ -160,9 +164,11 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
     let cannot =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", partial_file.display()));
     let mut stream = context.client.snapshot().await?;
-    // The backup holds all keys and the password hashes.
+    // A leftover may be a link, or readable by others, and the backup holds all keys and the password hashes. If the
+    // leftover can't be removed, `create_new` fails.
+    let _ = std::fs::remove_file(partial_file);
     let mut options = OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(0o600);
+    let file = options.write(true).create_new(true).mode(0o600);
     let mut file = file.open(partial_file).map_err(cannot)?;
     let mut complete = false;
     loop {
@@ -307,6 +313,7 @@ fn restore(matches: &ArgMatches) -> Result<(), CommandError> {
         file: path(matches).to_path_buf(),
         skip_hash_check: matches.get_flag("skip-hash-check"),
         data_dir: data_dir.clone(),
+        wal_dir: Some(PathBuf::from(text("wal-dir"))).filter(|dir| !dir.as_os_str().is_empty()),
         name: name.clone(),
         initial_cluster,
         token: text("initial-cluster-token"),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::status::StartupStatus;
 use crate::raft::peer_service::PeerInfo;
+use crate::server::data_dir::etcd_takeover::Takeover;
 
 /// How long a response from another member may take.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,6 +29,8 @@ pub struct BootstrapConfig {
     pub join: Vec<String>,
     /// The state that this member was restored with, until its cluster has it.
     pub restored: Option<PathBuf>,
+    /// The etcd member whose data this member took over.
+    pub takeover: Option<Takeover>,
     /// Where to report what this member waits for.
     pub status: StartupStatus,
 }

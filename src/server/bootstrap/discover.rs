@@ -70,7 +70,7 @@ pub(super) async fn discover_peers(
     Ok(peers)
 }
 
-async fn identify(
+pub(super) async fn identify(
     replica: &Replica,
     config: &BootstrapConfig,
     url: &str,

@@ -57,10 +57,15 @@ pub async fn join_existing(
 
 /// The request to join. `opened`: only under this id, as Raft runs with it already.
 pub(super) fn join_request(config: &BootstrapConfig, member_id: u64, opened: bool) -> peer::JoinRequest {
+    // A learner of etcd may share its name with a voter, which it must not replace. It is matched by its peer URLs alone.
+    let name = match &config.takeover {
+        Some(etcd) => format!("etcd member {}", etcd.member_id),
+        None => config.peer_info.name.clone(),
+    };
     peer::JoinRequest {
         token: config.peer_info.token.clone(),
         member_id,
-        name: config.peer_info.name.clone(),
+        name,
         peer_urls: config.peer_urls.clone(),
         add: !config.join.is_empty(),
         opened,

@@ -35,6 +35,8 @@
 //!
 //! The members' URLs may come from DNS ([`dns_discovery`]). Their names are then what they answer when asked.
 //!
+//! Members that took over etcd's data ignore these settings, and bootstrap a cluster of etcd's members ([`takeover`]).
+//!
 //! A member serves clients only once it has its vote, or is a learner that stays one.
 //!
 //! [`discover`] asks the members at the given addresses, [`new_cluster`] holds the conditions for creating a cluster,
@@ -47,6 +49,7 @@ mod join;
 mod new_cluster;
 mod status;
 mod steps;
+mod takeover;
 #[cfg(test)]
 mod tests;
 
@@ -54,3 +57,4 @@ pub use self::config::BootstrapConfig;
 pub use self::join::join_existing;
 pub use self::status::StartupStatus;
 pub use self::steps::join_or_bootstrap;
+pub use self::takeover::TakeoverService;

@@ -117,6 +117,15 @@ pub(super) async fn bootstrap_cluster(
     if members.len() != peers.len() {
         return Err("two members have the same id: is a data directory used twice?".to_string());
     }
+    bootstrap_with(replica, config, members).await
+}
+
+/// Creates a cluster of these members. The initial members ([`Role::Founder`]) must be running.
+pub(super) async fn bootstrap_with(
+    replica: &Replica,
+    config: &BootstrapConfig,
+    members: BTreeMap<u64, Node>,
+) -> Result<(), String> {
     let identity = replica.identity();
     tracing::info!(
         cluster_id = format!("{:x}", identity.bootstrap_cluster_id()),
@@ -137,7 +146,10 @@ pub(super) async fn bootstrap_cluster(
 /// them, however long this one is paused before it goes on.
 async fn assign_cluster_id(replica: &Replica, members: &BTreeMap<u64, Node>) -> Result<(), String> {
     let me = replica.identity().member_id();
-    for (id, node) in members.iter().filter(|(id, _)| **id != me) {
+    for (id, node) in members
+        .iter()
+        .filter(|(id, node)| **id != me && node.role == Role::Founder)
+    {
         let request = peer::ConfirmVoteRequest {
             target: Some(replica.peers().target(*id)),
         };

@@ -10,6 +10,7 @@ use super::discover::{DiscoveredPeers, PeerReply, discover_peers};
 use super::join::{join, join_request};
 use super::new_cluster::{bootstrap_cluster, check_can_bootstrap};
 use super::status::StartupReporter;
+use super::takeover;
 use crate::raft::replica::Replica;
 use crate::raft::{Node, Role};
 
@@ -21,15 +22,17 @@ pub async fn join_or_bootstrap(replica: &Replica, config: &BootstrapConfig) -> a
     let mut reporter = StartupReporter::new(&config.status);
     let mut quiet_period = QuietPeriod::default();
     while !has_final_role(replica) {
-        match is_unassigned(replica, config).await {
-            true => {
-                let peers = discover_peers(replica, config).await?;
-                let done = bootstrap_step(replica, config, &peers, &mut quiet_period).await;
-                if let Err(problem) = done {
-                    reporter.report(&problem);
-                }
+        if !is_unassigned(replica, config).await {
+            reporter.report_catching_up(&describe_wait(replica).await);
+        } else if let Some(etcd) = &config.takeover {
+            if let Err(problem) = takeover::step(replica, config, etcd).await {
+                reporter.report(&problem);
             }
-            false => reporter.report_catching_up(&describe_wait(replica).await),
+        } else {
+            let peers = discover_peers(replica, config).await?;
+            if let Err(problem) = bootstrap_step(replica, config, &peers, &mut quiet_period).await {
+                reporter.report(&problem);
+            }
         }
         tokio::time::sleep(DISCOVERY_INTERVAL).await;
     }

@@ -43,6 +43,7 @@ fn config() -> BootstrapConfig {
         founding_wait: Duration::from_secs(2),
         join: Vec::new(),
         restored: None,
+        takeover: None,
         status: StartupStatus::default(),
     }
 }

@@ -3,7 +3,7 @@
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
@@ -52,45 +52,81 @@ pub(super) fn make_private(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a directory. If `path` is a link to one, only the files in it, as it may be a whole disk.
+/// Removes a directory. If `path` is a link to one, only empties it, as it may be the root of a file system.
 pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
-    if let Ok(target) = std::fs::read_link(path) {
-        for entry in std::fs::read_dir(&target)? {
-            let entry = entry?;
-            if entry.file_type()?.is_file() {
-                std::fs::remove_file(entry.path())?;
-            }
-        }
-        return sync_dir(&target);
+    if !path.is_symlink() {
+        return ignore_missing(std::fs::remove_dir_all(path));
     }
-    match std::fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
+    for entry in std::fs::read_dir(path)? {
+        let entry = entry?;
+        // The only subdirectories that a member creates are the numbered ones in `state/`.
+        let is_numbered = entry.file_name().to_string_lossy().parse::<u64>().is_ok();
+        if entry.file_type()?.is_file() {
+            std::fs::remove_file(entry.path())?;
+        } else if is_numbered {
+            std::fs::remove_dir_all(entry.path())?;
+        }
+    }
+    sync_dir(path)
+}
+
+/// For removals: a missing file is no error.
+pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
 }
 
-/// Locks a data directory until the file is closed.
-pub(super) fn lock(path: &Path) -> anyhow::Result<File> {
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(path.join("lock"))
-        .with_context(|| {
-            format!(
-                "cannot write to --data-dir {}: check its permissions",
-                path.display()
-            )
-        })?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            bail!(
-                "--data-dir {} is in use by another process: give each member its own",
-                path.display()
-            )
+/// Exclusive use of a data directory, until it is dropped.
+pub(super) struct DirLock {
+    root: PathBuf,
+    files: Vec<File>,
+}
+
+impl DirLock {
+    /// Holds nothing yet.
+    pub fn new(root: &Path) -> DirLock {
+        DirLock {
+            root: root.to_path_buf(),
+            files: Vec::new(),
         }
-        Err(TryLockError::Error(error)) => Err(error).context("cannot lock --data-dir"),
+    }
+
+    /// Locks the directory itself, which also holds while a script removes `member/`.
+    pub fn acquire(root: &Path) -> anyhow::Result<DirLock> {
+        let dir = File::open(root).with_context(|| format!("cannot open --data-dir {}", root.display()))?;
+        let mut lock = DirLock::new(root);
+        // Not every file system can lock a directory. The lock file is mandatory.
+        match dir.try_lock() {
+            Err(TryLockError::WouldBlock) => bail!(lock.in_use()),
+            _ => lock.files.push(dir),
+        }
+        Ok(lock)
+    }
+
+    /// Locks the file `lock` in `dir`, which excludes Pontoon 0.1.0 and other NFS clients too.
+    pub fn add_lock_file(&mut self, dir: &Path) -> anyhow::Result<()> {
+        let mut options = OpenOptions::new();
+        let file = options
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(dir.join("lock"));
+        let file = file.with_context(|| format!("{}: check its permissions", cannot_write(&self.root)))?;
+        match file.try_lock() {
+            Ok(()) => self.files.push(file),
+            Err(TryLockError::WouldBlock) => bail!(self.in_use()),
+            Err(TryLockError::Error(error)) => return Err(error).context("cannot lock --data-dir"),
+        }
+        Ok(())
+    }
+
+    fn in_use(&self) -> String {
+        format!(
+            "--data-dir {} is in use by another process: give each member its own",
+            self.root.display()
+        )
     }
 }
 

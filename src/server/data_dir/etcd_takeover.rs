@@ -1,95 +1,191 @@
-//! Takes over the data directory of an etcd at the first start in it, so that whoever swaps the binary or the image
-//! goes on with the same data. etcd's own files stay as they are, in `member/`.
+//! Takes over etcd's data directory, so that operators only need to swap the binary or the image.
+//!
+//! A voter converts etcd's database into a restored state, and records in `member.toml` which etcd member it was, how far
+//! its log went, and who the other members were. With that record the voters bootstrap one cluster
+//! (`bootstrap::takeover`). A learner converts nothing, and joins that cluster.
+//!
+//! etcd's files are only read. Until the member has a cluster, etcd can run on them again, so every start repeats the
+//! takeover ([`layout`](super::layout)). From then on [`etcd_fence`](super::etcd_fence) keeps etcd out.
+//!
+//! Members get new ids. A takeover can be repeated from old files, and a member that reused its id would then have
+//! forgotten its votes and its log.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::fs::{File, TryLockError};
 use std::path::Path;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
+use serde::{Deserialize, Serialize};
 
 use super::DataDir;
-use super::member_file::MemberFile;
-use super::restore::Restore;
+use super::durable_fs::cannot_write;
+use super::etcd_fence::{DATABASE, EtcdFence, SNAP_DIR, WAL_DIR};
+use super::member_file::{MemberFile, RestoreOrigin};
+use super::restore::{RestoreSummary, write_state};
 use crate::backup::Backup;
+use crate::backup::etcd_members::{self, EtcdMember};
+use crate::backup::etcd_wal::{self, EtcdWal};
 use crate::config::Config;
 
-const DATABASE: &str = "member/snap/db";
-
-/// Whether there is an etcd's data here that no member has taken over yet.
-pub(super) fn is_pending(path: &Path) -> bool {
-    !MemberFile::exists(path) && path.join("member/snap").exists()
+/// The etcd member whose data was taken over.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Takeover {
+    pub cluster_id: Hex,
+    pub member_id: Hex,
+    /// The term of the last entry in the WAL.
+    pub term: u64,
+    /// The index of that entry.
+    pub index: u64,
+    /// The revision of the database.
+    pub revision: i64,
+    /// See [`Backup::digest`].
+    pub digest: Hex,
+    /// `--initial-advertise-peer-urls` at the time of the takeover.
+    pub peer_urls_setting: Option<Vec<String>>,
+    /// All members, as of the end of the WAL.
+    pub members: BTreeMap<Hex, EtcdMember>,
 }
 
-/// Restores the state from etcd's database.
-pub(super) fn run(path: &Path, name: &str) -> anyhow::Result<()> {
-    take_over(path, name).with_context(|| {
-        format!(
-            "--data-dir {} holds the data of an etcd, which cannot be taken over",
-            path.display()
-        )
-    })
+/// A number that is written in hexadecimal, as etcdctl prints ids. TOML's integers have only 63 bits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct Hex(pub u64);
+
+impl fmt::Display for Hex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
 }
 
-/// Until the new cluster exists, its members are those that etcd's had in the end.
-///
-/// etcd ignores `initial-cluster` and its state once it has data, so they are often out of date: kubeadm's first member
-/// names itself alone, and later ones say `existing`. Members that followed such settings would each found a cluster.
-pub fn adopt_members(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
-    let file = data_dir.join(DATABASE);
-    if data_dir.pending_restore().is_none() || !file.exists() {
-        return Ok(());
+impl From<Hex> for String {
+    fn from(number: Hex) -> String {
+        number.to_string()
     }
-    let voters = Backup::open(&file, true).and_then(|database| Ok(database.voters()?));
-    let voters = voters.with_context(|| file.display().to_string())?;
-    let names = voters.keys().cloned().collect::<Vec<_>>().join(", ");
-    if !voters.contains_key(&config.name) {
-        // A lone member may have got another name.
-        ensure!(
-            voters.len() <= 1 && !config.initial_cluster_existing,
-            "--name {} was no voter of the etcd in --data-dir: start those ({names}), then add this one with an empty \
-             directory and --join",
-            config.name
-        );
-        return Ok(());
-    }
-    config.initial_cluster_existing = false;
-    if config.discovery.is_none() && !voters.keys().eq(config.initial_cluster.keys()) {
-        tracing::info!(members = ?names, "--initial-cluster is out of date: going on with the members that etcd had");
-        config.initial_cluster = voters;
-    }
-    Ok(())
 }
 
-fn take_over(path: &Path, name: &str) -> anyhow::Result<()> {
-    let file = path.join(DATABASE);
-    let database = File::open(&file).with_context(|| file.display().to_string())?;
-    // Held while this member reads: a running etcd has it locked.
+impl TryFrom<String> for Hex {
+    type Error = std::num::ParseIntError;
+
+    fn try_from(text: String) -> Result<Hex, Self::Error> {
+        u64::from_str_radix(&text, 16).map(Hex)
+    }
+}
+
+/// Creates a member in the empty directory `own` from etcd's data in `root`. Returns the fence, which is not up yet.
+pub(super) fn run(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyhow::Result<EtcdFence> {
+    let take_over = || -> anyhow::Result<File> {
+        let database = lock_database(root)?;
+        convert(root, own, name, wal_dir)?.write(own)?;
+        Ok(database)
+    };
+    let database = take_over()
+        .with_context(|| format!("cannot take over etcd's data in --data-dir {}", root.display()))?;
+    Ok(EtcdFence::new(root, own, Some(database)))
+}
+
+fn lock_database(root: &Path) -> anyhow::Result<File> {
+    let file = root.join(DATABASE);
+    let database = File::open(&file).with_context(|| format!("cannot open {}", file.display()))?;
     match database.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => bail!("that etcd is running: stop it first"),
-        Err(TryLockError::Error(error)) => return Err(error).context("cannot lock its database"),
+        Ok(()) => Ok(database),
+        Err(TryLockError::WouldBlock) => bail!("etcd is still running: stop it first"),
+        Err(TryLockError::Error(error)) => Err(error).context("cannot lock etcd's database"),
     }
-    if !path.join("member/wal").exists() {
+}
+
+fn convert(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyhow::Result<MemberFile> {
+    let (file, default_wal_dir) = (root.join(DATABASE), root.join(WAL_DIR));
+    let mut wal_dirs = wal_dir.into_iter().chain([default_wal_dir.as_path()]);
+    let Some(wal_dir) = wal_dirs.find(|dir| etcd_wal::exists(dir)) else {
         bail!(
-            "its log is elsewhere, so it is unknown whether the database is whole; if that etcd was stopped in \
-             good order, run\n  pontoon snapshot restore {} --skip-hash-check --name {name} --data-dir NEW",
+            "etcd's WAL was not found: set --wal-dir as it was for etcd, or start a new cluster from the database alone \
+             with\n  pontoon snapshot restore {} --skip-hash-check --name {name} --data-dir NEW",
             file.display()
         );
-    }
-    let restore = Restore {
-        file,
-        skip_hash_check: true,
-        data_dir: path.to_path_buf(),
-        name: name.to_string(),
-        initial_cluster: String::new(),
-        token: String::new(),
-        bump_revision: 0,
-        mark_compacted: false,
     };
-    let summary = restore.run_in_place()?;
+    let database = Backup::open(&file, true).with_context(|| file.display().to_string())?;
+    let wal = EtcdWal::read(wal_dir, database.consistent_index()?)?;
+    wal.check_applied()?;
+    let members = etcd_members::read(&root.join(SNAP_DIR), &wal)?;
+    let Some(me) = members.get(&wal.member_id) else {
+        bail!(
+            "member {:x} is not in etcd's member list: it was removed, or it never caught up; to add it to the new \
+             cluster, remove {} and start it with --join",
+            wal.member_id,
+            root.join("member").display()
+        );
+    };
+    let summary = RestoreSummary::of(&database)?;
+    let mut member = MemberFile::new(name, None);
+    if !me.is_learner {
+        // Members with empty directories see this hash, and so don't bootstrap a cluster without the data.
+        member.restored = Some(RestoreOrigin {
+            hash: write_state(&database, summary, own)?,
+            initial_cluster: String::new(),
+            token: String::new(),
+        });
+    }
     tracing::info!(
+        etcd_member_id = %Hex(wal.member_id),
+        is_learner = me.is_learner,
+        members = members.len(),
+        index = wal.last.index,
         revision = summary.revision,
-        versions = summary.versions,
-        "took over the data of an etcd; its own files stay in member/ and are not needed any more"
+        "took over etcd's data"
     );
+    member.takeover = Some(Takeover {
+        cluster_id: Hex(wal.cluster_id),
+        member_id: Hex(wal.member_id),
+        term: wal.last.term,
+        index: wal.last.index,
+        revision: summary.revision,
+        digest: Hex(database.digest()?),
+        peer_urls_setting: None,
+        members: members
+            .into_iter()
+            .map(|(id, member)| (Hex(id), member))
+            .collect(),
+    });
+    Ok(member)
+}
+
+/// Replaces the `--initial-*` settings with what etcd stored.
+///
+/// etcd ignores those settings once it has data, so they are often out of date: kubeadm's first member names only itself,
+/// later members have the state `existing`, and `member update` changes a peer URL without them. Pontoon publishes
+/// `--initial-advertise-peer-urls` at every start, so etcd's URLs replace that setting until the operator changes it.
+pub fn override_settings(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
+    let mut member = data_dir.member();
+    let has_cluster = member.has_cluster();
+    let Some(etcd) = &mut member.takeover else {
+        return Ok(());
+    };
+    let me = etcd.members.get(&etcd.member_id);
+    let me = me.context("member.toml is damaged: [takeover] lacks this member")?;
+    let is_first_start = etcd.peer_urls_setting.is_none();
+    let urls = &mut config.initial_advertise_peer_urls;
+    if etcd.peer_urls_setting.get_or_insert_with(|| urls.clone()) == urls && me.peer_urls != *urls {
+        tracing::warn!(
+            setting = urls.join(","),
+            stored = me.peer_urls.join(","),
+            "ignored --initial-advertise-peer-urls, which differs from the URLs that etcd stored"
+        );
+        urls.clone_from(&me.peer_urls);
+    }
+    if !has_cluster {
+        let members = etcd.members.iter();
+        config.initial_cluster = members
+            .map(|(id, member)| (id.to_string(), member.peer_urls.clone()))
+            .collect();
+        config.initial_cluster_existing = me.is_learner;
+        config.discovery = None;
+        config.join.clear();
+    }
+    if is_first_start {
+        member
+            .write(&data_dir.path)
+            .with_context(|| cannot_write(&data_dir.root))?;
+    }
     Ok(())
 }

@@ -8,12 +8,10 @@ use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
 use super::durable_fs::{cannot_write, sync_dir};
+use super::etcd_takeover::Takeover;
 
 /// Format of the whole directory. A member refuses a newer one.
 const FORMAT: u32 = 1;
-
-/// The name of a member that was given none.
-const DEFAULT_NAME: &str = "default";
 
 /// The content of `member.toml`. Ids are hexadecimal, as etcdctl prints them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -34,6 +32,9 @@ pub(super) struct MemberFile {
     /// Set if the member was restored from a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestoreOrigin>,
+    /// Set if the member took over etcd's data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub takeover: Option<Takeover>,
 }
 
 /// How far this member has been made a cluster of its own (see `force_new_cluster`).
@@ -72,16 +73,14 @@ impl MemberFile {
             recovery: Recovery::None,
             has_log: false,
             restored,
+            takeover: None,
         }
     }
 
     /// Writes the file of a new member.
     pub fn create(dir: &Path, name: &str) -> anyhow::Result<MemberFile> {
         if dir.join("wal").exists() {
-            bail!(
-                "--data-dir {} holds a log but no member.toml: restore that file, or start with an empty directory",
-                dir.display()
-            );
+            bail!(log_without_member(dir));
         }
         let member = MemberFile::new(name, None);
         member.write(dir).with_context(|| cannot_write(dir))?;
@@ -92,26 +91,20 @@ impl MemberFile {
         file(dir).exists()
     }
 
-    /// Reads the file, which must be that of the member `name`.
+    /// Reads the file and stores `name` in it. As in etcd, the id identifies a member, and its name may change.
     pub fn read_for(dir: &Path, name: &str) -> anyhow::Result<MemberFile> {
         let mut member = MemberFile::read(dir)?;
-        if member.name != name && member.is_nameless() {
-            member.name = name.to_string();
-            member.write(dir).with_context(|| cannot_write(dir))?;
-        }
         if member.name != name {
-            bail!(
-                "--data-dir {} belongs to member {:?}, but --name is {name:?}: use that member's own directory",
-                dir.display(),
-                member.name
-            );
+            let old = std::mem::replace(&mut member.name, name.to_string());
+            member.write(dir).with_context(|| cannot_write(dir))?;
+            tracing::warn!(old, new = name, "renamed the member in --data-dir");
         }
         Ok(member)
     }
 
-    /// Restored without a name, and not yet in a cluster: it takes the name that it is started with.
-    fn is_nameless(&self) -> bool {
-        self.name == DEFAULT_NAME && self.restored.is_some() && self.cluster_id == "0" && !self.has_log
+    /// A member without a cluster has neither voted nor accepted a write.
+    pub fn has_cluster(&self) -> bool {
+        self.cluster_id != "0"
     }
 
     pub fn read(dir: &Path) -> anyhow::Result<MemberFile> {
@@ -143,6 +136,13 @@ impl MemberFile {
         std::fs::rename(&temporary, file(dir))?;
         sync_dir(dir)
     }
+}
+
+pub(super) fn log_without_member(dir: &Path) -> String {
+    format!(
+        "--data-dir {} holds a log but no member.toml: restore that file, or start with an empty directory",
+        dir.display()
+    )
 }
 
 fn file(dir: &Path) -> PathBuf {

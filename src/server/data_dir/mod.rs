@@ -1,5 +1,7 @@
 //! The data directory: which member it belongs to, in which format, and how the last run left it.
 //!
+//! The member's own files are in one directory, which [`layout`] finds:
+//!
 //! ```text
 //! member.toml         format, member id, name, cluster id (0 without a cluster), whether there is a log, whether the
 //!                     cluster removed the member, whether it was made a cluster of its own
@@ -7,33 +9,38 @@
 //! running             present while the member runs, and after it stopped without closing (see `running_marker`)
 //! restored.snapshot   state restored from a backup, until its cluster exists; `restoring` while it is being written
 //! spool/              backups being sent to clients
-//! wal/                the log; with `--wal-dir` a link to that
+//! wal/                the log; with `--wal-dir` a link to that (see `wal_dir`)
 //! snapshots/          snapshot files
-//! state/<n>/          the applied state
+//! state/<n>/          the applied state; may be a link (see `top_level`)
 //! ```
 //!
 //! [`DataDir`] is the opened and locked directory. [`member_file`] reads and writes `member.toml`, [`running_marker`]
 //! decides whether the applied state survived, [`durable_fs`] makes directories durable. [`restore`] fills a new
-//! directory from a backup, [`etcd_takeover`] that of an etcd from its database, and [`force_new_cluster`] makes an
-//! existing one a cluster of its own.
+//! directory from a backup, [`etcd_takeover`] from etcd's files, [`etcd_fence`] keeps etcd from starting afterwards, and
+//! [`force_new_cluster`] makes an existing member a cluster of its own.
 
 mod durable_fs;
+mod etcd_fence;
 pub mod etcd_takeover;
 pub mod force_new_cluster;
+mod layout;
 mod member_file;
 pub mod restore;
 mod running_marker;
 #[cfg(test)]
 mod tests;
+mod top_level;
+mod wal_dir;
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, bail};
 
-use self::durable_fs::{cannot_write, create_dir_durably, lock, make_private, remove_dir, sync_dir};
+use self::durable_fs::{DirLock, cannot_write, create_dir_durably, make_private, remove_dir, sync_dir};
+use self::etcd_fence::EtcdFence;
+use self::etcd_takeover::Takeover;
 use self::member_file::{MemberFile, parse_id};
 pub use self::member_file::{Recovery, RestoreOrigin, random_id};
 use crate::journal::PreviousExit;
@@ -45,52 +52,71 @@ const RESTORED_SNAPSHOT: &str = "restored.snapshot";
 
 /// An opened and locked data directory.
 pub struct DataDir {
+    /// `--data-dir`.
+    root: PathBuf,
+    /// The directory of the member's own files.
     path: PathBuf,
+    fence: Arc<EtcdFence>,
     member: Arc<Mutex<MemberFile>>,
     trust_state: bool,
     previous_exit: PreviousExit,
     /// Released when the process ends, however it ends.
-    _lock: File,
+    _lock: DirLock,
 }
 
 impl DataDir {
-    /// Opens the directory of the member `name`. Creates it, with a new random member id, if there is none.
-    pub fn open(path: &Path, name: &str) -> anyhow::Result<DataDir> {
-        create_dir_durably(path).with_context(|| {
+    /// Opens `--data-dir` for the member `name`. If it has no member yet, this takes over etcd's data, or else creates a
+    /// member with a random id.
+    pub fn open(root: &Path, name: &str, wal_dir: Option<&Path>) -> anyhow::Result<DataDir> {
+        create_dir_durably(root).with_context(|| {
             format!(
                 "cannot create --data-dir {}: check the path and its permissions",
-                path.display()
+                root.display()
             )
         })?;
-        // A takeover that was broken off begins anew.
-        if path.join(RESTORE_MARKER).exists() && !etcd_takeover::is_pending(path) {
+        let mut lock = DirLock::acquire(root)?;
+        let path = layout::prepare(root)?;
+        lock.add_lock_file(&path)?;
+        if path.join(RESTORE_MARKER).exists() {
             bail!(
                 "--data-dir {} is not complete: a restore into it was broken off; empty it and restore again",
-                path.display()
+                root.display()
             );
         }
-        let lock = lock(path)?;
-        if let Err(error) = make_private(path) {
+        if let Err(error) = make_private(root).and_then(|()| make_private(&path)) {
             tracing::warn!(%error, "other users of this machine may be able to read --data-dir");
         }
-        if etcd_takeover::is_pending(path) {
-            etcd_takeover::run(path, name)?;
-        }
-        let is_new = !MemberFile::exists(path);
-        let member = match is_new {
-            true => MemberFile::create(path, name)?,
-            false => MemberFile::read_for(path, name)?,
+        let fence = if etcd_fence::has_etcd_data(root) {
+            etcd_takeover::run(root, &path, name, wal_dir)?
+        } else {
+            EtcdFence::new(root, &path, None)
         };
-        let (previous_exit, trust_state) = match is_new {
-            true => (PreviousExit::First, true),
-            false => running_marker::last_run(path),
+        let is_new = !MemberFile::exists(&path);
+        let member = if is_new {
+            MemberFile::create(&path, name)?
+        } else {
+            MemberFile::read_for(&path, name)?
+        };
+        if member.has_cluster() {
+            fence.raise().with_context(|| cannot_write(root))?;
+        }
+        if let Some(dir) = wal_dir {
+            wal_dir::link(root, &path, dir)?;
+        }
+        top_level::update(root, &path, &member).with_context(|| cannot_write(root))?;
+        let (previous_exit, trust_state) = if is_new {
+            (PreviousExit::First, true)
+        } else {
+            running_marker::last_run(&path)
         };
         if trust_state {
             // Before the state is read or written to, so that a crash from here on is noticed.
-            running_marker::write_opening(path).with_context(|| cannot_write(path))?;
+            running_marker::write_opening(&path).with_context(|| cannot_write(root))?;
         }
         Ok(DataDir {
-            path: path.to_path_buf(),
+            root: root.to_path_buf(),
+            path,
+            fence: Arc::new(fence),
             member: Arc::new(Mutex::new(member)),
             trust_state,
             previous_exit,
@@ -98,58 +124,18 @@ impl DataDir {
         })
     }
 
-    /// Has the log in a directory of its own, `--wal-dir`, which may be on another disk. A link leads there, so that later
-    /// starts find it with or without the setting.
-    pub fn place_log(&self, dir: &Path) -> anyhow::Result<()> {
-        let link = self.path.join("wal");
-        let context = || format!("--wal-dir {}", dir.display());
-        if !link.exists() {
-            if let Ok(missing) = std::fs::read_link(&link) {
-                bail!(
-                    "the log's directory {} is missing: is its disk mounted?",
-                    missing.display()
-                );
-            }
-            create_dir_durably(dir).with_context(context)?;
-            let is_log =
-                |entry: std::fs::DirEntry| entry.path().extension().is_some_and(|ending| ending == "wal");
-            anyhow::ensure!(
-                !std::fs::read_dir(dir)
-                    .with_context(context)?
-                    .flatten()
-                    .any(is_log),
-                "{}: it has the log of another member: a new one needs a directory of its own",
-                context()
-            );
-            let dir = dir.canonicalize().with_context(context)?;
-            std::os::unix::fs::symlink(dir, &link).with_context(|| cannot_write(&self.path))?;
-            return sync_dir(&self.path).with_context(|| cannot_write(&self.path));
-        }
-        let present = link.canonicalize().with_context(context)?;
-        anyhow::ensure!(
-            dir.canonicalize().is_ok_and(|dir| dir == present),
-            "{0}: this member's log is in {1}; to move it, while the member is stopped:\n  mv {1} {2} && ln -sfn {2} {3}",
-            context(),
-            present.display(),
-            dir.display(),
-            link.display()
-        );
-        Ok(())
-    }
-
     /// Opens the directory of a member that does not run, whatever its name, without changing it.
-    pub fn open_offline(path: &Path) -> anyhow::Result<DataDir> {
-        anyhow::ensure!(
-            MemberFile::exists(path),
-            "--data-dir {} holds no member: there is no member.toml",
-            path.display()
-        );
-        let lock = lock(path)?;
+    pub fn open_offline(root: &Path) -> anyhow::Result<DataDir> {
+        let path = layout::find(root)?;
+        let mut lock = DirLock::acquire(root)?;
+        lock.add_lock_file(&path)?;
         Ok(DataDir {
-            path: path.to_path_buf(),
-            member: Arc::new(Mutex::new(MemberFile::read(path)?)),
-            trust_state: running_marker::last_run(path).1,
+            root: root.to_path_buf(),
+            fence: Arc::new(EtcdFence::new(root, &path, None)),
+            member: Arc::new(Mutex::new(MemberFile::read(&path)?)),
+            trust_state: running_marker::last_run(&path).1,
             previous_exit: PreviousExit::Clean,
+            path,
             _lock: lock,
         })
     }
@@ -178,15 +164,21 @@ impl DataDir {
         self.previous_exit
     }
 
-    /// A file or directory inside.
+    /// The directory of the member's own files.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// One of the member's own files or directories.
     pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
     /// Returns the function that makes the cluster's id durable, for [`Identity`](crate::raft::identity::Identity).
     pub fn persist_cluster_id(&self) -> impl Fn(u64) -> io::Result<()> + Send + Sync + use<> {
-        let (path, member) = (self.path.clone(), self.member.clone());
+        let (path, member, fence) = (self.path.clone(), self.member.clone(), self.fence.clone());
         move |cluster_id| {
+            fence.raise()?;
             let mut member = member.lock().unwrap_or_else(PoisonError::into_inner);
             member.cluster_id = format!("{cluster_id:x}");
             member.write(&path)
@@ -199,6 +191,7 @@ impl DataDir {
         let mut member = self.member();
         let new_id = format!("{member_id:x}");
         let mut assign = || {
+            self.fence.raise()?;
             if member.member_id != new_id {
                 for dir in ["wal", "snapshots", "state"] {
                     remove_dir(&self.path.join(dir))?;
@@ -241,6 +234,11 @@ impl DataDir {
     /// What this member was restored from.
     pub fn restore_origin(&self) -> Option<RestoreOrigin> {
         self.member().restored.clone()
+    }
+
+    /// The etcd member whose data this member took over.
+    pub fn takeover(&self) -> Option<Takeover> {
+        self.member().takeover.clone()
     }
 
     /// The restored state, until a cluster has started with it.
@@ -290,6 +288,7 @@ impl DataDir {
     /// Records that everything was closed and is on disk.
     pub fn mark_clean(&self) -> io::Result<()> {
         running_marker::remove(&self.path)?;
-        sync_dir(&self.path)
+        sync_dir(&self.path)?;
+        top_level::remove_dangling_links(&self.root)
     }
 }

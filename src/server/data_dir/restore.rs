@@ -4,17 +4,24 @@
 //! the hash of its content, by which the members see that they have restored the same. While the directory is being
 //! written it has a marker file, with which no member starts.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
+use bytes::Bytes;
 
-use super::durable_fs::{create_private_dir, sync_dir};
+use super::durable_fs::{DirLock, create_dir_durably, sync_dir};
+use super::etcd_fence::EtcdFence;
 use super::member_file::{MemberFile, RestoreOrigin};
-use super::{RESTORE_MARKER, RESTORED_SNAPSHOT};
-use crate::backup::{Backup, etcd_wal};
+use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, layout, top_level, wal_dir};
+use crate::backup::Backup;
+use crate::backup::etcd_wal::{self, EtcdWal};
 use crate::raft::bootstrap_from_backup;
 use crate::state::snapshot_records;
 use crate::storage::fs::RealFs;
+
+/// What a file system or `--auto-tls` leaves in a data directory that has no member.
+const LEFTOVERS: [&str; 3] = ["lost+found", "fixtures", "tls"];
 
 /// What to restore, and for which member.
 #[derive(Debug, Clone)]
@@ -23,8 +30,10 @@ pub struct Restore {
     pub file: PathBuf,
     /// `--skip-hash-check`.
     pub skip_hash_check: bool,
-    /// The directory to create; it may exist if it is empty.
+    /// The directory to create; it may exist if it is empty, or if only `member/` was removed.
     pub data_dir: PathBuf,
+    /// `--wal-dir`.
+    pub wal_dir: Option<PathBuf>,
     /// The member's name.
     pub name: String,
     /// The new cluster, sorted, as text. Compared with `--initial-cluster` when the member starts, unless it is empty.
@@ -51,71 +60,93 @@ pub struct RestoreSummary {
 impl Restore {
     /// Restores the backup. If it is interrupted, the directory must be emptied before it can be used.
     pub fn run(&self) -> anyhow::Result<RestoreSummary> {
-        self.restore(begin)
-    }
-
-    /// The same into a directory that may have other files.
-    pub(super) fn run_in_place(&self) -> anyhow::Result<RestoreSummary> {
-        self.restore(write_marker)
-    }
-
-    fn restore(&self, begin: fn(&Path) -> anyhow::Result<PathBuf>) -> anyhow::Result<RestoreSummary> {
-        let path = || format!("{}", self.file.display());
-        let backup = Backup::open(&self.file, self.skip_hash_check).with_context(path)?;
-        if let Some(log) = etcd_wal::beside(&self.file) {
-            let missing = etcd_wal::writes_after(&log, backup.consistent_index().with_context(path)?)?;
-            ensure!(
-                missing == 0,
-                "the log of that etcd has {missing} writes that its database lacks, or does not account for: start it \
-                 once more, put any key, stop it in good order, and try again"
-            );
+        let file = || self.file.display().to_string();
+        let backup = Backup::open(&self.file, self.skip_hash_check).with_context(file)?;
+        if let Some(wal) = etcd_wal::beside(&self.file) {
+            EtcdWal::read(&wal, backup.consistent_index().with_context(file)?)?.check_applied()?;
         }
-        let (revision, versions) = backup.revision().with_context(path)?;
-        let compacted = backup.compacted().with_context(path)?;
-        let unversioned = backup.unversioned_records().with_context(path)?;
-        let revision = revision
-            .checked_add(self.bump_revision)
+        let mut summary = RestoreSummary::of(&backup).with_context(file)?;
+        summary.revision = (summary.revision.checked_add(self.bump_revision))
             .context("--bump-revision: the revision would be too large")?;
-        let compacted = if self.mark_compacted { revision } else { compacted };
-        let marker = begin(&self.data_dir)?;
+        if self.mark_compacted {
+            summary.compacted = summary.revision;
+        }
+
+        let root = &self.data_dir;
+        create_dir_durably(root).with_context(|| format!("cannot use --data-dir {}", root.display()))?;
+        let _lock = self.lock_empty_dir()?;
+        let dir = layout::prepare(root)?;
+        if let Some(wal) = &self.wal_dir {
+            wal_dir::link(root, &dir, wal)?;
+        }
         let write = || -> anyhow::Result<()> {
-            let records = snapshot_records(revision, compacted, unversioned, backup.versions()?);
-            let snapshot = self.data_dir.join(RESTORED_SNAPSHOT);
+            let marker = dir.join(RESTORE_MARKER);
+            std::fs::write(&marker, "")?;
+            sync_dir(&dir)?;
+            // etcd would start here with an empty store.
+            EtcdFence::new(root, &dir, None).raise()?;
             let origin = RestoreOrigin {
-                hash: bootstrap_from_backup::write_initial_state(&RealFs, &snapshot, records)?,
+                hash: write_state(&backup, summary, &dir)?,
                 initial_cluster: self.initial_cluster.clone(),
                 token: self.token.clone(),
             };
-            MemberFile::new(&self.name, Some(origin)).write(&self.data_dir)?;
+            MemberFile::new(&self.name, Some(origin)).write(&dir)?;
             std::fs::remove_file(&marker)?;
-            Ok(sync_dir(&self.data_dir)?)
+            Ok(sync_dir(&dir)?)
         };
-        write().with_context(|| format!("cannot restore into {}", self.data_dir.display()))?;
+        write().with_context(|| format!("cannot restore into {}", root.display()))?;
+        Ok(summary)
+    }
+
+    fn lock_empty_dir(&self) -> anyhow::Result<DirLock> {
+        let root = &self.data_dir;
+        let cannot = || format!("cannot use --data-dir {}", root.display());
+        for entry in std::fs::read_dir(root).with_context(cannot)? {
+            let entry = entry.with_context(cannot)?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let is_empty = std::fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_none());
+            ensure!(
+                is_empty || LEFTOVERS.contains(&name.as_str()) || top_level::owns(root, &name),
+                "--data-dir {} is not empty: it contains {name}; a restore creates a new member, so move the old files \
+                 away or choose another directory",
+                root.display()
+            );
+        }
+        DirLock::acquire(root)
+    }
+}
+
+impl RestoreSummary {
+    /// Reads all versions of the backup, so it also checks them.
+    pub(super) fn of(backup: &Backup) -> io::Result<RestoreSummary> {
+        let (revision, versions) = backup.revision()?;
         Ok(RestoreSummary {
             revision,
-            compacted,
+            compacted: backup.compacted()?,
             versions,
         })
     }
 }
 
-/// Creates the directory, which must be empty, and the marker that it is not complete. Returns the marker.
-fn begin(dir: &Path) -> anyhow::Result<PathBuf> {
-    let cannot = || format!("cannot use --data-dir {}", dir.display());
-    create_private_dir(dir).with_context(cannot)?;
-    if std::fs::read_dir(dir).with_context(cannot)?.next().is_some() {
-        bail!(
-            "--data-dir {} is not empty: a restore makes a new member, give it a directory of its own",
-            dir.display()
-        );
-    }
-    write_marker(dir)
+/// Writes the state of a backup into `dir`, durably, and returns its hash.
+pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) -> io::Result<String> {
+    bootstrap_from_backup::write_initial_state(
+        &RealFs,
+        &dir.join(RESTORED_SNAPSHOT),
+        records(backup, summary)?,
+    )
 }
 
-fn write_marker(dir: &Path) -> anyhow::Result<PathBuf> {
-    let cannot = || format!("cannot use --data-dir {}", dir.display());
-    let marker = dir.join(RESTORE_MARKER);
-    std::fs::write(&marker, "").with_context(cannot)?;
-    sync_dir(dir).with_context(cannot)?;
-    Ok(marker)
+/// The hash that a restore of the backup would have.
+pub(super) fn hash_state(backup: &Backup) -> io::Result<String> {
+    bootstrap_from_backup::hash_initial_state(records(backup, RestoreSummary::of(backup)?)?)
+}
+
+fn records(backup: &Backup, summary: RestoreSummary) -> io::Result<impl Iterator<Item = io::Result<Bytes>>> {
+    Ok(snapshot_records(
+        summary.revision,
+        summary.compacted,
+        backup.unversioned_records()?,
+        backup.versions()?,
+    ))
 }

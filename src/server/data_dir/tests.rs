@@ -3,15 +3,19 @@
 use super::running_marker::last_run;
 use super::*;
 
+fn open(root: &Path, name: &str) -> anyhow::Result<DataDir> {
+    DataDir::open(root, name, None)
+}
+
 #[test]
 fn a_state_that_ended_the_process_as_it_was_opened_is_not_trusted_again() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    drop(DataDir::open(dir.path(), "n1").expect("made"));
-    let again = DataDir::open(dir.path(), "n1").expect("opened");
+    drop(open(dir.path(), "n1").expect("made"));
+    let again = open(dir.path(), "n1").expect("opened");
     assert!(again.previous_exit() == PreviousExit::Killed && !again.trust_state());
     again.mark_opened().expect("written");
     drop(again);
-    assert!(DataDir::open(dir.path(), "n1").expect("opened").trust_state());
+    assert!(open(dir.path(), "n1").expect("opened").trust_state());
 }
 
 fn refusal(result: anyhow::Result<DataDir>) -> String {
@@ -21,14 +25,14 @@ fn refusal(result: anyhow::Result<DataDir>) -> String {
 #[test]
 fn ids_are_kept_and_one_process_uses_the_directory_at_a_time() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let first = DataDir::open(dir.path(), "n1").expect("made");
+    let first = open(dir.path(), "n1").expect("made");
     let id = first.member_id().expect("an id");
     assert!(first.previous_exit() == PreviousExit::First && first.trust_state());
-    assert!(refusal(DataDir::open(dir.path(), "n1")).contains("in use by another process"));
+    assert!(refusal(open(dir.path(), "n1")).contains("in use by another process"));
     first.persist_cluster_id()(77).expect("written");
     drop(first);
-    assert!(refusal(DataDir::open(dir.path(), "n2")).contains("belongs to member \"n1\""));
-    let again = DataDir::open(dir.path(), "n1").expect("opened");
+    let again = open(dir.path(), "n2").expect("opened");
+    assert_eq!(again.name(), "n2");
     assert_eq!(
         (
             again.member_id().expect("an id"),
@@ -41,8 +45,8 @@ fn ids_are_kept_and_one_process_uses_the_directory_at_a_time() {
 #[test]
 fn a_member_keeps_the_id_that_it_joined_under_and_stays_removed() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let first = DataDir::open(dir.path(), "n1").expect("made");
-    std::fs::create_dir(dir.path().join("wal")).expect("made");
+    let first = open(dir.path(), "n1").expect("made");
+    std::fs::create_dir(first.join("wal")).expect("made");
     first.mark_opened().expect("written");
     assert!(first.has_log());
     first.assign_member_id(5, 77).expect("written");
@@ -50,7 +54,7 @@ fn a_member_keeps_the_id_that_it_joined_under_and_stays_removed() {
     assert!(!first.is_removed());
     first.mark_removed().expect("written");
     drop(first);
-    let again = DataDir::open(dir.path(), "n1").expect("opened");
+    let again = open(dir.path(), "n1").expect("opened");
     assert_eq!(
         (
             again.member_id().expect("an id"),
@@ -67,81 +71,126 @@ fn an_invalidated_state_is_not_trusted_and_the_directory_is_private() {
 
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("n1");
-    let first = DataDir::open(&path, "n1").expect("made");
+    let first = open(&path, "n1").expect("made");
     let mode = std::fs::metadata(&path).expect("there").permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
     first.mark_opened().expect("written");
     drop(first);
-    let killed = DataDir::open(&path, "n1").expect("opened");
+    let killed = open(&path, "n1").expect("opened");
     assert!(killed.trust_state());
     killed.invalidate_state();
     drop(killed);
-    assert!(!DataDir::open(&path, "n1").expect("opened").trust_state());
+    assert!(!open(&path, "n1").expect("opened").trust_state());
 }
 
 #[test]
 fn a_newer_format_is_refused() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    drop(DataDir::open(dir.path(), "n1").expect("made"));
+    drop(open(dir.path(), "n1").expect("made"));
     let file = dir.path().join("member.toml");
     let text = std::fs::read_to_string(&file)
         .expect("there")
         .replace("format = 1", "format = 9");
     std::fs::write(&file, text).expect("written");
-    assert!(refusal(DataDir::open(dir.path(), "n1")).contains("has format 9"));
+    assert!(refusal(open(dir.path(), "n1")).contains("has format 9"));
 }
 
 #[test]
 fn the_state_is_trusted_after_a_clean_stop_or_a_kill_but_not_after_a_reboot() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let first = DataDir::open(dir.path(), "n1").expect("made");
+    let first = open(dir.path(), "n1").expect("made");
     first.mark_opened().expect("written");
     drop(first); // killed: `running` stays
-    let killed = DataDir::open(dir.path(), "n1").expect("opened");
+    let killed = open(dir.path(), "n1").expect("opened");
     assert!(killed.trust_state());
     killed.mark_clean().expect("removed");
     drop(killed);
-    assert!(last_run(dir.path()) == (PreviousExit::Clean, true));
+    assert!(last_run(&dir.path().join(layout::OWN_DIR)) == (PreviousExit::Clean, true));
     std::fs::write(dir.path().join("running"), "another boot").expect("written");
     // A start that ends before the state is rebuilt does not hide the loss.
     for _ in 0..2 {
-        assert!(!DataDir::open(dir.path(), "n1").expect("opened").trust_state());
+        assert!(!open(dir.path(), "n1").expect("opened").trust_state());
     }
-    let rebuilt = DataDir::open(dir.path(), "n1").expect("opened");
+    let rebuilt = open(dir.path(), "n1").expect("opened");
     rebuilt.mark_opened().expect("written");
     drop(rebuilt);
-    assert!(DataDir::open(dir.path(), "n1").expect("opened").trust_state());
+    assert!(open(dir.path(), "n1").expect("opened").trust_state());
 }
 
 #[test]
-fn the_log_has_a_disk_of_its_own() {
-    let (dir, disk) = (
-        tempfile::tempdir().expect("made"),
-        tempfile::tempdir().expect("made"),
-    );
+fn wal_dir_holds_the_log_of_one_member() {
+    let [dir, other, disk] = [(); 3].map(|()| tempfile::tempdir().expect("made"));
     // As mkfs makes it.
     std::fs::create_dir(disk.path().join("lost+found")).expect("made");
-    let member = DataDir::open(dir.path(), "n1").expect("made");
-    member.place_log(disk.path()).expect("placed");
+    drop(DataDir::open(dir.path(), "n1", Some(disk.path())).expect("made"));
     let segment = dir.path().join("wal/0000000000000001.wal");
     std::fs::write(&segment, "").expect("written");
     assert!(disk.path().join("0000000000000001.wal").exists());
-    member.place_log(disk.path()).expect("it is there already");
-    assert!(member.place_log(dir.path()).is_err());
+    assert!(refusal(DataDir::open(dir.path(), "n1", Some(other.path()))).contains("this member's log is in"));
 
     // The log goes with the old id, and its place stays.
+    let member = DataDir::open(dir.path(), "n1", Some(disk.path())).expect("opened");
     member.assign_member_id(5, 77).expect("written");
     assert!(!segment.exists() && disk.path().join("lost+found").exists());
     std::fs::write(&segment, "").expect("written");
-    drop(member);
-    let other = tempfile::tempdir().expect("made");
-    let refused = DataDir::open(other.path(), "n2")
-        .expect("made")
-        .place_log(disk.path());
-    assert!(
-        refused
-            .expect_err("refused")
-            .to_string()
-            .contains("the log of another member")
+    let refused = refusal(DataDir::open(other.path(), "n2", Some(disk.path())));
+    assert!(refused.contains("the log of another member"), "{refused}");
+}
+
+#[test]
+fn wal_dir_inside_the_data_directory_moves_with_it() {
+    for inside in ["wal", "member/wal", "member/pontoon/wal", "logs/raft"] {
+        let dir = tempfile::tempdir().expect("made");
+        let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+        let member = DataDir::open(&old, "n1", Some(&old.join(inside))).expect(inside);
+        std::fs::write(member.join("wal/0000000000000001.wal"), "").expect("written");
+        drop(member);
+        std::fs::rename(&old, &new).expect("moved");
+        let member = DataDir::open(&new, "n1", Some(&new.join(inside))).expect(inside);
+        assert!(wal_dir::has_log(&member.join("wal")) && wal_dir::has_log(&new.join(inside)));
+    }
+    let dir = tempfile::tempdir().expect("made");
+    assert!(refusal(DataDir::open(dir.path(), "n1", Some(dir.path()))).contains("choose a subdirectory"));
+}
+
+#[test]
+fn top_level_state_is_kept_only_for_the_member_directory_that_wrote_it() {
+    let dir = tempfile::tempdir().expect("made");
+    let [root, other] = ["root", "other"].map(|name| dir.path().join(name));
+    let has_state = |root: &Path| {
+        let member = open(root, "n1").expect("opened");
+        let existed = root.join("state/1").exists();
+        std::fs::create_dir_all(member.join("state/1")).expect("made");
+        existed
+    };
+    assert_eq!(
+        [&root, &root, &other].map(|root| has_state(root)),
+        [false, true, false]
     );
+    assert!(!root.join("state").is_symlink());
+    std::fs::remove_dir_all(root.join("member")).expect("removed");
+    std::fs::rename(other.join("member"), root.join("member")).expect("moved");
+    assert_eq!(
+        [&root, &root, &other].map(|root| has_state(root)),
+        [false, true, false]
+    );
+    open(&root, "n1")
+        .expect("opened")
+        .assign_member_id(5, 77)
+        .expect("written");
+    assert!(!has_state(&root));
+}
+
+/// Pontoon 0.1.0 writes `member.toml` by a rename, which replaces the link.
+#[test]
+fn member_file_written_after_a_downgrade_is_used() {
+    let dir = tempfile::tempdir().expect("made");
+    let first = open(dir.path(), "n1").expect("made");
+    std::fs::create_dir(first.join("snapshots")).expect("made");
+    drop(first);
+    let mut member = MemberFile::read(dir.path()).expect("read through the link");
+    member.removed = true;
+    member.write(dir.path()).expect("written");
+    let again = open(dir.path(), "n1").expect("opened");
+    assert!(again.is_removed() && again.path().ends_with(layout::OWN_DIR));
 }

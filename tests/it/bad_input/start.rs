@@ -96,7 +96,7 @@ impl<'a> Lone<'a> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_directory_belongs_to_one_member_and_one_process() {
+async fn a_data_directory_belongs_to_one_process() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     let data_dir = cluster.members[0].data_dir();
@@ -104,9 +104,6 @@ async fn a_data_directory_belongs_to_one_member_and_one_process() {
         .must_refuse(&["in use by another process"])
         .await;
     cluster.kill(0);
-    Lone::new("n2", &data_dir)
-        .must_refuse(&["belongs to member \"n1\"", "--name is \"n2\""])
-        .await;
     cluster.restart(0).await;
     is_unharmed(&mut cluster).await;
 }

@@ -1,0 +1,84 @@
+//! Keeps etcd from starting on a data directory that Pontoon uses.
+//!
+//! If an upgrade tool puts etcd's image back, etcd would serve the data from the day of the takeover, or an empty store.
+//! Every version of etcd exits if `member/snap` is not a directory. So a member replaces that directory with a file, and
+//! keeps it as `member/snap.etcd`. It does so before it stores a cluster id, and thus before it can vote or accept a
+//! write. Until then etcd can still be started.
+//!
+//! The fence also ensures that the same data is never taken over twice, whatever happens to the member's own files.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+
+use super::durable_fs::{ignore_missing, sync_dir};
+use crate::backup::etcd_wal;
+
+// Relative to `--data-dir`.
+pub(super) const SNAP_DIR: &str = "member/snap";
+pub(super) const DATABASE: &str = "member/snap/db";
+pub(super) const WAL_DIR: &str = "member/wal";
+const KEPT_SNAP_DIR: &str = "member/snap.etcd";
+
+const NOTICE: &str = "This file keeps etcd from starting: the member's current data is in Pontoon's format.\n\
+                      To go back to etcd, see \"Back to etcd\" in Pontoon's docs/operating/from-etcd.md.\n";
+
+/// The fence of an open data directory.
+pub(super) struct EtcdFence {
+    /// None for a directory of Pontoon 0.1.0, which is not in `member/`.
+    root: Option<PathBuf>,
+    /// etcd's database, locked from the takeover until the fence is up, so that etcd can't change it in between.
+    database: Mutex<Option<File>>,
+}
+
+impl EtcdFence {
+    pub fn new(root: &Path, own: &Path, database: Option<File>) -> EtcdFence {
+        EtcdFence {
+            root: (root != own).then(|| root.to_path_buf()),
+            database: Mutex::new(database),
+        }
+    }
+
+    /// Durable when it returns.
+    pub fn raise(&self) -> io::Result<()> {
+        let mut database = self.database.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(root) = &self.root {
+            raise(root)?;
+        }
+        *database = None;
+        Ok(())
+    }
+}
+
+/// Whether `--data-dir` has data of etcd that is not behind the fence.
+pub(super) fn has_etcd_data(root: &Path) -> bool {
+    match std::fs::read_dir(root.join(SNAP_DIR)) {
+        Ok(mut files) => files.next().is_some(),
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => false,
+        // A WAL without its database must not pass for an empty directory.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let is_used = root.join(KEPT_SNAP_DIR).exists() || super::layout::has_member(root);
+            !is_used && etcd_wal::exists(&root.join(WAL_DIR))
+        }
+        Err(_) => root.join(SNAP_DIR).exists(),
+    }
+}
+
+pub(super) fn raise(root: &Path) -> io::Result<()> {
+    let (snap, kept) = (root.join(SNAP_DIR), root.join(KEPT_SNAP_DIR));
+    if snap.is_file() {
+        return Ok(());
+    }
+    if has_etcd_data(root) {
+        // A copy from an earlier takeover is older than the data that replaces it.
+        ignore_missing(std::fs::remove_dir_all(&kept))?;
+        std::fs::rename(&snap, &kept)?;
+        tracing::info!(kept = %kept.display(), "moved etcd's database aside; etcd can no longer start on --data-dir");
+    } else {
+        ignore_missing(std::fs::remove_dir(&snap))?;
+    }
+    // The content need not be durable: an empty file stops etcd too.
+    File::create(&snap)?.write_all(NOTICE.as_bytes())?;
+    sync_dir(&root.join("member"))
+}

@@ -1,0 +1,144 @@
+//! Finds the member's own files in `--data-dir`.
+//!
+//! Scripts written for etcd treat `member/` as the member: they wipe it, move it, and restore into it. So the member's
+//! files are below it:
+//!
+//! ```text
+//! member/pontoon/                    the member's own files
+//! member/snap                        a file, which keeps etcd from starting (see `etcd_fence`)
+//! member/snap.etcd/, member/wal/     etcd's files, after a takeover
+//! ```
+//!
+//! Pontoon 0.1.0 put its files directly into `--data-dir`. They stay there, so that the member can be downgraded.
+//!
+//! A directory can end up with two members, for example if etcd ran between two starts of Pontoon. One of ours that has no
+//! cluster yet is discarded, as it has neither voted nor accepted a write. Otherwise the operator must choose.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+
+use super::durable_fs::{DirLock, cannot_write, create_dir_durably, ignore_missing, remove_dir, sync_dir};
+use super::etcd_fence::{self, has_etcd_data};
+use super::member_file::{MemberFile, log_without_member};
+use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, restore, top_level, wal_dir};
+use crate::backup::Backup;
+
+/// The directory of the member's own files, relative to `--data-dir`.
+pub(super) const OWN_DIR: &str = "member/pontoon";
+
+/// Returns the directory of the member's own files, which is created if there is none. If etcd's data remains afterwards,
+/// that directory is empty. The caller holds the [`DirLock`].
+pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
+    let own = root.join(OWN_DIR);
+    top_level::reclaim_files(root, &own).with_context(|| cannot_write(root))?;
+    if has_etcd_data(root) && own.exists() {
+        ensure!(!has_cluster(&own)?, etcd_beside_member(root));
+        discard(&own).with_context(|| cannot_write(root))?;
+    }
+    if has_top_level_member(root) {
+        if !has_etcd_data(root) && !MemberFile::exists(&own) {
+            return Ok(root.to_path_buf());
+        }
+        // Pontoon 0.1.0 may still be running here.
+        let mut lock = DirLock::new(root);
+        lock.add_lock_file(root)?;
+        if has_cluster(root)? {
+            ensure!(has_etcd_data(root) && was_taken_over(root)?, two_members(root));
+            etcd_fence::raise(root).with_context(|| cannot_write(root))?;
+            return Ok(root.to_path_buf());
+        }
+        discard(root).with_context(|| cannot_write(root))?;
+        std::fs::remove_file(root.join("lock")).with_context(|| cannot_write(root))?;
+    }
+    if !MemberFile::exists(&own) && !top_level::owns(root, "wal") && wal_dir::has_log(&root.join("wal")) {
+        bail!(log_without_member(root));
+    }
+    let create = || {
+        create_dir_durably(&root.join("member"))?;
+        create_dir_durably(&own)?;
+        top_level::remove_dangling_links(root)
+    };
+    create().with_context(|| format!("{}: check its permissions", cannot_write(root)))?;
+    Ok(own)
+}
+
+/// Returns the directory of an existing member's own files, without changing anything.
+pub(super) fn find(root: &Path) -> anyhow::Result<PathBuf> {
+    let own = root.join(OWN_DIR);
+    if has_top_level_member(root) {
+        ensure!(!MemberFile::exists(&own), two_members(root));
+        return Ok(root.to_path_buf());
+    }
+    if has_etcd_data(root) {
+        ensure!(!has_cluster(&own)?, etcd_beside_member(root));
+        bail!(
+            "--data-dir {0} holds etcd's data: to start a new cluster from it, run\n  pontoon snapshot restore \
+             {0}/member/snap/db --skip-hash-check --data-dir NEW",
+            root.display()
+        );
+    }
+    ensure!(
+        MemberFile::exists(&own),
+        "--data-dir {} holds no member: there is no {OWN_DIR}/member.toml",
+        root.display()
+    );
+    Ok(own)
+}
+
+/// Whether there is a member of Pontoon, in either place.
+pub(super) fn has_member(root: &Path) -> bool {
+    MemberFile::exists(root) || MemberFile::exists(&root.join(OWN_DIR))
+}
+
+/// Whether Pontoon 0.1.0 created a member here, or began to.
+fn has_top_level_member(root: &Path) -> bool {
+    MemberFile::exists(root) && !top_level::owns(root, "member.toml") || root.join(RESTORE_MARKER).exists()
+}
+
+fn has_cluster(dir: &Path) -> anyhow::Result<bool> {
+    Ok(MemberFile::exists(dir) && MemberFile::read(dir)?.has_cluster())
+}
+
+/// Whether etcd's database still has the content that Pontoon 0.1.0 took over. That version left it in place.
+fn was_taken_over(root: &Path) -> anyhow::Result<bool> {
+    let Some(origin) = MemberFile::read(root)?.restored else {
+        return Ok(false);
+    };
+    let file = root.join(etcd_fence::DATABASE);
+    let hash = Backup::open(&file, true).and_then(|database| Ok(restore::hash_state(&database)?));
+    Ok(hash.is_ok_and(|hash| hash == origin.hash))
+}
+
+/// Removes the files of a member that has no cluster.
+fn discard(dir: &Path) -> io::Result<()> {
+    for name in ["wal", "snapshots", "state"].map(|name| dir.join(name)) {
+        if name.exists() {
+            remove_dir(&name)?;
+        }
+        ignore_missing(std::fs::remove_file(name))?;
+    }
+    remove_dir(&dir.join("spool"))?;
+    // Last, so that the next start completes an interrupted removal.
+    for name in ["running", RESTORED_SNAPSHOT, "member.toml", RESTORE_MARKER] {
+        ignore_missing(std::fs::remove_file(dir.join(name)))?;
+    }
+    sync_dir(dir)
+}
+
+fn etcd_beside_member(root: &Path) -> String {
+    format!(
+        "--data-dir {} holds two members: Pontoon's in {OWN_DIR}, and etcd's in member/snap; move {OWN_DIR} away to take \
+         over etcd's data, or move member/snap away to keep Pontoon's",
+        root.display()
+    )
+}
+
+fn two_members(root: &Path) -> String {
+    format!(
+        "--data-dir {} holds two members: one in member.toml, wal and snapshots, and one with different data in member/; \
+         move member/ away to keep the first, or move everything else away to use the second",
+        root.display()
+    )
+}

@@ -1,0 +1,74 @@
+//! `--wal-dir`: keeps the log in a separate directory, usually on another disk.
+//!
+//! The member's `wal` is a link to that directory, so later starts find the log with or without the setting. If the
+//! directory has the WAL of an etcd that was taken over, the log goes into a subdirectory, and etcd's files stay.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+
+use super::durable_fs::{cannot_write, create_dir_durably, sync_dir};
+use crate::backup::etcd_wal;
+
+const SUBDIRECTORY: &str = "pontoon";
+
+/// Puts the log of the member in `own` into `wal_dir`, or checks that it is there.
+pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()> {
+    let link = own.join("wal");
+    let context = || format!("--wal-dir {}", wal_dir.display());
+    let mut dir = wal_dir.to_path_buf();
+    if etcd_wal::exists(wal_dir) || has_log(&wal_dir.join(SUBDIRECTORY)) {
+        dir.push(SUBDIRECTORY);
+    }
+    if !link.exists() {
+        if let Ok(missing) = std::fs::read_link(&link) {
+            bail!(
+                "the log's directory {} is missing: is its disk mounted?",
+                missing.display()
+            );
+        }
+        create_dir_durably(&dir).with_context(context)?;
+    }
+    // `dir` may have been the default place.
+    if link.exists() {
+        let present = link.canonicalize().with_context(context)?;
+        ensure!(
+            dir.canonicalize().is_ok_and(|dir| dir == present),
+            "{0}: this member's log is in {1}; to move it, while the member is stopped:\n  mv {1} {2} && ln -sfn {2} {3}",
+            context(),
+            present.display(),
+            dir.display(),
+            link.display()
+        );
+        return Ok(());
+    }
+    ensure!(
+        !has_log(&dir),
+        "{}: it has the log of another member: empty it, or choose another directory",
+        context()
+    );
+    let target = link_target(root, own, &dir).with_context(context)?;
+    let linked = std::os::unix::fs::symlink(target, &link).and_then(|()| sync_dir(own));
+    linked.with_context(|| cannot_write(root))
+}
+
+/// The target is relative if it is inside the data directory, so that the data directory can be moved.
+fn link_target(root: &Path, own: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
+    let (root, own, dir) = (root.canonicalize()?, own.canonicalize()?, dir.canonicalize()?);
+    ensure!(
+        !own.starts_with(&dir),
+        "it contains the member's other files: choose a subdirectory"
+    );
+    Ok(match (own.strip_prefix(&root), dir.strip_prefix(&root)) {
+        (Ok(own), Ok(dir)) => own.iter().map(|_| Path::new("..")).chain([dir]).collect(),
+        _ => dir,
+    })
+}
+
+/// Whether a directory has segments of Pontoon's log. etcd's have a dash in their names.
+pub(super) fn has_log(dir: &Path) -> bool {
+    let names = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    names
+        .map(|entry| entry.file_name().to_string_lossy().into_owned())
+        .any(|name| name.ends_with(".wal") && !name.contains('-'))
+}
