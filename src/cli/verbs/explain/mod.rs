@@ -1,11 +1,12 @@
 //! `pontoon explain CODE`: what an error means, what usually causes it, and what to do next.
 //!
 //! The errors and their meanings come from [`crate::error`], causes and advice from [`advice`](mod@advice), and whatever else a
-//! member or the command line says from [`others`]. A code is the error's name in kebab case: `NoSpace` is `no-space`.
+//! member or the command line says from [`others`] and [`startup`]. A code is the error's name in kebab case: `NoSpace` is `no-space`.
 //! Errors printed by the command line name their code.
 
 mod advice;
 mod others;
+mod startup;
 
 use std::process::ExitCode;
 
@@ -13,6 +14,7 @@ use clap::{ArgMatches, Command};
 
 use self::advice::advice;
 use self::others::{ALIASES, OTHERS};
+use self::startup::STARTUP;
 use crate::error::Error;
 use crate::terminal::args::{positional_text, text};
 use crate::terminal::error::CommandError;
@@ -64,6 +66,7 @@ pub fn error_code_in(message: &str) -> Option<String> {
     let own = Error::ALL.iter().map(|error| (error.text(), kebab(error.name())));
     let others = OTHERS
         .iter()
+        .chain(STARTUP)
         .flat_map(|other| other.texts.iter().map(|text| (*text, other.code.to_string())));
     let aliases = ALIASES.iter().map(|(text, error)| (*text, kebab(error.name())));
     let matching = own
@@ -109,7 +112,7 @@ fn explanations() -> Vec<Explanation> {
             next,
         }
     });
-    let others = OTHERS.iter().map(|other| Explanation {
+    let others = OTHERS.iter().chain(STARTUP).map(|other| Explanation {
         code: other.code.to_string(),
         text: other.texts[0].to_string(),
         grpc: other.grpc.to_string(),

@@ -1,0 +1,98 @@
+//! Messages of a member that takes over etcd's data or starts from a backup.
+
+use super::others::Other;
+
+pub(super) const STARTUP: &[Other] = &[
+    Other {
+        code: "takeover-failed",
+        texts: &["cannot take over"],
+        grpc: "none",
+        meaning: "The data directory has etcd's data, which Pontoon could not convert. etcd's files are unchanged.",
+        cause: "The rest of the message names the cause.",
+        next: "Fix the cause and start again, or start etcd again; see docs/operating/from-etcd.md.",
+    },
+    Other {
+        code: "etcd-running",
+        texts: &["etcd is still running"],
+        grpc: "none",
+        meaning: "Another process has locked etcd's database, so it can't be taken over.",
+        cause: "systemd or the kubelet restarted etcd.",
+        next: "Stop etcd on all members, then start Pontoon.",
+    },
+    Other {
+        code: "etcd-database-incomplete",
+        texts: &[
+            "writes that its database lacks",
+            "etcd's database is older than its WAL",
+            "etcd's WAL ends before",
+            "etcd's WAL is damaged",
+            "cannot determine etcd's members",
+        ],
+        grpc: "none",
+        meaning: "etcd's database may lack acknowledged writes, so Pontoon does not serve it.",
+        cause: "etcd crashed or was stopped during writes, or it is etcd 3.4 and the last write was not a put.",
+        next: "Start etcd again on all members, put any key, shut etcd down gracefully, and start Pontoon.",
+    },
+    Other {
+        code: "etcd-wal-missing",
+        texts: &["etcd's WAL was not found"],
+        grpc: "none",
+        meaning: "Without the WAL, Pontoon can't determine etcd's members or check that the database is complete.",
+        cause: "etcd ran with --wal-dir and Pontoon does not, or only the database was copied.",
+        next: "Set --wal-dir as it was for etcd, or run pontoon snapshot restore --skip-hash-check with the database.",
+    },
+    Other {
+        code: "takeover-waiting",
+        texts: &[
+            "waiting for etcd's voters",
+            "which has the newest data",
+            "the data of a different etcd cluster",
+        ],
+        grpc: "none",
+        meaning: "The new cluster starts once all of etcd's voters run Pontoon at the peer URLs that etcd stored.",
+        cause: "A voter is down, still runs etcd, or failed its own takeover.",
+        next: "Start Pontoon on that voter, with an empty data directory if its data is lost; or start etcd again and remove \
+               the member.",
+    },
+    Other {
+        code: "takeover-left-out",
+        texts: &[
+            "is not in etcd's member list",
+            "already belongs to Pontoon cluster",
+        ],
+        grpc: "none",
+        meaning: "This member's etcd data is not part of the new cluster.",
+        cause: "The member was removed from etcd or never caught up, or a backup was restored on this member only.",
+        next: "To join the cluster, remove member/ from the data directory and start with --join. To restore a backup, \
+               restore it on all members.",
+    },
+    Other {
+        code: "members-differ",
+        texts: &[
+            "restored from different backups",
+            "etcd's members have inconsistent data",
+            "a quorum of etcd's voters has no data",
+        ],
+        grpc: "none",
+        meaning: "The members can't determine which data the new cluster should start with, so none of them serves.",
+        cause: "They were restored from different files, etcd's members had diverged, or too many data directories are empty.",
+        next: "Choose one backup or member/snap/db, run pontoon snapshot restore with it on one member, and start the others \
+               with empty data directories.",
+    },
+    Other {
+        code: "two-members",
+        texts: &["holds two members"],
+        grpc: "none",
+        meaning: "The data directory has a Pontoon member and other data. Serving either one could lose writes.",
+        cause: "etcd ran on the directory after the takeover, or a backup was restored alongside the member's files.",
+        next: "Decide which data is current, and move the other files out of the directory, as the message describes.",
+    },
+    Other {
+        code: "etcd-fenced",
+        texts: &["member/snap/.touch: not a directory"],
+        grpc: "none",
+        meaning: "etcd refused to start on a data directory that Pontoon uses, where it would have served stale data.",
+        cause: "An upgrade, such as kubeadm upgrade, put etcd's image or binary back.",
+        next: "Run Pontoon again, or follow Back to etcd in docs/operating/from-etcd.md.",
+    },
+];
