@@ -49,6 +49,7 @@ mod recovery;
 mod served;
 mod settings;
 mod store_counts;
+mod takeover;
 mod tls;
 mod tls_admission;
 mod tls_as_in_go;
