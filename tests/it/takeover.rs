@@ -224,6 +224,11 @@ async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
         };
         let flag = format!("--wal-dir={}", site.path(wal_dir).display());
         site.nodes[0].flags.push(flag.clone());
+        // This leaves a member without a cluster, whose log is linked to the directory that etcd then uses.
+        site.nodes[0].flags.push("--force-new-cluster".to_string());
+        site.start_pontoon(0);
+        site.fails_with(0, "--force-new-cluster").await;
+        site.nodes[0].flags.pop();
         site.start_etcd(0);
         let compact = CompactionRequest {
             revision: 0,

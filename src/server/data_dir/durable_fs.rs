@@ -59,11 +59,10 @@ pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
     }
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
-        // The only subdirectories that a member creates are the numbered ones in `state/`.
-        let is_numbered = entry.file_name().to_string_lossy().parse::<u64>().is_ok();
         if entry.file_type()?.is_file() {
             std::fs::remove_file(entry.path())?;
-        } else if is_numbered {
+        } else if path.ends_with("state") {
+            // Subdirectories elsewhere, such as lost+found, are not the member's.
             std::fs::remove_dir_all(entry.path())?;
         }
     }

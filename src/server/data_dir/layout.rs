@@ -23,7 +23,7 @@ use super::durable_fs::{DirLock, cannot_write, create_dir_durably, ignore_missin
 use super::etcd_fence::{self, has_etcd_data};
 use super::member_file::{MemberFile, log_without_member};
 use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, restore, top_level, wal_dir};
-use crate::backup::Backup;
+use crate::backup::{Backup, etcd_wal};
 
 /// The directory of the member's own files, relative to `--data-dir`.
 pub(super) const OWN_DIR: &str = "member/pontoon";
@@ -114,10 +114,13 @@ fn was_taken_over(root: &Path) -> anyhow::Result<bool> {
 /// Removes the files of a member that has no cluster.
 fn discard(dir: &Path) -> io::Result<()> {
     for name in ["wal", "snapshots", "state"].map(|name| dir.join(name)) {
-        if name.exists() {
+        // etcd may have run with the same `--wal-dir` since.
+        if name.exists() && !etcd_wal::exists(&name) {
             remove_dir(&name)?;
         }
-        ignore_missing(std::fs::remove_file(name))?;
+        if name.is_symlink() {
+            std::fs::remove_file(name)?;
+        }
     }
     remove_dir(&dir.join("spool"))?;
     // Last, so that the next start completes an interrupted removal.

@@ -77,7 +77,10 @@ impl Restore {
         let _lock = self.lock_empty_dir()?;
         let dir = layout::prepare(root)?;
         if let Some(wal) = &self.wal_dir {
-            wal_dir::link(root, &dir, wal)?;
+            // Leave the directory empty, so that the command can be repeated.
+            wal_dir::link(root, &dir, wal).inspect_err(|_| {
+                let _ = std::fs::remove_dir(&dir);
+            })?;
         }
         let write = || -> anyhow::Result<()> {
             let marker = dir.join(RESTORE_MARKER);
