@@ -13,8 +13,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::etcd::Etcd;
 use crate::support::process::wait_for;
 use crate::support::rpc::channel;
+use crate::support::tls::Addresses;
 
 const BAD: (Code, &str) = (Code::Unauthenticated, "etcdserver: invalid auth token");
 const OLD: (Code, &str) = (Code::InvalidArgument, "etcdserver: revision of auth store is old");
@@ -74,7 +76,10 @@ impl Keys {
 const REVISION: u64 = 4;
 
 async fn guard(cluster: &Cluster) {
-    let mut client = auth(cluster, 0);
+    guard_at(auth(cluster, 0)).await;
+}
+
+async fn guard_at(mut client: AuthClient<Channel>) {
     for name in ["root", "alice"] {
         let user = AuthUserAddRequest {
             name: name.to_string(),
@@ -194,6 +199,66 @@ async fn a_signed_token_is_good_on_every_member_until_it_ends_or_users_change() 
     }
     let again = log_in(&cluster, 2, "root").await.expect("a token");
     put(&cluster, 0, &again).await.expect("a new one is good");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn time_claims_are_checked_as_in_etcd() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let secret = dir.path().join("secret");
+    std::fs::write(&secret, "a secret").expect("written");
+    let flags = [
+        "--bcrypt-cost=4".to_string(),
+        format!("--auth-token=jwt,sign-method=HS256,priv-key={}", secret.display()),
+    ];
+    let cluster = Cluster::start_with(1, &[&flags[0], &flags[1]]).await;
+    check_time_claims(&cluster.members[0].client_url, false).await;
+    let Some(binary) = Etcd::find() else {
+        return println!("skipped the comparison: no etcd on this machine");
+    };
+    let mut addresses = Addresses::with_plain_peers();
+    addresses.clients[0] = addresses.clients[0].replace("https", "http");
+    let _etcd = addresses.start_etcd(&binary, dir.path(), &flags);
+    check_time_claims(&addresses.clients[0], true).await;
+}
+
+async fn check_time_claims(url: &str, is_etcd: bool) {
+    let client = AuthClient::new(channel(url));
+    wait_for(PATIENCE, "the server to start", || async {
+        client.clone().user_list(AuthUserListRequest {}).await.ok()
+    })
+    .await;
+    guard_at(client.clone()).await;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+    let (past, future) = (now.as_secs() - 10, now.as_secs() + 3600);
+    for (name, value, is_valid) in [
+        ("exp", json!(future), true),
+        ("exp", json!(future as f64 + 0.5), true),
+        ("exp", json!(past), false),
+        ("exp", json!(past as f64 + 0.5), false),
+        ("exp", json!(-1), false),
+        ("nbf", json!(past), true),
+        ("nbf", json!(future), false),
+        ("iat", json!(past), true),
+        ("iat", json!(future), false),
+        ("revision", json!(REVISION as f64), true),
+        ("exp", json!(future.to_string()), false),
+        ("exp", json!(null), false),
+        ("exp", json!([future]), false),
+    ] {
+        // Early 3.5 releases ignore a time that is not a number.
+        if is_etcd && !value.is_number() {
+            continue;
+        }
+        let mut claims = json!({"username": "root", "revision": REVISION});
+        claims[name] = value;
+        let key = EncodingKey::from_secret(b"a secret");
+        let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key).expect("signed");
+        let response = client
+            .clone()
+            .user_list(with(&token, AuthUserListRequest {}))
+            .await;
+        assert_eq!(response.is_ok(), is_valid, "{url}: {claims}: {response:?}");
+    }
 }
 
 /// By another key, by none, and by the public key taken for a shared secret; or changed after it was signed.

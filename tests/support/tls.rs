@@ -29,10 +29,15 @@ pub struct Authority {
 impl Authority {
     /// Its certificate is in a directory of its name below `dir`.
     pub fn new(dir: &Path, name: &str) -> Authority {
+        Authority::with_constraints(dir, name, IsCa::Ca(BasicConstraints::Unconstrained))
+    }
+
+    /// The same with these basic constraints, which may forbid it to sign.
+    pub fn with_constraints(dir: &Path, name: &str, is_ca: IsCa) -> Authority {
         let dir = dir.join(name);
         std::fs::create_dir(&dir).expect("a directory");
         let mut params = CertificateParams::new(vec![]).expect("parameters");
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.is_ca = is_ca;
         params.distinguished_name.push(DnType::CommonName, name);
         let key = KeyPair::generate().expect("a key");
         let cert = params.self_signed(&key).expect("a certificate");
@@ -138,17 +143,34 @@ impl Addresses {
         }
     }
 
+    /// For one member that uses TLS for clients only.
+    pub fn with_plain_peers() -> Addresses {
+        let mut addresses = Addresses::choose(1);
+        addresses.peers[0] = addresses.peers[0].replace("https", "http");
+        addresses
+    }
+
     /// Starts the member `at`, with its data and its log below `dir`.
     pub fn start(&self, at: usize, dir: &Path, flags: &[impl AsRef<OsStr>]) -> Running {
+        let mut command = Command::new(BINARY);
+        command.args(["serve", "--founding-wait", "0"]);
+        self.spawn(command, at, dir, flags)
+    }
+
+    /// Starts an etcd as the first member.
+    pub fn start_etcd(&self, binary: &Path, dir: &Path, flags: &[impl AsRef<OsStr>]) -> Running {
+        self.spawn(Command::new(binary), 0, dir, flags)
+    }
+
+    fn spawn(&self, mut command: Command, at: usize, dir: &Path, flags: &[impl AsRef<OsStr>]) -> Running {
         let all: Vec<String> = self
             .peers
             .iter()
             .enumerate()
             .map(|(at, url)| format!("n{at}={url}"))
             .collect();
-        let mut command = Command::new(BINARY);
         command
-            .args(["serve", "--name", &format!("n{at}"), "--data-dir"])
+            .args(["--name", &format!("n{at}"), "--data-dir"])
             .arg(dir.join(format!("n{at}")));
         for (flag, url) in [
             ("--listen-client-urls", &self.clients[at]),
@@ -159,7 +181,7 @@ impl Addresses {
         ] {
             command.args([flag, url]);
         }
-        command.args(["--founding-wait", "0"]).args(flags);
+        command.args(flags);
         let log = dir.join(format!("n{at}.log"));
         Running(spawn_logged(&mut command, &log), log)
     }

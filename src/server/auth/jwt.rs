@@ -16,23 +16,20 @@ use ring::signature::{
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{PrivateKeyDer, PrivateSec1KeyDer};
-use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
 use crate::error::Error;
 
 /// As in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(300);
 
-/// The content of a token. Those that are made elsewhere may have more.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// The user and the auth revision in a valid token.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claims {
     /// Its user.
     pub username: String,
     /// The auth revision at which it was issued.
     pub revision: u64,
-    /// Expiry, in seconds since 1970. Checked before this is read.
-    #[serde(skip_deserializing)]
-    exp: u64,
 }
 
 /// Issues and verifies tokens.
@@ -103,11 +100,7 @@ impl Jwt {
     /// Finds mismatched keys at start, rather than when users authenticate.
     fn check_key_pair(&self) -> anyhow::Result<()> {
         let Some(sign) = &self.sign else { return Ok(()) };
-        let claims = Claims {
-            username: String::new(),
-            revision: 0,
-            exp: u64::MAX,
-        };
+        let claims = json!({"username": "", "revision": 0});
         let token = jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign);
         let token = token.with_context(|| format!("priv-key is no key for {:?}", self.algorithm))?;
         self.verify(&token)
@@ -117,25 +110,42 @@ impl Jwt {
 
     /// Issues a token for a user, as of an auth revision. A member that has only the public key can't.
     pub fn issue(&self, user: &str, revision: u64) -> Result<String, Error> {
-        let claims = Claims {
-            username: user.to_string(),
-            revision,
-            exp: (unix_time() + self.ttl).as_secs(),
-        };
+        let exp = (unix_time() + self.ttl).as_secs();
+        let claims = json!({"username": user, "revision": revision, "exp": exp});
         let sign = self.sign.as_ref().ok_or(Error::AuthFailed)?;
         jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(|_| Error::AuthFailed)
     }
 
-    /// The content of a token, if its signature is valid and it has not expired.
+    /// The content of a token, if its signature is valid and it is valid now.
     pub fn verify(&self, token: &str) -> Result<Claims, Error> {
         let mut validation = Validation::new(self.algorithm);
-        validation.leeway = 0;
+        // The library ignores a time that it cannot parse, so `valid_claims` checks the times.
+        validation.validate_exp = false;
         validation.validate_aud = false;
         validation.required_spec_claims.clear();
-        jsonwebtoken::decode(token, &self.verify, &validation)
-            .map(|token| token.claims)
-            .map_err(|_| Error::InvalidAuthToken)
+        let token = jsonwebtoken::decode(token, &self.verify, &validation).ok();
+        let claims = token.and_then(|token| valid_claims(&token.claims, unix_time()));
+        claims.ok_or(Error::InvalidAuthToken)
     }
+}
+
+/// Applies etcd's rules: each time is optional, but must be a number if present, and counts in whole seconds.
+fn valid_claims(claims: &Map<String, Value>, now: Duration) -> Option<Claims> {
+    let now = now.as_secs() as f64;
+    let holds = |name, check: fn(&f64, &f64) -> bool| {
+        let is_valid = |time: &Value| time.as_f64().is_some_and(|time| check(&now, &time.floor()));
+        claims.get(name).is_none_or(is_valid)
+    };
+    if !(holds("exp", f64::lt) && holds("nbf", f64::ge) && holds("iat", f64::ge)) {
+        return None;
+    }
+    Some(Claims {
+        username: claims.get("username")?.as_str()?.to_string(),
+        revision: claims
+            .get("revision")?
+            .as_f64()
+            .filter(|revision| *revision >= 0.0)? as u64,
+    })
 }
 
 fn unix_time() -> Duration {
@@ -271,7 +281,6 @@ mod tests {
         assert_eq!((claims.username.as_str(), claims.revision), ("alice", 7));
         let (_dir, expired) = shared("0s");
         let token = expired.issue("alice", 7).expect("made");
-        std::thread::sleep(Duration::from_millis(1100));
         assert_eq!(expired.verify(&token), Err(Error::InvalidAuthToken));
     }
 
