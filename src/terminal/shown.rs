@@ -1,4 +1,4 @@
-//! Text that others wrote, for people's eyes: a key or a name must not give commands to a terminal.
+//! Escapes control characters in untrusted text, so that a key or a name cannot send commands to a terminal.
 
 use std::io::IsTerminal;
 
@@ -7,12 +7,31 @@ pub fn shown(text: &str) -> String {
     String::from_utf8_lossy(&escaped(text.as_bytes())).into_owned()
 }
 
-/// The same for bytes, but only if they go to a terminal: programs get them as they are.
+/// The same for bytes, but only if stdout is a terminal: programs get them unchanged.
 pub fn for_terminal(bytes: &[u8]) -> Vec<u8> {
-    match std::io::stdout().is_terminal() {
-        true => escaped(bytes),
-        false => bytes.to_vec(),
+    if std::io::stdout().is_terminal() {
+        escaped(bytes)
+    } else {
+        bytes.to_vec()
     }
+}
+
+/// Like [`for_terminal`], but keeps the newlines and tabs that lay out a command's output.
+pub fn lines_for_terminal(text: &[u8]) -> Vec<u8> {
+    if !std::io::stdout().is_terminal() {
+        return text.to_vec();
+    }
+    let line = |line: &[u8]| {
+        let cells: Vec<_> = line.split(|byte| *byte == b'\t').map(escaped).collect();
+        cells.join(&b'\t')
+    };
+    let lines: Vec<_> = text.split(|byte| *byte == b'\n').map(line).collect();
+    lines.join(&b'\n')
+}
+
+/// Whether a terminal would interpret this character instead of displaying it.
+pub fn needs_escape(c: char) -> bool {
+    c.is_control() || is_directional(c)
 }
 
 fn escaped(bytes: &[u8]) -> Vec<u8> {
@@ -21,7 +40,7 @@ fn escaped(bytes: &[u8]) -> Vec<u8> {
         for c in chunk.valid().chars() {
             match c {
                 c if c.is_ascii_control() => out.extend(format!("\\x{:02x}", u32::from(c)).into_bytes()),
-                c if c.is_control() || is_directional(c) => {
+                c if needs_escape(c) => {
                     out.extend(format!("\\u{{{:x}}}", u32::from(c)).into_bytes());
                 }
                 c => out.extend(c.encode_utf8(&mut [0; 4]).as_bytes()),

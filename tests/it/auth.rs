@@ -18,7 +18,7 @@ use rand::{Rng, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::process::wait_for;
 use crate::support::rpc::{channel, op};
@@ -600,4 +600,54 @@ async fn an_empty_password_lets_nobody_in() {
             assert_eq!(refused.expect_err("no token").code(), Code::InvalidArgument);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn control_characters_are_escaped_on_a_terminal() {
+    const NAME: &str = "a\x1b]0;title\x07\u{9b}";
+    let cluster = Cluster::start(1).await;
+    let command = format!("{BINARY} --endpoints={}", cluster.members[0].client_url);
+    let run = |program: &str, flag: &str, arguments: &str| {
+        let mut shell = std::process::Command::new(program);
+        let output = shell
+            .args([flag, &format!("{command} {arguments}"), "/dev/null"])
+            .output()
+            .ok()?;
+        assert!(output.status.success(), "{arguments}: {output:?}");
+        Some(String::from_utf8_lossy(&output.stdout).into_owned())
+    };
+    let piped = |arguments: &str| run("sh", "-c", arguments).expect("a shell");
+    let lease = piped("lease grant 1000");
+    let lease = lease.split(' ').nth(1).expect("an ID");
+    for arguments in [
+        "user add alice --no-password".to_string(),
+        format!("role add '{NAME}'"),
+        format!("user grant-role alice '{NAME}'"),
+        format!("role grant-permission '{NAME}' read '{NAME}' --prefix"),
+        format!("put '{NAME}' value --lease {lease}"),
+    ] {
+        piped(&arguments);
+    }
+    for arguments in [
+        "user get alice".to_string(),
+        "user get alice --detail".to_string(),
+        format!("role get '{NAME}'"),
+        "role list".to_string(),
+        format!("lease timetolive {lease} --keys"),
+    ] {
+        assert!(piped(&arguments).contains(NAME), "{arguments}");
+        let Some(shown) = run("script", "-qec", &arguments) else {
+            return println!("skipped: no script(1) on this machine");
+        };
+        assert!(
+            shown.contains(r"a\x1b]0;title\x07\u{9b}"),
+            "{arguments}: {shown:?}"
+        );
+        assert!(
+            !shown.contains(['\x1b', '\x07', '\u{9b}']),
+            "{arguments}: {shown:?}"
+        );
+    }
+    let data = run("script", "-qec", "get a --prefix").expect("it ran before");
+    assert!(data.contains(NAME), "{data:?}");
 }

@@ -141,6 +141,8 @@ fn json_op(op: &ResponseOp) -> Value {
 }
 
 impl Printable for RangeResponse {
+    const IS_RAW: bool = true;
+
     fn json(&self) -> Value {
         json_object_omitempty(vec![
             ("header", json_header(self.header.as_ref())),
@@ -160,6 +162,8 @@ impl Printable for RangeResponse {
 }
 
 impl Printable for PutResponse {
+    const IS_RAW: bool = true;
+
     fn json(&self) -> Value {
         json_object_omitempty(vec![
             ("header", json_header(self.header.as_ref())),
@@ -177,6 +181,8 @@ impl Printable for PutResponse {
 }
 
 impl Printable for DeleteRangeResponse {
+    const IS_RAW: bool = true;
+
     fn json(&self) -> Value {
         json_object_omitempty(vec![
             ("header", json_header(self.header.as_ref())),
@@ -195,6 +201,8 @@ impl Printable for DeleteRangeResponse {
 }
 
 impl Printable for TxnResponse {
+    const IS_RAW: bool = true;
+
     fn json(&self) -> Value {
         json_object_omitempty(vec![
             ("header", json_header(self.header.as_ref())),

@@ -15,7 +15,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
 
-use super::shown::shown;
+use super::shown::{for_terminal, lines_for_terminal, needs_escape, shown};
 use crate::pb::etcdserverpb::ResponseHeader;
 
 pub use auth::{range_name, role_lines};
@@ -58,6 +58,9 @@ impl OutputFormat {
 
 /// A response with formats for programs.
 pub trait Printable {
+    /// Whether the `simple` format is stored data, which reaches a terminal unescaped, as with `cat`.
+    const IS_RAW: bool = false;
+
     /// Field names and omitted fields are those of Go's encoder for etcd's types.
     fn json(&self) -> Value;
     fn fields(&self) -> Option<Fields> {
@@ -72,9 +75,10 @@ pub trait Printable {
 }
 
 /// None if the response does not have this format.
-pub fn render(format: OutputFormat, simple: Vec<u8>, response: &impl Printable) -> Option<Vec<u8>> {
+pub fn render<P: Printable>(format: OutputFormat, simple: Vec<u8>, response: &P) -> Option<Vec<u8>> {
     match format {
-        OutputFormat::Simple => Some(simple),
+        OutputFormat::Simple if P::IS_RAW => Some(simple),
+        OutputFormat::Simple => Some(lines_for_terminal(&simple)),
         OutputFormat::Json => Some(json_line(&response.json()).into_bytes()),
         OutputFormat::Fields => response.fields().map(|fields| fields.0.into_bytes()),
         OutputFormat::Table => response.table().map(String::into_bytes),
@@ -82,14 +86,18 @@ pub fn render(format: OutputFormat, simple: Vec<u8>, response: &impl Printable) 
     }
 }
 
-/// Go's encoder escapes characters that could end a script in a web page. In JSON they occur in strings only.
+/// Escapes the characters that could end a script in a web page, as Go's encoder does, and those that control a terminal. In
+/// JSON they occur in strings only.
 fn json_line(value: &Value) -> String {
-    let text = value.to_string();
-    let text = text
-        .replace('<', "\\u003c")
-        .replace('>', "\\u003e")
-        .replace('&', "\\u0026");
-    text + "\n"
+    let mut line = String::new();
+    for c in value.to_string().chars() {
+        if matches!(c, '<' | '>' | '&') || needs_escape(c) {
+            line.push_str(&format!("\\u{:04x}", u32::from(c)));
+        } else {
+            line.push(c);
+        }
+    }
+    line + "\n"
 }
 
 /// The lines of `-w fields`: `"Name" : value`.
@@ -145,7 +153,7 @@ pub fn quote(bytes: &[u8]) -> String {
                 '\x0b' => out.push_str("\\v"),
                 '\x0c' => out.push_str("\\f"),
                 c if u32::from(c) < 0x20 || c == '\x7f' => out.push_str(&format!("\\x{:02x}", u32::from(c))),
-                c if c.is_control() => out.push_str(&format!("\\u{:04x}", u32::from(c))),
+                c if needs_escape(c) => out.push_str(&format!("\\u{:04x}", u32::from(c))),
                 c => out.push(c),
             }
         }
@@ -246,8 +254,8 @@ pub fn table(head: &[&str], rows: Vec<Vec<String>>) -> String {
 }
 
 fn comma_lines(rows: Vec<Vec<String>>) -> Vec<u8> {
-    let lines = rows.into_iter().map(|row| format!("{}\n", row.join(", ")));
-    lines.collect::<String>().into_bytes()
+    let line = |row: Vec<String>| [for_terminal(row.join(", ").as_bytes()), b"\n".to_vec()].concat();
+    rows.into_iter().flat_map(line).collect()
 }
 
 #[cfg(test)]
@@ -281,8 +289,8 @@ mod tests {
     #[test]
     fn json_is_escaped_like_go_does() {
         assert_eq!(
-            json_line(&json!({"a": "<&>"})),
-            "{\"a\":\"\\u003c\\u0026\\u003e\"}\n"
+            json_line(&json!({"a": "<&>\u{9b}"})),
+            "{\"a\":\"\\u003c\\u0026\\u003e\\u009b\"}\n"
         );
     }
 }
