@@ -23,7 +23,7 @@ pub enum Policy {
 
 const fn policy(method: Method) -> Policy {
     match method {
-        Authenticate | DiscoveryIdentify => Policy::Anybody,
+        Authenticate | AuthStatus | DiscoveryIdentify => Policy::Anybody,
 
         ClusterMemberList | MaintenanceStatus => Policy::User,
 
@@ -56,7 +56,6 @@ const fn policy(method: Method) -> Policy {
         | MaintenanceAlarm
         | AuthEnable
         | AuthDisable
-        | AuthStatus
         | AuthUserGet
         | AuthUserList
         | AuthUserDelete

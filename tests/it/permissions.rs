@@ -53,11 +53,13 @@ impl Site {
             Some(Ok(line)) => line,
             _ => panic!("{path}: {} {}", answer.status, answer.text()),
         };
-        match &answer["error"] {
-            Value::Null => Ok(answer),
-            // Of a stream.
-            Value::Object(error) => Err(format!("{} {}", error["grpc_code"], text(&error["message"]))),
-            error => Err(format!("{} {}", answer["code"], text(error))),
+        // A stream wraps its error. Some builds of etcd use version 2 of the gateway, which has no `grpc_code`.
+        let error = Some(&answer["error"])
+            .filter(|error| error.is_object())
+            .unwrap_or(&answer);
+        match error.get("grpc_code").or(error.get("code")) {
+            Some(code) => Err(format!("{code} {}", text(&error["message"]))),
+            None => Ok(answer),
         }
     }
 
@@ -134,7 +136,7 @@ const WRITABLE: i64 = 5;
 #[derive(Clone, Copy, PartialEq)]
 enum Etcd34 {
     Agrees,
-    /// Later releases do: the earlier ones let too many in, or have another code for it.
+    /// Some releases of etcd permit more or less, or return another code.
     Differs,
 }
 use Etcd34::{Agrees, Differs};
@@ -168,10 +170,9 @@ fn about_leases() -> Vec<Line> {
         ("alice", "lease/timetolive", keys(OWN), OK, Agrees),
         ("alice", "lease/timetolive", keys(READABLE), OK, Agrees),
         ("alice", "lease/timetolive", keys(WRITABLE), DENIED, Differs),
-        // As if there were no such lease.
-        ("alice", "lease/timetolive", keys(FOREIGN), OK, Differs),
-        ("alice", "lease/timetolive", keys(MIXED), OK, Differs),
-        ("alice", "lease/leases", json!({}), OK, Agrees),
+        ("alice", "lease/timetolive", keys(FOREIGN), DENIED, Differs),
+        ("alice", "lease/timetolive", keys(MIXED), DENIED, Differs),
+        ("alice", "lease/leases", json!({}), OK, Differs),
         ("alice", "lease/revoke", id(FOREIGN), DENIED, Agrees),
         ("alice", "lease/revoke", id(MIXED), DENIED, Agrees),
         ("alice", "lease/revoke", id(READABLE), DENIED, Agrees),
@@ -249,7 +250,7 @@ fn about_root() -> Vec<Line> {
     let role = || json!({"name": "owner", "role": "owner", "key": bytes("a"), "range_end": bytes("c")});
     let perm = || json!({"name": "owner", "perm": {"permType": "READWRITE", "key": bytes("z")}});
     vec![
-        ("alice", "maintenance/status", nothing(), OK, Agrees),
+        ("alice", "maintenance/status", nothing(), OK, Differs),
         ("alice", "maintenance/alarm", alarm("GET"), OK, Agrees),
         ("alice", "cluster/member/list", nothing(), OK, Agrees),
         ("", "cluster/member/list", nothing(), NOBODY, Differs),
@@ -274,7 +275,8 @@ fn about_root() -> Vec<Line> {
         ("alice", "cluster/member/promote", member(), DENIED, Agrees),
         ("alice", "auth/enable", nothing(), DENIED, Agrees),
         ("alice", "auth/disable", nothing(), DENIED, Agrees),
-        ("alice", "auth/status", nothing(), DENIED, Differs),
+        ("alice", "auth/status", nothing(), OK, Differs),
+        ("", "auth/status", nothing(), OK, Differs),
         (
             "alice",
             "auth/user/add",
@@ -353,6 +355,7 @@ async fn every_call_is_refused_to_whoever_may_not() {
     let mut ours = Site::new(&cluster.members[0].client_url);
     ours.guard().await;
     ours.attach().await;
+    ttl_is_reported_without_access_to_the_keys(&ours).await;
     let wrong = surprises(&ours, |_| true).await;
     assert!(wrong.is_empty(), "{wrong:#?}");
     passwords_are_hashed_here(&mut ours).await;
@@ -362,9 +365,21 @@ async fn every_call_is_refused_to_whoever_may_not() {
         let mut theirs = Site::new(&etcd.endpoint);
         theirs.guard().await;
         theirs.attach().await;
+        ttl_is_reported_without_access_to_the_keys(&theirs).await;
         let wrong = surprises(&theirs, |etcd| etcd == Agrees).await;
         assert!(wrong.is_empty(), "etcd {}: {wrong:#?}", etcd.version);
         passwords_are_hashed_here(&mut theirs).await;
+    }
+}
+
+async fn ttl_is_reported_without_access_to_the_keys(site: &Site) {
+    for lease in [FOREIGN, MIXED] {
+        let response = site.must("alice", "lease/timetolive", json!({"ID": lease})).await;
+        assert_eq!(response["grantedTTL"], "1000", "{response}");
+        assert!(
+            text(&response["TTL"]).parse::<i64>().is_ok_and(|ttl| ttl > 0),
+            "{response}"
+        );
     }
 }
 

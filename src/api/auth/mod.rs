@@ -98,9 +98,11 @@ impl Service for Api {
 
     async fn auth_status(
         &self,
-        request: Request<AuthStatusRequest>,
+        _: Request<AuthStatusRequest>,
     ) -> Result<Response<AuthStatusResponse>, Status> {
-        let auth = self.read_auth(&credentials(&request), root_only).await?;
+        // Clients call this to find out whether they need to authenticate.
+        self.server.barrier().wait_linearizable().await.map_err(status)?;
+        let auth = self.server.reader().auth();
         Ok(Response::new(AuthStatusResponse {
             header: self.header(),
             enabled: auth.enabled(),

@@ -16,11 +16,6 @@ use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::state::auth::{Access, Auth, Principal};
 
-/// The answer for a lease that is not there.
-const NO_LEASE: LeaseTtl = LeaseTtl {
-    granted: 0,
-    remaining: 0,
-};
 /// How often a renewal of an expired lease checks whether it is revoked.
 const EXPIRED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Attempts to find a free lease id. The first has always been free.
@@ -93,7 +88,7 @@ impl Server {
         }
     }
 
-    /// A lease's time to live. If it says that a lease is gone, or new, reads on this member agree by then.
+    /// A lease's time to live, for any user. If the lease is new or gone, reads on this member agree by the time this returns.
     pub async fn lease_time_to_live(&self, credentials: &Credentials, id: i64) -> Result<LeaseTtl, Error> {
         self.permit(credentials, Auth::permit_user).await?;
         let (ttl, index) = self
@@ -101,10 +96,7 @@ impl Server {
             .query(|response_tx| LeaseQuery::LookUp(id, response_tx))
             .await?;
         self.lessor.wait_applied(|applied| applied >= index).await?;
-        match self.visible_leases(credentials, vec![id]).await?.is_empty() {
-            true => Ok(NO_LEASE),
-            false => Ok(ttl),
-        }
+        Ok(ttl)
     }
 
     /// The ids of all leases that the caller may know of, by expiry.
