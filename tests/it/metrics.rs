@@ -173,6 +173,7 @@ async fn metrics_have_etcds_names_and_move() {
     assert!(after["etcd_server_has_leader"] > 0.5 && after["process_resident_memory_bytes"] > 1e6);
     let unknown = r#"etcd_server_client_requests_total{client_api_version="unknown",type="unary"}"#;
     assert!(after[unknown] > 9.0);
+    assert!(after.contains_key(r#"etcd_cluster_version{cluster_version="3.5"}"#));
     assert!(
         after
             .keys()
@@ -228,6 +229,10 @@ const NOT_OURS: &[(&str, &str)] = &[
     (
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
         "reclaiming takes turns with saves: its duration says nothing of its cost",
+    ),
+    (
+        "etcd_debugging_mvcc_db_compaction_last",
+        "etcd_debugging_mvcc_compact_revision shows when a compaction happened",
     ),
     (
         "etcd_debugging_mvcc_total_put_size_in_bytes",

@@ -30,7 +30,8 @@ fn build(page: &mut MetricsText, server: &Server) {
         "etcd_cluster_version",
         "The version of etcd that the whole cluster answers as.",
         "cluster_version",
-        CLUSTER_VERSION,
+        // Unlike `/version`, etcd's label has no patch number.
+        CLUSTER_VERSION.trim_end_matches(".0"),
     );
     page.info(
         "pontoon_version",
