@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{PATIENCE, machine};
 use crate::support::process::wait_for;
-use crate::support::tls::{Addresses, Authority, Running, channel, connect, put, refusal, text};
+use crate::support::tls::{Addresses, Authority, Running, channel, connect, let_in, put, refusal, text};
 
 async fn lock(channel: &Channel) -> Result<(), Status> {
     let request = LockRequest {
@@ -158,6 +158,36 @@ async fn certificates_that_members_make_themselves_encrypt() {
             put(&member).await.ok()
         })
         .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn auto_tls_keeps_its_files_under_fixtures() {
+    let _machine = machine().await;
+    // No certificate yet, one from etcd, and one from release 0.1.0.
+    for existing in [None, Some("fixtures/client"), Some("tls/client")] {
+        let dir = TempDir::new().expect("a directory");
+        let data = dir.path().join("n0");
+        let existing = existing.map(|path| {
+            let files = tls::files::self_signed(&data.join(path), vec!["127.0.0.1".to_string()]);
+            std::fs::read(files.expect("created").cert).expect("a certificate")
+        });
+        let addresses = Addresses::choose(1);
+        let _running = addresses.start(0, dir.path(), &["--auto-tls", "--peer-auto-tls"]);
+        let peer = data.join("fixtures/peer/cert.pem");
+        wait_for(PATIENCE, "the certificates", || async {
+            peer.exists().then_some(())
+        })
+        .await;
+        let files = Files {
+            cert: data.join("fixtures/client/cert.pem"),
+            key: data.join("fixtures/client/key.pem"),
+            ca: data.join("fixtures/client/cert.pem"),
+            ..Files::default()
+        };
+        let_in(&addresses.clients[0], files.clone()).await;
+        let served = std::fs::read(files.cert).expect("a certificate");
+        assert!(existing.is_none_or(|existing| existing == served));
     }
 }
 

@@ -30,12 +30,14 @@ impl Certificates {
         let clients = options(
             &config.client_tls,
             &config.advertise_client_urls,
-            &data_dir.join("tls/client"),
+            data_dir,
+            "client",
         )?;
         let peers = options(
             &config.peer_tls,
             &config.initial_advertise_peer_urls,
-            &data_dir.join("tls/peer"),
+            data_dir,
+            "peer",
         )?;
         let to_peers = match (&config.peer_tls, peers.clone()) {
             (Tls::Auto(_), Some(options)) => Some(ClientTls::trusting_anybody(options)?),
@@ -78,15 +80,37 @@ fn server(options: Option<Options>, flag: &str) -> anyhow::Result<Option<Arc<Ser
     Ok(tls.with_context(|| flag.to_string())?.map(Arc::new))
 }
 
-fn options(tls: &Tls, urls: &[String], dir: &Path) -> anyhow::Result<Option<Options>> {
+fn options(tls: &Tls, urls: &[String], data_dir: &Path, port: &str) -> anyhow::Result<Option<Options>> {
     match tls {
         Tls::Off => Ok(None),
         Tls::On(options) => Ok(Some(options.clone())),
         Tls::Auto(protocol) => Ok(Some(Options {
             protocol: protocol.clone(),
-            ..self_signed(dir, urls.iter().map(|url| host(url)).collect())?.into()
+            ..self_signed(
+                &auto_tls_dir(data_dir, port)?,
+                urls.iter().map(|url| host(url)).collect(),
+            )?
+            .into()
         })),
     }
+}
+
+/// The directory of a self-signed certificate. It is etcd's, because scripts pass its files to `etcdctl`, and because clients
+/// that trust the certificate must keep working after a takeover.
+///
+/// Release 0.1.0 used `tls/`. A certificate there stays in use for the same reason, and gets a link from etcd's path.
+fn auto_tls_dir(data_dir: &Path, port: &str) -> anyhow::Result<PathBuf> {
+    let fixtures = data_dir.join("fixtures");
+    let (dir, old) = (fixtures.join(port), Path::new("tls").join(port));
+    if !data_dir.join(&old).join("cert.pem").exists() {
+        return Ok(dir);
+    }
+    if !dir.exists() {
+        std::fs::create_dir_all(&fixtures)
+            .and_then(|()| std::os::unix::fs::symlink(Path::new("..").join(&old), &dir))
+            .with_context(|| format!("cannot create {}", dir.display()))?;
+    }
+    Ok(data_dir.join(old))
 }
 
 /// The host of `https://host:port`.
