@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::error::is_from_learner;
 use super::{Client, ClientError, lock};
 use crate::error::Error;
 use crate::pb::etcdserverpb::AuthenticateRequest;
@@ -71,7 +72,9 @@ impl Client {
             Ok(token) => Login::Token(token),
             Err(status) if status.message() == Error::AuthNotEnabled.text() => Login::NotNeeded,
             // The endpoint could not check the password.
-            Err(status) if is_temporary(&status) => return Err(ClientError::Server(status)),
+            Err(status) if is_temporary(&status) || is_from_learner(&status) => {
+                return Err(ClientError::Server(status));
+            }
             Err(status) => return Err(ClientError::Login(status)),
         };
         *lock(&self.login) = login.clone();

@@ -2,6 +2,7 @@
 
 use tonic::{Code, Status};
 
+use crate::error::Error;
 use crate::transport::root_cause::root_cause;
 
 /// Why a call failed.
@@ -55,6 +56,11 @@ impl ClientError {
         let endpoint = endpoint.to_string();
         ClientError::Unreachable { endpoint, cause }
     }
+}
+
+/// Whether a learner refused a call without executing it. The code differs between etcd's releases, but the text does not.
+pub(super) fn is_from_learner(status: &Status) -> bool {
+    status.message() == Error::LearnerNotSupported.text()
 }
 
 /// Whether a call failed because no connection could be made: then nothing was sent.

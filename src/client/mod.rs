@@ -4,8 +4,8 @@
 //!
 //! # Retries
 //!
-//! If no connection could be made, nothing was sent, and any call is retried at another endpoint. If the endpoint failed later
-//! (UNAVAILABLE), the call may have taken effect or not. Then only idempotent calls are retried:
+//! If no connection could be made, or a learner refused the call, it had no effect and is retried at another endpoint. If the endpoint
+//! failed later (UNAVAILABLE), the call may have taken effect or not. Then only idempotent calls are retried:
 //!
 //! * reads;
 //! * keep-alive: either way the lease has its full TTL;
@@ -39,7 +39,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 pub use self::error::ClientError;
-use self::error::is_connect_failure;
+use self::error::{is_connect_failure, is_from_learner};
 pub use self::http::{Messages, Pages};
 pub use self::identity::Identity;
 pub use self::options::Options;
@@ -88,11 +88,12 @@ impl Client {
         Client::with(endpoints, options)
     }
 
-    /// Like [`new`](Self::new), with all options.
+    /// Like [`new`](Self::new), with all options. Empty endpoints, as from a trailing comma, are ignored.
     pub fn with(endpoints: &[String], options: Options) -> Result<Client, ClientError> {
         let endpoints: Vec<String> = endpoints
             .iter()
             .map(|endpoint| endpoint.trim().to_string())
+            .filter(|endpoint| !endpoint.is_empty())
             .collect();
         for endpoint in &endpoints {
             options.address(endpoint)?;
@@ -190,7 +191,10 @@ impl Client {
                     left -= 1;
                     last = Some(ClientError::unreachable(&self.endpoints[at], root_cause(&status)));
                 }
-                Err(status) if retry == Retry::Idempotent && status.code() == Code::Unavailable => {
+                Err(status)
+                    if is_from_learner(&status)
+                        || (retry == Retry::Idempotent && status.code() == Code::Unavailable) =>
+                {
                     self.skip_endpoint(at);
                     left -= 1;
                     last = Some(status.into());
@@ -302,7 +306,7 @@ mod tests {
 
     #[test]
     fn endpoints_are_addresses() {
-        let Ok(client) = client(&["127.0.0.1:1", " http://b:2"]) else {
+        let Ok(client) = client(&["127.0.0.1:1", " http://b:2", ""]) else {
             panic!("these are addresses")
         };
         assert_eq!(client.endpoints(), ["127.0.0.1:1", "http://b:2"]);

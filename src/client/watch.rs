@@ -23,6 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status, Streaming};
 
+use super::error::is_from_learner;
 use super::{Client, ClientError};
 use crate::pb::etcdserverpb::watch_client::WatchClient;
 use crate::pb::etcdserverpb::watch_request::RequestUnion;
@@ -279,7 +280,7 @@ fn check_canceled(response: &WatchResponse) -> Result<(), WatchError> {
 fn is_retriable(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } => true,
-        ClientError::Server(status) => is_retriable_code(status.code()),
+        ClientError::Server(status) => is_retriable_code(status.code()) || is_from_learner(status),
         ClientError::Address(_) | ClientError::Login(_) => false,
     }
 }

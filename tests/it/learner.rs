@@ -1,7 +1,8 @@
 //! A learner: what it refuses, what it serves all the same, and its way to the leadership, all by the JSON gateway.
 
-use pontoon::pb::etcdserverpb::SnapshotRequest;
+use pontoon::client::Client;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon::pb::etcdserverpb::{PutRequest, SnapshotRequest, WatchCreateRequest};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
@@ -49,6 +50,7 @@ async fn a_learner_refuses_what_only_voters_answer_until_it_is_one() {
     cluster.spawn(LEARNER);
     it_has_what_the_leader_has(&cluster).await;
     every_other_method_is_refused(&cluster).await;
+    our_client_moves_to_a_voter(&cluster).await;
     it_can_be_looked_after(&cluster).await;
     it_becomes_the_leader(&mut cluster, &id).await;
 }
@@ -84,6 +86,21 @@ async fn every_other_method_is_refused(cluster: &Cluster) {
     let range = post(&cluster.members[LEARNER].client_url, "/v3/kv/range", "{}").await;
     assert_eq!(range.status, 400);
     assert_eq!(served, ["Maintenance/Snapshot", "Maintenance/Status"]);
+}
+
+async fn our_client_moves_to_a_voter(cluster: &Cluster) {
+    let endpoints = [LEARNER, 0].map(|member| cluster.members[member].client_url.clone());
+    let client = || Client::new(&endpoints, PATIENCE, PATIENCE).expect("valid endpoints");
+    let put = PutRequest {
+        key: "key".into(),
+        ..PutRequest::default()
+    };
+    client().put(put).await.expect("a put");
+    let watch = WatchCreateRequest {
+        key: "key".into(),
+        ..WatchCreateRequest::default()
+    };
+    client().watch(watch).await.expect("a watch");
 }
 
 async fn it_can_be_looked_after(cluster: &Cluster) {
