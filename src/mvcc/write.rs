@@ -192,14 +192,14 @@ impl Write<'_> {
         next.filter(|key| self.budget.spend(key.len())).map(Key::to_bytes)
     }
 
-    /// Sets the compacted revision, which the caller has checked.
+    /// Raises the compacted revision. A lower one has no effect, as its versions may be gone already.
     pub fn compact(&mut self, revision: i64) {
-        let before = std::mem::replace(&mut self.inner.compacted, revision);
+        let (before, current) = (self.inner.compacted, self.inner.revision);
         assert!(
-            (before..=self.inner.revision).contains(&revision),
-            "compaction to {revision} is outside {before}..={}",
-            self.inner.revision
+            revision <= current,
+            "compaction to {revision} passes the current revision {current}"
         );
+        self.inner.compacted = before.max(revision);
         self.undo.push(Undo::Compacted(before));
     }
 
