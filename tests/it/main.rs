@@ -53,6 +53,7 @@ mod takeover;
 mod tls;
 mod tls_admission;
 mod tls_as_in_go;
+mod tls_differential;
 mod tls_per_url;
 mod top;
 mod upgrade;

@@ -6,7 +6,7 @@ use pontoon::tls::{Admission, Files, Options};
 use tempfile::TempDir;
 
 use crate::support::cluster::{PATIENCE, machine};
-use crate::support::process::wait_for;
+use crate::support::process::{tail, wait_for};
 use crate::support::tls::{Addresses, Authority, Running, flags_of, is_let_in, let_in, refusal};
 
 /// One member that shows and trusts these files on both ports.
@@ -56,6 +56,75 @@ async fn a_revoked_certificate_is_refused() {
         kept_out(url, &stolen).await;
         let_in(url, sound.clone()).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revocation_fails_closed() {
+    let _machine = machine().await;
+    let dir = TempDir::new().expect("a directory");
+    let ours = Authority::new(dir.path(), "ours");
+    let (member, alice, bob) = (ours.sign("member"), ours.sign("alice"), ours.sign("bob"));
+    let list = dir.path().join("clients.crl");
+    // Every version has the same modification time, as after `cp -p`.
+    let replace = |content: &[u8]| {
+        std::fs::write(&list, content).expect("written");
+        let file = std::fs::File::open(&list).expect("it exists");
+        file.set_modified(std::time::UNIX_EPOCH).expect("set");
+    };
+    replace(ours.revoke(&[]).der());
+    let addresses = Addresses::choose(1);
+    let url = &addresses.clients[0];
+    let running = start(
+        &addresses,
+        dir.path(),
+        &member,
+        &[format!("--client-crl-file={}", list.display())],
+    );
+    let_in(url, alice.clone()).await;
+
+    replace(b"not a list");
+    assert!(!is_let_in(url, alice.clone()).await);
+    // A half-renewed server certificate does not delay the next list.
+    std::fs::write(&member.key, "").expect("written");
+    replace(ours.revoke(&["alice"]).der());
+    let_in(url, bob).await;
+    assert!(!is_let_in(url, alice).await);
+    for reason in ["clients.crl: no revocation list", "has the revoked serial number"] {
+        wait_for(PATIENCE, reason, || async {
+            tail(&running.1).contains(reason).then_some(())
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn later_crls_apply_to_their_own_ca_only() {
+    let _machine = machine().await;
+    let dir = TempDir::new().expect("a directory");
+    let (first, second) = (
+        Authority::new(dir.path(), "first"),
+        Authority::new(dir.path(), "second"),
+    );
+    let (ca, list) = (dir.path().join("both.pem"), dir.path().join("both.crl"));
+    let cas = [first.ca(), second.ca()].map(|file| std::fs::read(file).expect("a CA"));
+    std::fs::write(&ca, cas.concat()).expect("written");
+    let lists = [first.revoke(&[]), second.revoke(&["alice"])].map(|list| list.pem().expect("PEM"));
+    std::fs::write(&list, lists.concat()).expect("written");
+    let trusting_both = |files| Files {
+        ca: ca.clone(),
+        ..files
+    };
+    let addresses = Addresses::choose(1);
+    let flags = [format!("--client-crl-file={}", list.display())];
+    let _running = start(
+        &addresses,
+        dir.path(),
+        &trusting_both(first.sign("member")),
+        &flags,
+    );
+    // The two have the same serial number.
+    let_in(&addresses.clients[0], trusting_both(first.sign("alice"))).await;
+    assert!(!is_let_in(&addresses.clients[0], trusting_both(second.sign("alice"))).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,13 +6,20 @@
 //! | `version-1.pem` | `openssl x509 -req` without `-extfile`, signed by `ca.pem` |
 //! | `own-authority.pem` | `openssl req -x509`, with a key on P-521 |
 
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
 
 use pontoon::tls::Files;
+use rcgen::IsCa;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore, StreamOwned, version};
 use tempfile::TempDir;
 
-use crate::support::cluster::{PATIENCE, machine};
-use crate::support::process::{tail, wait_for};
+use crate::support::cluster::{BINARY, PATIENCE, machine};
+use crate::support::process::{remove_settings, tail, wait_for};
 use crate::support::tls::{Addresses, Authority, connect, flags_of, is_let_in, let_in, put};
 
 fn fixture(name: &str) -> PathBuf {
@@ -71,4 +78,121 @@ async fn certificates_are_taken_that_go_takes() {
     }
     // Who trusts another authority does not talk to it.
     assert!(!is_let_in(&encrypted, files("version-1", "ca.pem")).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn trusted_leaf_cannot_sign_for_peers_or_servers() {
+    let _machine = machine().await;
+    let dir = TempDir::new().expect("a directory");
+    let ca = Authority::new(dir.path(), "ca");
+    let alice = Authority::with_constraints(dir.path(), "alice", IsCa::ExplicitNoCa);
+    let both = dir.path().join("both.pem");
+    let certificates = [ca.ca(), alice.ca()].map(|file| std::fs::read(file).expect("a certificate"));
+    std::fs::write(&both, certificates.concat()).expect("written");
+    let [genuine, forged] = [&ca, &alice].map(|issuer| Files {
+        ca: both.clone(),
+        ..issuer.sign("member")
+    });
+    let addresses = Addresses::choose(1);
+    let flags = [flags_of("", &forged), flags_of("peer-", &genuine)].concat();
+    let member = addresses.start(0, dir.path(), &flags);
+    let reason =
+        r#"is signed by certificate "CN=alice", which lacks basicConstraints CA:TRUE; have a CA issue it"#;
+
+    let_in(&addresses.peers[0], genuine.clone()).await;
+    assert!(!is_let_in(&addresses.peers[0], forged).await);
+    wait_for(PATIENCE, "the reason in the log", || async {
+        tail(&member.1)
+            .contains("which lacks basicConstraints CA:TRUE")
+            .then_some(())
+    })
+    .await;
+    let refused = put(&connect(&addresses.clients[0], genuine))
+        .await
+        .expect_err("refused");
+    assert!(refused.message().ends_with(reason), "{refused:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_trusts_system_cas_without_cacert() {
+    let _machine = machine().await;
+    let dir = TempDir::new().expect("a directory");
+    let (company, other) = (
+        Authority::new(dir.path(), "company"),
+        Authority::new(dir.path(), "other"),
+    );
+    let server = company.sign("server");
+    let addresses = Addresses::with_plain_peers();
+    let url = &addresses.clients[0];
+    let _member = addresses.start(0, dir.path(), &flags_of("", &server)[..2]);
+    let_in(url, server).await;
+    let put = |url: &str, variable: &str, path: &Path, flags: &[String]| {
+        let mut command = Command::new(BINARY);
+        remove_settings(&mut command);
+        command
+            .env_remove("SSL_CERT_FILE")
+            .env_remove("SSL_CERT_DIR")
+            .env(variable, path);
+        command.args([
+            "put",
+            "key",
+            "value",
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+            "--endpoints",
+            url,
+        ]);
+        let output = command.args(flags).output().expect("it runs");
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    };
+    assert_eq!(put(url, "SSL_CERT_FILE", &company.ca(), &[]), "OK\n");
+    assert_eq!(put(url, "SSL_CERT_DIR", &company.dir, &[]), "OK\n");
+    let cacert = [format!("--cacert={}", other.ca().display())];
+    let by_name = url.replace("127.0.0.1", "localhost");
+    for (output, reason) in [
+        (put(url, "SSL_CERT_FILE", &other.ca(), &[]), "UnknownIssuer"),
+        (put(url, "SSL_CERT_FILE", &company.ca(), &cacert), "UnknownIssuer"),
+        (
+            put(&by_name, "SSL_CERT_FILE", &company.ca(), &[]),
+            "not valid for name",
+        ),
+    ] {
+        assert!(output.contains(reason), "{output}");
+    }
+}
+
+/// A resumed session would skip the checks for expiry and revocation.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn client_certificate_is_verified_on_every_connection() {
+    let _machine = machine().await;
+    let dir = TempDir::new().expect("a directory");
+    let files = Authority::new(dir.path(), "ca").sign("member");
+    let addresses = Addresses::with_plain_peers();
+    let _member = addresses.start(0, dir.path(), &flags_of("", &files));
+    let_in(&addresses.clients[0], files.clone()).await;
+    let certificate = |path| CertificateDer::from_pem_file(path).expect("a certificate");
+    for version in [&version::TLS12, &version::TLS13] {
+        let mut roots = RootCertStore::empty();
+        roots.add(certificate(&files.ca)).expect("a CA");
+        let key = PrivateKeyDer::from_pem_file(&files.key).expect("a key");
+        let config = ClientConfig::builder_with_protocol_versions(&[version])
+            .with_root_certificates(roots)
+            .with_client_auth_cert(vec![certificate(&files.cert)], key);
+        let config = Arc::new(config.expect("a valid key"));
+        for _ in 0..2 {
+            let host = "127.0.0.1".try_into().expect("an address");
+            let connection = ClientConnection::new(config.clone(), host).expect("a connection");
+            let socket = std::net::TcpStream::connect(addresses.clients[0].trim_start_matches("https://"));
+            let mut stream = StreamOwned::new(connection, socket.expect("connected"));
+            stream
+                .write_all(b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n")
+                .expect("sent");
+            stream.read_exact(&mut [0]).expect("a response");
+            assert_ne!(
+                stream.conn.handshake_kind(),
+                Some(HandshakeKind::Resumed),
+                "{version:?}"
+            );
+        }
+    }
 }

@@ -8,8 +8,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use rustls::pki_types::{CertificateDer, ServerName};
-use x509_parser::extensions::GeneralName;
 
+use super::certificate::Certificate;
 use crate::threads;
 
 /// The restrictions.
@@ -64,9 +64,7 @@ fn refused(why: &str) -> io::Error {
 
 /// The common name of a certificate.
 pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let name = parsed.subject().iter_common_name().next()?;
-    name.as_str().ok().map(str::to_string)
+    Certificate::parse(certificate).ok()?.common_name()
 }
 
 /// Whether a certificate is valid for a host, by its alternative names.
@@ -74,8 +72,7 @@ fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let Ok(name) = ServerName::try_from(host) else {
         return false;
     };
-    rustls::server::ParsedCertificate::try_from(certificate)
-        .is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, &name).is_ok())
+    Certificate::parse(certificate).is_ok_and(|parsed| parsed.is_valid_for(&name))
 }
 
 /// The alternative names of a certificate.
@@ -85,22 +82,13 @@ struct Names {
 }
 
 impl Names {
-    /// None if the extension can't be parsed.
+    /// None if the certificate is malformed.
     fn of(certificate: &CertificateDer<'_>) -> Option<Names> {
-        let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-        let mut names = Names {
-            addresses: Vec::new(),
-            dns: Vec::new(),
-        };
-        let extension = parsed.subject_alternative_name().ok()?;
-        for name in extension.iter().flat_map(|names| &names.value.general_names) {
-            match name {
-                GeneralName::IPAddress(bytes) => names.addresses.push(address(bytes)?),
-                GeneralName::DNSName(name) => names.dns.push(name.to_string()),
-                _ => {}
-            }
-        }
-        Some(names)
+        let parsed = Certificate::parse(certificate).ok()?;
+        Some(Names {
+            addresses: parsed.addresses().collect(),
+            dns: parsed.dns_names().map(str::to_string).collect(),
+        })
     }
 
     fn is_empty(&self) -> bool {
@@ -123,12 +111,6 @@ impl Names {
             named.is_ok_and(|named| self.dns.iter().any(|name| name_matches(name, &named)))
         })
     }
-}
-
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    let sixteen = || <[u8; 16]>::try_from(bytes).map(IpAddr::from);
-    four.or_else(|_| sixteen()).ok()
 }
 
 /// Whether a name in a certificate matches a DNS name. `*.` matches any number of labels, as in etcd.

@@ -1,13 +1,14 @@
-//! Loads certificates, keys, authorities and revocation lists from files, and reloads them when they change.
+//! Loads certificates, keys and CAs from files, and reloads them when they change.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::time::SystemTime;
 
 use anyhow::{Context, bail};
-use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use super::chain::Roots;
 
 /// The files of one side. An empty path means that the file is not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,10 +30,8 @@ impl Files {
             .filter(|path| !is_unset(path))
     }
 
-    /// The modification times, which show that a certificate was renewed.
-    fn changed(&self) -> Vec<Option<SystemTime>> {
-        let changed = |path: &PathBuf| std::fs::metadata(path).and_then(|file| file.modified()).ok();
-        self.all().map(changed).collect()
+    fn versions(&self) -> Vec<Option<FileVersion>> {
+        self.all().map(|path| FileVersion::of(path)).collect()
     }
 
     /// The certificate chain.
@@ -54,38 +53,33 @@ impl Files {
             .with_context(|| format!("{}: no private key can be read from it", self.key.display()))
     }
 
-    /// The certificates of the trusted authorities.
-    pub(crate) fn authorities(&self) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-        certificates(&self.ca)
-    }
-
-    /// The trusted authorities, as webpki takes them.
-    pub(crate) fn roots(&self) -> anyhow::Result<RootCertStore> {
-        let mut roots = RootCertStore::empty();
-        for certificate in self.authorities()? {
-            roots
-                .add(certificate)
-                .with_context(|| format!("{}: not an authority", self.ca.display()))?;
+    /// The trusted certificates.
+    pub(super) fn roots(&self) -> anyhow::Result<Roots> {
+        let mut roots = Roots::default();
+        for certificate in certificates(&self.ca)? {
+            let added = roots.add(certificate);
+            added.with_context(|| format!("{}: invalid certificate", self.ca.display()))?;
         }
         Ok(roots)
     }
+}
 
-    /// The revocation lists. A file without a valid list is an error: treating it as empty would accept revoked certificates.
-    pub(crate) fn revoked(&self) -> anyhow::Result<Vec<CertificateRevocationListDer<'static>>> {
-        if is_unset(&self.crl) {
-            return Ok(Vec::new());
-        }
-        let context = || format!("{}: no revocation list can be read from it", self.crl.display());
-        let bytes = std::fs::read(&self.crl).with_context(context)?;
-        let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&bytes).collect();
-        let mut lists = lists.with_context(context)?;
-        if lists.is_empty() {
-            lists.push(CertificateRevocationListDer::from(bytes));
-        }
-        for list in &lists {
-            x509_parser::parse_x509_crl(list).with_context(context)?;
-        }
-        Ok(lists)
+/// Changes when a file is written or replaced. The modification time would not: `cp -p` and `rsync -a` preserve it.
+#[derive(PartialEq, Eq)]
+struct FileVersion {
+    inode: u64,
+    size: u64,
+    changed: (i64, i64),
+}
+
+impl FileVersion {
+    fn of(path: &Path) -> Option<FileVersion> {
+        let file = std::fs::metadata(path).ok()?;
+        Some(FileVersion {
+            inode: file.ino(),
+            size: file.size(),
+            changed: (file.ctime(), file.ctime_nsec()),
+        })
     }
 }
 
@@ -109,7 +103,7 @@ type Make<T> = dyn Fn(&Files) -> anyhow::Result<T> + Send + Sync;
 pub(crate) struct Reloading<T> {
     files: Files,
     make: Box<Make<T>>,
-    made: Mutex<(Vec<Option<SystemTime>>, T)>,
+    made: Mutex<(Vec<Option<FileVersion>>, T)>,
 }
 
 impl<T: Clone> Reloading<T> {
@@ -118,7 +112,7 @@ impl<T: Clone> Reloading<T> {
         files: Files,
         make: impl Fn(&Files) -> anyhow::Result<T> + Send + Sync + 'static,
     ) -> anyhow::Result<Self> {
-        let made = Mutex::new((files.changed(), make(&files)?));
+        let made = Mutex::new((files.versions(), make(&files)?));
         Ok(Reloading {
             files,
             make: Box::new(make),
@@ -126,18 +120,22 @@ impl<T: Clone> Reloading<T> {
         })
     }
 
-    /// The current value. If changed files are not valid, it is the previous one.
-    pub(crate) fn get(&self) -> T {
+    /// The current value. Fails if the files have changed and are not valid; the next call reads them again.
+    pub(crate) fn try_get(&self) -> anyhow::Result<T> {
         let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
-        let changed = self.files.changed();
-        if made.0 != changed {
-            match (self.make)(&self.files) {
-                Ok(renewed) => *made = (changed, renewed),
-                // The files may be in the middle of being replaced: they are tried again at the next use.
-                Err(error) => tracing::warn!(%error, "the renewed certificates can't be used yet"),
-            }
+        let versions = self.files.versions();
+        if made.0 != versions {
+            *made = (versions, (self.make)(&self.files)?);
         }
-        made.1.clone()
+        Ok(made.1.clone())
+    }
+
+    /// The last valid value. The files may be in the middle of being replaced.
+    pub(crate) fn get(&self) -> T {
+        self.try_get().unwrap_or_else(|error| {
+            tracing::warn!(%error, "the renewed certificates can't be used yet");
+            self.made.lock().unwrap_or_else(PoisonError::into_inner).1.clone()
+        })
     }
 
     /// The files.

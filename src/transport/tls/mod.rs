@@ -1,16 +1,22 @@
 //! TLS for the client port, the peer port and outgoing connections.
 //!
-//! The URL decides: `https://` uses TLS, `http://` does not. Certificates are reloaded when their files change, so they are renewed without a
-//! restart. If the new files are invalid, the old certificates stay in use, and a warning is logged. With a certificate authority configured,
-//! the connecting side must present a certificate that the authority has signed ([`files`]), that is not revoked, and that has one of the
-//! allowed names ([`admission`]). [`protocol`] has the TLS versions and cipher suites. [`leaf`] and [`p521`] accept certificates that Go's TLS
-//! accepts, and rustls alone does not.
+//! The URL decides: `https://` uses TLS, `http://` does not. Certificates are reloaded when their [`files`] change, so they are
+//! renewed without a restart. If the new files are invalid, the old certificates stay in use, and a warning is logged.
+//!
+//! With a CA configured, the other side must present a certificate that is well-formed (`certificate`), has a valid chain to the
+//! CA (`chain`), is not revoked (`revocation`), and has an allowed name ([`admission`]). The rule is to admit no certificate that
+//! etcd refuses, and to read the same user name from it. [`protocol`] has the TLS versions and cipher suites.
 
 pub mod admission;
+mod certificate;
+mod chain;
+mod ecdsa;
 pub mod files;
-mod leaf;
-mod p521;
+mod name_constraints;
 pub mod protocol;
+mod refusal;
+mod revocation;
+mod verifier;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -18,13 +24,13 @@ use std::{fmt, io};
 
 use anyhow::{Context, bail};
 use hyper_util::rt::TokioIo;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::Resumption;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::ServerName;
+use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme};
+use rustls::{ClientConfig, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -35,8 +41,9 @@ pub use self::admission::Admission;
 use self::admission::common_name;
 pub use self::files::Files;
 use self::files::{Reloading, is_unset};
-use self::leaf::{ClientVerifier, ServerVerifier, Trusted};
 pub use self::protocol::Protocol;
+use self::refusal::with_plain_reason;
+use self::verifier::{AnyCertificate, Verifier};
 use super::CoalescingWriter;
 use super::address::{Address, Stream};
 
@@ -120,7 +127,8 @@ impl ServerTls {
     ) -> io::Result<(server::TlsStream<S>, Option<CommonName>)> {
         let stream = TlsAcceptor::from(self.certificate.get().config)
             .accept(stream)
-            .await?;
+            .await
+            .map_err(with_plain_reason)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         self.admission.check_name(certificate)?;
         self.admission.check_address(certificate, remote).await?;
@@ -134,32 +142,20 @@ fn server_config(files: &Files, protocol: &Protocol) -> anyhow::Result<Arc<Serve
     let builder = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(protocol.versions())
         .context("TLS")?;
-    let builder = match is_unset(&files.ca) {
-        true => builder.with_no_client_auth(),
-        false => {
-            // As in etcd, an authority that has no list in the file has revoked nothing.
-            let webpki =
-                WebPkiClientVerifier::builder_with_provider(Arc::new(files.roots()?), provider.clone())
-                    .with_crls(files.revoked()?)
-                    .allow_unknown_revocation_status()
-                    .build()
-                    .with_context(|| format!("{}: can't be trusted", files.ca.display()))?;
-            let trusted = trusted(files, provider.clone())?;
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier { webpki, trusted }))
-        }
+    let verifies_clients = !is_unset(&files.ca);
+    let builder = if verifies_clients {
+        builder.with_client_cert_verifier(Arc::new(Verifier::new(files)?))
+    } else {
+        builder.with_no_client_auth()
     };
     let mut config = builder.with_cert_resolver(Arc::new(certified_key(files, &provider)?));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    if verifies_clients {
+        // A resumed session skips the verifier, so it would outlive the certificate's expiry or revocation.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+    }
     Ok(Arc::new(config))
-}
-
-/// What the files say about certificates of the other side.
-fn trusted(files: &Files, provider: Arc<CryptoProvider>) -> anyhow::Result<Trusted> {
-    Ok(Trusted {
-        authorities: files.authorities()?,
-        revoked: files.revoked()?,
-        provider,
-    })
 }
 
 /// The certificate chain to present, of any version, with its key.
@@ -167,7 +163,7 @@ fn certified_key(files: &Files, provider: &CryptoProvider) -> anyhow::Result<Sin
     let chain = files.chain()?;
     let key = provider.key_provider.load_private_key(files.private_key()?);
     let key = key.with_context(|| format!("{}: no key that can be used", files.key.display()))?;
-    let public_key = leaf::public_key(&chain[0])?;
+    let public_key = verifier::public_key(&chain[0])?;
     if key.public_key().is_some_and(|own| own != public_key) {
         bail!("{} and {} do not fit", files.cert.display(), files.key.display());
     }
@@ -187,21 +183,21 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Verifies servers by the authorities in these files, by default the public ones. Presents a certificate if one is given.
+    /// Verifies servers by the CAs in these files, by default the system's. Presents a certificate if one is given.
     pub fn new(options: impl Into<Options>) -> anyhow::Result<Self> {
-        ClientTls::verified_by(verifier, options.into())
+        ClientTls::verified_by(|files| Ok(Arc::new(Verifier::new(files)?)), options.into())
     }
 
     /// Accepts any certificate: the connection is encrypted, but the server is not authenticated.
     pub fn trusting_anybody(options: impl Into<Options>) -> anyhow::Result<Self> {
-        ClientTls::verified_by(no_verifier, options.into())
+        ClientTls::verified_by(|_| Ok(Arc::new(AnyCertificate)), options.into())
     }
 
     fn verified_by(verifier: MakeVerifier, options: Options) -> anyhow::Result<Self> {
         let protocol = options.protocol;
         Ok(ClientTls {
             config: Reloading::new(options.files, move |files| {
-                client_config(files, &protocol, verifier(files, protocol.provider())?)
+                client_config(files, &protocol, verifier(files)?)
             })?,
             admission: options.admission,
         })
@@ -211,37 +207,15 @@ impl ClientTls {
         let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
         let stream = TlsConnector::from(self.config.get())
             .connect(name, stream)
-            .await?;
+            .await
+            .map_err(with_plain_reason)?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         self.admission.check_name(certificate)?;
         Ok(stream)
     }
 }
 
-type MakeVerifier = fn(&Files, Arc<CryptoProvider>) -> anyhow::Result<Arc<dyn ServerCertVerifier>>;
-
-fn verifier(files: &Files, provider: Arc<CryptoProvider>) -> anyhow::Result<Arc<dyn ServerCertVerifier>> {
-    let has_authorities = !is_unset(&files.ca);
-    let roots = match has_authorities {
-        true => files.roots()?,
-        false => RootCertStore {
-            roots: webpki_roots::TLS_SERVER_ROOTS.to_vec(),
-        },
-    };
-    let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-        .with_crls(files.revoked()?)
-        .allow_unknown_revocation_status()
-        .build()?;
-    if !has_authorities {
-        return Ok(webpki);
-    }
-    let trusted = trusted(files, provider)?;
-    Ok(Arc::new(ServerVerifier { webpki, trusted }))
-}
-
-fn no_verifier(_: &Files, provider: Arc<CryptoProvider>) -> anyhow::Result<Arc<dyn ServerCertVerifier>> {
-    Ok(Arc::new(AnyCertificate(provider)))
-}
+type MakeVerifier = fn(&Files) -> anyhow::Result<Arc<dyn ServerCertVerifier>>;
 
 fn client_config(
     files: &Files,
@@ -258,6 +232,8 @@ fn client_config(
         false => builder.with_client_cert_resolver(Arc::new(certified_key(files, &protocol.provider())?)),
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
+    // A resumed session skips the verifier.
+    config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 
@@ -310,44 +286,5 @@ pub(crate) async fn dial_address(address: &Address, tls: Option<Arc<ClientTls>>)
         (false, _) => Ok(Either::Left(stream)),
         (true, Some(tls)) => tls.connect(address.host(), stream).await.map(Either::Right),
         (true, None) => Err(io::Error::other("https:// needs certificates to be configured")),
-    }
-}
-
-/// Accepts any certificate, but verifies that the server has its key.
-#[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        leaf::verify_tls12(message, cert, dss, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        leaf::verify_tls13(message, cert, dss, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
     }
 }

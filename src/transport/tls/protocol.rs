@@ -60,7 +60,7 @@ impl Protocol {
     pub(crate) fn provider(&self) -> Arc<CryptoProvider> {
         Arc::new(CryptoProvider {
             cipher_suites: self.suites.clone(),
-            ..super::p521::provider()
+            ..super::ecdsa::provider()
         })
     }
 }

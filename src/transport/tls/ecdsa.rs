@@ -1,4 +1,4 @@
-//! Keys on the curve P-521, as etcd's `--auto-tls` makes them. `ring`, which does the rest of the cryptography, does not know the curve.
+//! The ECDSA variants that Go supports and `ring` lacks: the curve P-521, which etcd's `--auto-tls` uses, and SHA-512 on any curve.
 
 use std::sync::{Arc, LazyLock};
 
@@ -14,10 +14,10 @@ use rustls::sign::{Signer, public_key_to_spki};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 use sha2::{Digest, Sha256, Sha384, Sha512};
 
-/// The size of a number on the curve.
-const FIELD_BYTES: usize = 66;
+/// The size of a number on P-521.
+const P521_BYTES: usize = 66;
 
-/// What `ring` can do, and P-521.
+/// `ring`'s algorithms and these.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *ALGORITHMS,
@@ -26,69 +26,92 @@ pub fn provider() -> CryptoProvider {
     }
 }
 
-static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
+/// All algorithms that verify signatures.
+pub static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
+    type Algorithms = &'static [&'static dyn SignatureVerificationAlgorithm];
+    // TLS 1.3 uses only the first algorithm of a scheme. In TLS 1.2 a scheme selects the hash, and the key selects the curve.
+    static SHA256: Algorithms = &[&Verification(Curve::P521, Hash::Sha256)];
+    static SHA384: Algorithms = &[&Verification(Curve::P521, Hash::Sha384)];
+    static SHA512: Algorithms = &[
+        &Verification(Curve::P521, Hash::Sha512),
+        &Verification(Curve::P384, Hash::Sha512),
+        &Verification(Curve::P256, Hash::Sha512),
+    ];
     let ring = ring::default_provider().signature_verification_algorithms;
-    let ours: [&'static dyn SignatureVerificationAlgorithm; 3] = [&WITH_SHA512, &WITH_SHA384, &WITH_SHA256];
     let mut mapping = ring.mapping.to_vec();
     for (scheme, algorithms) in &mut mapping {
-        // In TLS 1.2 these names only stand for the hash: the curve is that of the key.
-        let ours = match scheme {
-            SignatureScheme::ECDSA_NISTP384_SHA384 => ours[1],
-            SignatureScheme::ECDSA_NISTP256_SHA256 => ours[2],
+        let added = match scheme {
+            SignatureScheme::ECDSA_NISTP256_SHA256 => SHA256,
+            SignatureScheme::ECDSA_NISTP384_SHA384 => SHA384,
             _ => continue,
         };
-        *algorithms = Vec::leak([*algorithms, &[ours]].concat());
+        *algorithms = Vec::leak([*algorithms, added].concat());
     }
-    mapping.push((SignatureScheme::ECDSA_NISTP521_SHA512, Vec::leak(vec![ours[0]])));
+    mapping.push((SignatureScheme::ECDSA_NISTP521_SHA512, SHA512));
     WebPkiSupportedAlgorithms {
-        all: Vec::leak([ring.all, &ours].concat()),
+        all: Vec::leak([ring.all, SHA256, SHA384, SHA512].concat()),
         mapping: Vec::leak(mapping),
     }
 });
 
-/// Verifies signatures over one kind of hash.
 #[derive(Debug)]
-struct Verification {
-    hash: fn(&[u8]) -> Vec<u8>,
-    id: AlgorithmIdentifier,
+struct Verification(Curve, Hash);
+
+#[derive(Debug)]
+enum Curve {
+    P256,
+    P384,
+    P521,
 }
 
-static WITH_SHA256: Verification = Verification {
-    hash: |message| Sha256::digest(message).to_vec(),
-    id: alg_id::ECDSA_SHA256,
-};
-static WITH_SHA384: Verification = Verification {
-    hash: |message| Sha384::digest(message).to_vec(),
-    id: alg_id::ECDSA_SHA384,
-};
-static WITH_SHA512: Verification = Verification {
-    hash: |message| Sha512::digest(message).to_vec(),
-    id: alg_id::ECDSA_SHA512,
-};
+#[derive(Debug)]
+enum Hash {
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+impl Verification {
+    fn verify(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
+        let hash = match self.1 {
+            Hash::Sha256 => Sha256::digest(message).to_vec(),
+            Hash::Sha384 => Sha384::digest(message).to_vec(),
+            Hash::Sha512 => Sha512::digest(message).to_vec(),
+        };
+        match self.0 {
+            Curve::P256 => p256::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                .verify_prehash(&hash, &p256::ecdsa::Signature::from_der(signature)?),
+            Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                .verify_prehash(&hash, &p384::ecdsa::Signature::from_der(signature)?),
+            Curve::P521 => {
+                // Pad the hash: the crate rejects one that is shorter than half of the field.
+                let mut number = [0; P521_BYTES];
+                number[P521_BYTES - hash.len()..].copy_from_slice(&hash);
+                VerifyingKey::from_sec1_bytes(key)?.verify_prehash(&number, &Signature::from_der(signature)?)
+            }
+        }
+    }
+}
 
 impl SignatureVerificationAlgorithm for Verification {
-    fn verify_signature(
-        &self,
-        public_key: &[u8],
-        message: &[u8],
-        signature: &[u8],
-    ) -> Result<(), InvalidSignature> {
-        let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
-        let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
-        let hash = (self.hash)(message);
-        // The same number in full length: the crate takes no hash of less than half of it.
-        let mut number = [0; FIELD_BYTES];
-        number[FIELD_BYTES - hash.len()..].copy_from_slice(&hash);
-        key.verify_prehash(&number, &signature)
-            .map_err(|_| InvalidSignature)
+    fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+        self.verify(key, message, signature).map_err(|_| InvalidSignature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        alg_id::ECDSA_P521
+        match self.0 {
+            Curve::P256 => alg_id::ECDSA_P256,
+            Curve::P384 => alg_id::ECDSA_P384,
+            Curve::P521 => alg_id::ECDSA_P521,
+        }
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.id
+        match self.1 {
+            Hash::Sha256 => alg_id::ECDSA_SHA256,
+            Hash::Sha384 => alg_id::ECDSA_SHA384,
+            Hash::Sha512 => alg_id::ECDSA_SHA512,
+        }
     }
 }
 
@@ -108,7 +131,7 @@ impl KeyProvider for Keys {
     }
 }
 
-/// A private key on the curve.
+/// A private key on P-521.
 #[derive(Clone)]
 struct P521Key(SigningKey);
 
