@@ -52,6 +52,10 @@ pub enum KnownFault {
     StateTrusted,
     /// A member with an empty disk votes under its old id.
     IdReused,
+    /// Garbage collection looks values up by the keys in their records.
+    GcTrustsRecordKeys,
+    /// Garbage collection walks all records of a value file, so a damaged dead one hides those after it.
+    GcReadsDeadRecords,
 }
 
 #[cfg(not(test))]
@@ -80,7 +84,7 @@ mod put_back {
     }
 
     impl KnownFault {
-        pub const ALL: [KnownFault; 21] = [
+        pub const ALL: [KnownFault; 23] = [
             KnownFault::LeaderRestore,
             KnownFault::ReadWithoutQuorum,
             KnownFault::ReadFromFollower,
@@ -102,6 +106,8 @@ mod put_back {
             KnownFault::IndexAfterData,
             KnownFault::StateTrusted,
             KnownFault::IdReused,
+            KnownFault::GcTrustsRecordKeys,
+            KnownFault::GcReadsDeadRecords,
         ];
     }
 }

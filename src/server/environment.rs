@@ -1,7 +1,6 @@
 //! What a member runs on. Simulated members get another one.
 
 use std::io;
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
@@ -12,19 +11,19 @@ use crate::raft::replica::Replica;
 use crate::state::FEATURE_LEVEL;
 use crate::storage::fs::{Fs, RealFs};
 use crate::storage::wal::WalOptions;
-use crate::storage::{EngineDirs, Engines};
+use crate::storage::{OpenTree, sled_trees};
 
 /// Memory for the storage engine's own cache.
 const ENGINE_CACHE: u64 = 16 << 20;
 
-/// Where the engines are that hold the applied state, given its directory.
-type FindEngines = Box<dyn Fn(&Path) -> Arc<dyn Engines> + Send + Sync>;
-
 /// Disk, threads, and who may stop the member.
 pub struct Environment {
-    /// The disk of the log and the snapshots.
+    /// The disk of the log, the snapshots and the value files.
     pub fs: Arc<dyn Fs>,
-    pub engines: FindEngines,
+    /// Opens the tree of an engine.
+    pub open_tree: OpenTree,
+    /// Size of a full value file.
+    pub value_file_bytes: u64,
     /// Sizes of the log.
     pub wal: WalOptions,
     /// How much of the log stays behind a snapshot.
@@ -44,7 +43,8 @@ impl Environment {
     pub fn of_process() -> io::Result<Environment> {
         Ok(Environment {
             fs: Arc::new(RealFs),
-            engines: Box::new(|dir| Arc::new(EngineDirs::new(dir, ENGINE_CACHE))),
+            open_tree: sled_trees(ENGINE_CACHE),
+            value_file_bytes: 64 << 20,
             wal: WalOptions::default(),
             purge_limits: purge::Limits::default(),
             feature_level: FEATURE_LEVEL,

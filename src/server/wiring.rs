@@ -35,6 +35,7 @@ use crate::raft::identity::Identity;
 use crate::raft::peer_service::{MembershipRequest, PeerInfo};
 use crate::raft::replica::member_status::{ResourceReport, Resources};
 use crate::raft::replica::{Options, Replica};
+use crate::storage::EngineDirs;
 
 /// A member whose replica is open. It can serve its peers, and clients once it belongs to a cluster.
 pub(super) struct Member {
@@ -159,8 +160,12 @@ fn replica_options(
         wal_dir: data_dir.join("wal"),
         has_log: data_dir.has_log(),
         snapshot_dir: data_dir.join("snapshots"),
-        state_dir: data_dir.join("state"),
-        engines: (environment.engines)(&data_dir.join("state")),
+        engines: EngineDirs {
+            fs: environment.fs.clone(),
+            dir: data_dir.join("state"),
+            open_tree: environment.open_tree.clone(),
+            value_file_bytes: environment.value_file_bytes,
+        },
         wal: environment.wal.clone(),
         purge_limits: environment.purge_limits,
         fs: Arc::new(InstrumentedFs::new(

@@ -1,20 +1,17 @@
-//! A simulated member: the whole server, on a runtime, a clock, a disk and engines of its own.
+//! A simulated member: the whole server, on a runtime, a clock and a disk of its own.
 
-use std::collections::BTreeMap;
-use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::Command;
-use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 
 use super::network::{From, link, socket};
 use super::plan::Plan;
+use super::trees::SimTrees;
 use crate::config::{self, Config, Values};
 use crate::known_faults::{KnownFault, is_back};
 use crate::raft::log::purge;
@@ -25,62 +22,14 @@ use crate::server::runtimes::ConsensusRuntime;
 use crate::state::FEATURE_LEVEL;
 use crate::storage::fs::SimFs;
 use crate::storage::wal::WalOptions;
-use crate::storage::{Batch, Engine, Engines, MemoryEngine};
 use crate::threads::simulated;
-
-/// Engines in memory, by number. They outlive the process that opened them.
-#[derive(Default)]
-struct SimEngines(Mutex<BTreeMap<u64, Arc<MemoryEngine>>>);
-
-impl SimEngines {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<MemoryEngine>>> {
-        self.0.lock().expect("no panic")
-    }
-
-    /// Loses some of what was written, as a power cut may leave any part of it.
-    fn damage(&self, rng: &mut StdRng) {
-        for engine in self.lock().values() {
-            let mut lost = Batch::default();
-            for (key, _) in engine
-                .scan(Bytes::new()..Bytes::from_static(&[u8::MAX; 9]))
-                .flatten()
-            {
-                if rng.random_ratio(1, 3) {
-                    lost.delete(key);
-                }
-            }
-            engine.commit(lost).expect("it is in memory");
-        }
-    }
-
-    /// A copy that the tasks of a process which was killed can't change any more.
-    fn copy(&self) -> SimEngines {
-        let copy = |(number, engine): (&u64, &Arc<MemoryEngine>)| (*number, Arc::new((**engine).clone()));
-        SimEngines(Mutex::new(self.lock().iter().map(copy).collect()))
-    }
-}
-
-impl Engines for SimEngines {
-    fn numbers(&self) -> io::Result<Vec<u64>> {
-        Ok(self.lock().keys().copied().collect())
-    }
-
-    fn open(&self, number: u64) -> crate::storage::Result<Arc<dyn Engine>> {
-        Ok(self.lock().entry(number).or_default().clone())
-    }
-
-    fn remove(&self, number: u64) -> io::Result<()> {
-        self.lock().remove(&number);
-        Ok(())
-    }
-}
 
 pub struct Member {
     number: usize,
     config: Config,
     wal: WalOptions,
     pub disk: SimFs,
-    engines: Arc<SimEngines>,
+    trees: SimTrees,
     /// How long its log takes for a batch.
     pub disk_delay: Duration,
     purge_limits: purge::Limits,
@@ -112,7 +61,7 @@ impl Member {
                 ..WalOptions::default()
             },
             disk: SimFs::default(),
-            engines: Arc::default(),
+            trees: SimTrees::default(),
             disk_delay: plan.disk_delay,
             purge_limits: purge::Limits {
                 kept: plan.kept_entries,
@@ -144,7 +93,7 @@ impl Member {
         }
         self.disk = SimFs::default();
         self.disk.record();
-        self.engines = Arc::default();
+        self.trees = SimTrees::default();
     }
 
     /// It was removed from the cluster: gives it an empty disk, and the settings of one that was added.
@@ -163,12 +112,14 @@ impl Member {
             .expect("a runtime");
         let (stop, stopped) = watch::channel(false);
         let replica = Arc::<OnceLock<Replica>>::default();
-        let (engines, config, purge_limits) = (self.engines.clone(), self.config.clone(), self.purge_limits);
+        let open_tree = self.trees.opener(self.disk.clone());
+        let (config, purge_limits) = (self.config.clone(), self.purge_limits);
         let (fs, wal, opened) = (Arc::new(self.disk.clone()), self.wal.clone(), replica.clone());
         let run = Box::pin(async move {
             let environment = Environment {
                 fs,
-                engines: Box::new(move |_| engines.clone()),
+                open_tree,
+                value_file_bytes: 2 << 10,
                 wal,
                 purge_limits,
                 feature_level,
@@ -254,7 +205,7 @@ impl Member {
     pub fn kill(&mut self) {
         if self.process.is_some() {
             self.disk = self.disk.after_kill();
-            self.engines = Arc::new(self.engines.copy());
+            self.trees = self.trees.after_kill();
             self.end_process();
         }
     }
@@ -263,8 +214,7 @@ impl Member {
     pub fn cut_power(&mut self, rng: &mut StdRng) {
         if self.process.is_some() {
             self.disk = self.disk.after_power_cut(rng);
-            self.engines = Arc::new(self.engines.copy());
-            self.engines.damage(rng);
+            self.trees = self.trees.after_power_cut(rng);
             self.end_process();
             let marker = self.config.data_dir.join("running");
             if marker.exists() && !is_back(KnownFault::StateTrusted) {

@@ -7,6 +7,7 @@
 //! | [`plan`] | what happens in a run, from its seed |
 //! | [`world`], `faults` | the run: everybody's turn, and what is broken meanwhile |
 //! | [`member`], [`network`] | a member on a disk and a clock of its own; the links between all |
+//! | [`trees`] | the stand-in for sled's tree |
 //! | [`clients`], `users` | load, and whether clients saw what they were promised |
 //! | `operator` | commands that change the membership |
 //! | [`ledger`] | whether the members agree, checked as they apply |
@@ -26,5 +27,6 @@ mod runner;
 mod story;
 #[allow(dead_code, reason = "the tests of real processes use more of it")]
 mod support;
+mod trees;
 mod users;
 mod world;

@@ -7,7 +7,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`wal`] | the write-ahead log |
-//! | [`engine`] | the engines: sled, and a map in memory |
+//! | [`engine`] | the engines: on disk, and in memory |
 //! | [`keys`] | every key of the engine |
 //! | [`fs`] | file operations, and the simulated disk of the tests |
 //! | `compact_deque` | a queue with tight capacity |
@@ -26,8 +26,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::compact_deque::CompactDeque;
-pub use self::engine::dirs::{EngineDirs, Engines};
+pub use self::engine::dirs::EngineDirs;
 pub use self::engine::memory::MemoryEngine;
+pub use self::engine::sled::sled_trees;
+pub use self::engine::tree::OpenTree;
 pub use self::engine::value_pointer::ValuePointer;
 
 /// A local failure: of the disk, or of what was read from it. It is never a response to a request: the member stops.
@@ -44,6 +46,12 @@ pub enum Error {
     /// The one exception, which only those meet who gave a read a budget: it is spent.
     #[error("a read is over its budget")]
     OverBudget,
+}
+
+impl From<std::io::Error> for Error {
+    fn from(error: std::io::Error) -> Error {
+        Error::Engine(error.to_string())
+    }
 }
 
 pub type Result<T> = std::result::Result<T, Error>;
@@ -89,7 +97,7 @@ pub trait Engine: Send + Sync {
     /// is impossible: then the values must be copied.
     fn adopt_files(&self, files: &[PathBuf]) -> Result<Option<Vec<u32>>>;
 
-    /// Adds all pairs whose values are in adopted files. Until then these are not collected as garbage.
+    /// Adds all pairs whose values are in adopted files. No garbage may be collected before that.
     fn adopt_values(&self, pairs: Vec<(Bytes, ValuePointer)>) -> Result<()>;
 
     /// Applies the whole batch or, if the process is killed, nothing of it.
@@ -114,7 +122,7 @@ pub trait Engine: Send + Sync {
 }
 
 /// Changes that are applied together. A later change of a key wins.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Batch {
     changes: Vec<(Bytes, Option<Bytes>)>,
 }
@@ -143,7 +151,11 @@ impl Batch {
 
 /// Opens the engine in `dir`, or creates it, with `cache` bytes of cache.
 pub fn open_engine(dir: &Path, cache: u64) -> Result<Arc<dyn Engine>> {
-    Ok(Arc::new(engine::sled::SledEngine::open(dir, cache)?))
+    // Small in tests, so that there are many files.
+    let value_file_bytes = if cfg!(test) { 2 << 10 } else { 64 << 20 };
+    let fs = Arc::new(fs::RealFs);
+    let engine = engine::disk::DiskEngine::open(fs, dir, &sled_trees(cache), value_file_bytes)?;
+    Ok(Arc::new(engine))
 }
 
 #[cfg(test)]
@@ -211,6 +223,7 @@ mod tests {
                 batch.put(key.clone(), [&key[1..], &[round; 40]].concat().into());
             }
             engine.commit(batch).expect("committed");
+            engine.collect_garbage().expect("collected");
         };
         write(&keys, 0);
         let read = || {
@@ -262,6 +275,7 @@ mod tests {
             let pairs: Vec<Pair> = engine.scan(range()).collect::<Result<_>>().expect("scanned");
             let exported = engine.export_linked(range(), &targets).expect("exported");
             (1..9).for_each(|round| write(&**engine, round));
+            while engine.collect_garbage().expect("collected") {}
             let mut linked = 0;
             let exported = exported.into_iter().map(|(key, exported)| match exported {
                 ExportedValue::Inline(value) => (key, value),
@@ -309,8 +323,7 @@ mod tests {
             let adopted = to.adopt_files(&files).expect("no failure")?;
             let mut batch = Batch::default();
             batch.put(Bytes::from_static(b"first"), vec![1; 300].into());
-            to.commit(batch)
-                .expect("committed, with a step of garbage collection");
+            to.commit(batch).expect("committed");
             let here: std::collections::BTreeMap<u32, u32> = numbers.into_iter().zip(adopted).collect();
             let here = pointers.map(|(key, pointer)| (key, pointer.in_file(here[&pointer.file()])));
             to.adopt_values(here.collect()).expect("adopted");

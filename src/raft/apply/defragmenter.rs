@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::state::{DefragResult, Persister};
 use crate::storage::fs::free_bytes;
-use crate::storage::{Engine, Engines};
+use crate::storage::{Engine, EngineDirs};
 
 /// Free space that a defragmentation leaves, besides what it needs itself.
 const SPARE_BYTES: u64 = 64 << 20;
@@ -101,9 +101,7 @@ impl Defragmenter {
             self.respond(Err(refusal));
             return Ok(false);
         }
-        let engine = self
-            .fresh_engine()
-            .map_err(|error| crate::storage::Error::Engine(error.to_string()))?;
+        let engine = self.fresh_engine()?;
         tracing::info!("defragmenting the applied state");
         persister.defragment(engine)?;
         Ok(true)
@@ -127,7 +125,7 @@ impl Defragmenter {
 
 /// Opens each engine under the next number. No number is used twice, also if a snapshot is loaded while a defragmentation
 /// runs.
-pub fn numbered_engines(engines: Arc<dyn Engines>) -> FreshEngine {
+pub fn numbered_engines(engines: EngineDirs) -> FreshEngine {
     let last_used = Mutex::new(0);
     Arc::new(move || {
         let newest = engines.numbers()?.pop().unwrap_or(0);

@@ -103,6 +103,8 @@ async fn run(
         let began = Instant::now();
         if persister.save()? {
             metrics.backend_commits.observe(began.elapsed());
+            // Whatever the throttle allows, so that collection keeps up with steady writes.
+            persister.collect_garbage()?;
         }
         // A client waits for the defragmentation, so it comes before garbage collection.
         if defragmenter.step(persister)?

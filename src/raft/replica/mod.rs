@@ -58,7 +58,7 @@ use super::snapshot::SnapshotStore;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::metrics::Metrics;
 use crate::state::{self, DefragResult, Reader, SnapshotSource};
-use crate::storage::Engines;
+use crate::storage::EngineDirs;
 use crate::storage::fs::Fs;
 use crate::storage::wal::{Wal, WalError, WalOptions};
 use crate::threads;
@@ -73,10 +73,8 @@ pub struct Options {
     pub has_log: bool,
     /// Directory of snapshot files.
     pub snapshot_dir: PathBuf,
-    /// Directory of the applied state.
-    pub state_dir: PathBuf,
-    /// The engines that hold it.
-    pub engines: Arc<dyn Engines>,
+    /// The engines that hold the applied state.
+    pub engines: EngineDirs,
     /// Sizes of the log.
     pub wal: WalOptions,
     /// How much of the log stays behind a snapshot.

@@ -32,7 +32,7 @@ use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotStore;
 use crate::state::{self, State};
 use crate::storage::wal::{Wal, WalOptions};
-use crate::storage::{Engine, Engines};
+use crate::storage::{Engine, EngineDirs};
 
 /// What a member has on its disk.
 pub(crate) struct Recovered {
@@ -54,7 +54,7 @@ pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<R
     if let Some(at) = &snapshot_at {
         log.reconcile_with_snapshot(at)?;
     }
-    let defragmenter = Defragmenter::new(&options.state_dir, numbered_engines(options.engines.clone()));
+    let defragmenter = Defragmenter::new(&options.engines.dir, numbered_engines(options.engines.clone()));
     let (state, applied_meta) = open_state(options, &log, &snapshots, &defragmenter)?;
     Ok(Recovered {
         wal,
@@ -114,7 +114,7 @@ fn open_existing(
     }
     // The newest complete one. After a crash during a defragmentation the newest is incomplete.
     for number in numbers.iter().rev() {
-        match open_engine(&*options.engines, *number, log, snapshots) {
+        match open_engine(&options.engines, *number, log, snapshots) {
             Ok(opened) => {
                 for other in numbers.iter().filter(|other| *other != number) {
                     options.engines.remove(*other)?;
@@ -122,7 +122,7 @@ fn open_existing(
                 return Ok(Some(opened));
             }
             Err(why) => {
-                let dir = options.state_dir.join(number.to_string());
+                let dir = options.engines.path(*number);
                 tracing::warn!(dir = %dir.display(), %why, "cannot use the applied state")
             }
         }
@@ -133,7 +133,7 @@ fn open_existing(
 
 /// Opens the state in one engine, or returns why it can't be used.
 fn open_engine(
-    engines: &dyn Engines,
+    engines: &EngineDirs,
     number: u64,
     log: &LogStore,
     snapshots: &SnapshotStore,

@@ -14,7 +14,7 @@ use super::names::ReservedNames;
 use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use crate::raft::Snapshot;
 use crate::storage::ValuePointer;
-use crate::storage::fs::{Fs, exclusive_bytes};
+use crate::storage::fs::Fs;
 use crate::threads::Thread;
 
 /// Bytes of one message to a peer.
@@ -77,7 +77,7 @@ impl SnapshotFile {
         let value_files = self
             .value_files
             .values()
-            .map(|path| exclusive_bytes(path).unwrap_or(0));
+            .map(|path| self.fs.exclusive_bytes(path).unwrap_or(0));
         self.file_size + value_files.sum::<u64>()
     }
 

@@ -88,6 +88,10 @@ impl Fs for InstrumentedFs {
         self.fs.list(dir)
     }
 
+    fn list_dirs(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.fs.list_dirs(dir)
+    }
+
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
         Ok(self.timed(path, self.fs.create(path)?))
     }
@@ -106,6 +110,14 @@ impl Fs for InstrumentedFs {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.fs.remove(path)
+    }
+
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.fs.remove_dir_all(dir)
+    }
+
+    fn exclusive_bytes(&self, path: &Path) -> io::Result<u64> {
+        self.fs.exclusive_bytes(path)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

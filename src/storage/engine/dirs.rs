@@ -2,60 +2,58 @@
 //! number, and the newest complete one counts.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::storage::{Engine, Result, open_engine};
-
-/// Where a member's engines are.
-pub trait Engines: Send + Sync {
-    /// Their numbers, in ascending order.
-    fn numbers(&self) -> io::Result<Vec<u64>>;
-
-    /// Opens an engine, or creates it.
-    fn open(&self, number: u64) -> Result<Arc<dyn Engine>>;
-
-    /// Removes one that is not open.
-    fn remove(&self, number: u64) -> io::Result<()>;
-}
+use super::disk::DiskEngine;
+use super::tree::OpenTree;
+use crate::storage::fs::Fs;
+use crate::storage::{Engine, Result};
 
 /// Engines in numbered directories.
+#[derive(Clone)]
 pub struct EngineDirs {
-    dir: PathBuf,
-    /// Bytes of cache for each.
-    cache: u64,
+    pub fs: Arc<dyn Fs>,
+    pub dir: PathBuf,
+    pub open_tree: OpenTree,
+    /// Size of a full value file.
+    pub value_file_bytes: u64,
 }
 
 impl EngineDirs {
-    pub fn new(dir: &Path, cache: u64) -> EngineDirs {
+    /// On sled and this machine's disk, with small files.
+    #[cfg(test)]
+    pub fn on_sled(dir: PathBuf) -> EngineDirs {
         EngineDirs {
-            dir: dir.to_path_buf(),
-            cache,
+            fs: Arc::new(crate::storage::fs::RealFs),
+            dir,
+            open_tree: crate::storage::sled_trees(1 << 20),
+            value_file_bytes: 2 << 10,
         }
     }
 
-    fn path(&self, number: u64) -> PathBuf {
+    pub fn path(&self, number: u64) -> PathBuf {
         self.dir.join(number.to_string())
     }
-}
 
-impl Engines for EngineDirs {
-    fn numbers(&self) -> io::Result<Vec<u64>> {
-        std::fs::create_dir_all(&self.dir)?;
-        let mut numbers = Vec::new();
-        for entry in std::fs::read_dir(&self.dir)? {
-            let name = entry?.file_name();
-            numbers.extend(name.to_str().and_then(|name| name.parse::<u64>().ok()));
-        }
+    /// The numbers of the engines, in ascending order.
+    pub fn numbers(&self) -> io::Result<Vec<u64>> {
+        self.fs.create_dir_all(&self.dir)?;
+        let names = self.fs.list_dirs(&self.dir)?;
+        let mut numbers: Vec<u64> = names.iter().filter_map(|name| name.parse().ok()).collect();
         numbers.sort_unstable();
         Ok(numbers)
     }
 
-    fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
-        open_engine(&self.path(number), self.cache)
+    /// Opens an engine, or creates it.
+    pub fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
+        let dir = self.path(number);
+        let engine = DiskEngine::open(self.fs.clone(), &dir, &self.open_tree, self.value_file_bytes)?;
+        Ok(Arc::new(engine))
     }
 
-    fn remove(&self, number: u64) -> io::Result<()> {
-        std::fs::remove_dir_all(self.path(number))
+    /// Removes an engine that is not open.
+    pub fn remove(&self, number: u64) -> io::Result<()> {
+        self.fs.remove_dir_all(&self.path(number))
     }
 }

@@ -77,16 +77,15 @@ impl Engine for MemoryEngine {
         if pairs.is_empty() {
             return Ok(Vec::new());
         }
-        let failed = |error: std::io::Error| Error::Engine(error.to_string());
-        let file = targets.fs.create(&(targets.of)(EXPORT_FILE)).map_err(failed)?;
+        let file = targets.fs.create(&(targets.of)(EXPORT_FILE))?;
         let (mut exported, mut at) = (Vec::new(), 0);
         for (key, value) in pairs {
-            file.write_at(at, &value).map_err(failed)?;
-            let pointer = ValuePointer::new(EXPORT_FILE, at as u32, &value).map_err(failed)?;
+            file.write_at(at, &value)?;
+            let pointer = ValuePointer::new(EXPORT_FILE, at as u32, &value)?;
             at += value.len() as u64;
             exported.push((key, ExportedValue::Linked(pointer)));
         }
-        file.sync_data().map_err(failed)?;
+        file.sync_data()?;
         Ok(exported)
     }
 

@@ -60,10 +60,11 @@ impl ValuePointer {
 
     /// Checks a value that was read against the checksum.
     pub(crate) fn verify(&self, value: Bytes) -> io::Result<Bytes> {
-        match crc32c::crc32c(&value) == self.crc {
-            true => Ok(value),
-            false => Err(corrupt(self, "the value is not what was written")),
+        if crc32c::crc32c(&value) != self.crc {
+            let text = format!("checksum mismatch in the value at offset {}", self.offset);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
+        Ok(value)
     }
 
     pub fn encode(&self, out: &mut impl BufMut) {
@@ -82,15 +83,6 @@ impl ValuePointer {
     }
 }
 
-pub(super) fn file_name(number: u32) -> String {
-    format!("{number:08x}.values")
-}
-
 pub(super) fn length(bytes: &[u8]) -> io::Result<u32> {
     u32::try_from(bytes.len()).map_err(|_| io::Error::other("the value is too large"))
-}
-
-pub(super) fn corrupt(pointer: &ValuePointer, what: &str) -> io::Error {
-    let text = format!("{} at {}: {what}", file_name(pointer.file), pointer.offset);
-    io::Error::new(io::ErrorKind::InvalidData, text)
 }

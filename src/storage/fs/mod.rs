@@ -1,4 +1,4 @@
-//! File operations of the log and the snapshot files, behind a trait, so that tests can simulate the disk.
+//! File operations of the log, the snapshots and the value files, behind a trait, so that tests can simulate the disk.
 //!
 //! A disk guarantees little: data is durable once [`File::sync_data`] has returned, a file name once [`Fs::sync_dir`]
 //! of its directory has. Of everything else a crash may keep or lose any part. `SimFs` (tests only) behaves like that.
@@ -7,7 +7,7 @@ mod read_only;
 #[cfg(test)]
 mod sim;
 
-use std::fs::OpenOptions;
+use std::fs::{FileType, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -26,6 +26,9 @@ pub trait Fs: Send + Sync {
     /// The names of the files in a directory, sorted.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
 
+    /// The names of the subdirectories of a directory, sorted.
+    fn list_dirs(&self, dir: &Path) -> io::Result<Vec<String>>;
+
     /// Creates a file, which must not exist.
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>>;
 
@@ -38,6 +41,12 @@ pub trait Fs: Send + Sync {
     fn link(&self, path: &Path, other: &Path) -> io::Result<()>;
 
     fn remove(&self, path: &Path) -> io::Result<()>;
+
+    /// Removes a directory and everything in it.
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
+
+    /// Bytes that removing this name would free: none if the file has another hard link.
+    fn exclusive_bytes(&self, path: &Path) -> io::Result<u64>;
 
     /// Makes creations, renames and removals in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
@@ -64,10 +73,17 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Bytes that removing this name would free: none if the file has another hard link.
-pub fn exclusive_bytes(path: &Path) -> io::Result<u64> {
-    let file = std::fs::metadata(path)?;
-    Ok(if file.nlink() == 1 { file.len() } else { 0 })
+/// The sorted names of the directory entries of one type.
+fn list_entries(dir: &Path, is_wanted: fn(&FileType) -> bool) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let entry = entry?;
+        if is_wanted(&entry.file_type()?) {
+            names.extend(entry.file_name().into_string());
+        }
+    }
+    names.sort_unstable();
+    Ok(names)
 }
 
 /// The disk of this machine.
@@ -84,15 +100,11 @@ impl Fs for RealFs {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in std::fs::read_dir(dir)? {
-            let entry = entry?;
-            if entry.file_type()?.is_file() {
-                names.extend(entry.file_name().into_string());
-            }
-        }
-        names.sort_unstable();
-        Ok(names)
+        list_entries(dir, FileType::is_file)
+    }
+
+    fn list_dirs(&self, dir: &Path) -> io::Result<Vec<String>> {
+        list_entries(dir, FileType::is_dir)
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
@@ -121,6 +133,15 @@ impl Fs for RealFs {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         std::fs::remove_file(path)
+    }
+
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        std::fs::remove_dir_all(dir)
+    }
+
+    fn exclusive_bytes(&self, path: &Path) -> io::Result<u64> {
+        let file = std::fs::metadata(path)?;
+        Ok(if file.nlink() == 1 { file.len() } else { 0 })
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

@@ -24,6 +24,10 @@ impl Fs for ReadOnlyFs {
         }
     }
 
+    fn list_dirs(&self, dir: &Path) -> io::Result<Vec<String>> {
+        RealFs.list_dirs(dir)
+    }
+
     fn create(&self, _: &Path) -> io::Result<Box<dyn File>> {
         Ok(Box::new(MemoryFile::default()))
     }
@@ -42,6 +46,14 @@ impl Fs for ReadOnlyFs {
 
     fn remove(&self, _: &Path) -> io::Result<()> {
         Ok(())
+    }
+
+    fn remove_dir_all(&self, _: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn exclusive_bytes(&self, path: &Path) -> io::Result<u64> {
+        RealFs.exclusive_bytes(path)
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {

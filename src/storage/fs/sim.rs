@@ -300,6 +300,13 @@ impl SimFs {
         path.file_name()?.to_str().map(String::from)
     }
 
+    /// The files in a directory and its subdirectories.
+    pub fn files_below(&self, dir: &Path) -> Vec<PathBuf> {
+        let inner = self.lock();
+        let below = inner.disk.names.keys().filter(|path| path.starts_with(dir));
+        below.cloned().collect()
+    }
+
     /// Makes syncs block, or continue.
     pub fn stall(&self, stalled: bool) {
         self.lock().stalled = stalled;
@@ -353,6 +360,20 @@ impl Fs for SimFs {
         Ok(inside
             .filter_map(|path| Some(path.file_name()?.to_str()?.to_string()))
             .collect())
+    }
+
+    /// A directory exists as long as there is a file below it.
+    fn list_dirs(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let subdirectory = |path: PathBuf| {
+            let relative = path.parent()?.strip_prefix(dir).ok()?;
+            Some(relative.iter().next()?.to_str()?.to_string())
+        };
+        let names: BTreeSet<String> = self
+            .files_below(dir)
+            .into_iter()
+            .filter_map(subdirectory)
+            .collect();
+        Ok(names.into_iter().collect())
     }
 
     fn create(&self, path: &Path) -> io::Result<Box<dyn File>> {
@@ -409,6 +430,19 @@ impl Fs for SimFs {
         self.apply(Op::Remove {
             path: path.to_path_buf(),
         })
+    }
+
+    fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
+        let files = self.files_below(dir);
+        files.iter().try_for_each(|path| self.remove(path))
+    }
+
+    fn exclusive_bytes(&self, path: &Path) -> io::Result<u64> {
+        let inner = self.lock();
+        let file = inner.disk.names.get(path).ok_or_else(|| not_found(path))?;
+        let links = inner.disk.names.values().filter(|other| *other == file).count();
+        let length = inner.disk.files.get(file).map_or(0, |bytes| bytes.len() as u64);
+        Ok(if links == 1 { length } else { 0 })
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {

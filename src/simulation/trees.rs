@@ -1,0 +1,124 @@
+//! The stand-in for sled's tree, the only part of the storage code that the simulator replaces: sled has threads and file
+//! I/O of its own.
+//!
+//! Like sled, it loses its latest batches when the process is killed, and any of its pairs when the power fails.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use rand::Rng;
+use rand::rngs::StdRng;
+
+use crate::storage::engine::tree::Tree;
+use crate::storage::fs::{Fs, SimFs};
+use crate::storage::{Batch, Engine, MemoryEngine, OpenTree, Pair, Result, keys};
+
+/// Batches that a kill may lose.
+const MAX_UNFLUSHED: usize = 4;
+
+/// The trees of one member, by directory. They outlive the process that opened them.
+#[derive(Clone, Default)]
+pub struct SimTrees(Arc<Mutex<BTreeMap<PathBuf, Arc<SimTree>>>>);
+
+#[derive(Default)]
+struct SimTree {
+    current: MemoryEngine,
+    flushed: MemoryEngine,
+    unflushed: Mutex<VecDeque<Batch>>,
+}
+
+impl SimTrees {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Arc<SimTree>>> {
+        self.0.lock().expect("no panic")
+    }
+
+    pub fn opener(&self, disk: SimFs) -> OpenTree {
+        let trees = self.clone();
+        Arc::new(move |dir| Ok(Box::new(trees.open(&disk, dir)?)))
+    }
+
+    /// An empty file stands for the tree on the disk, so that the tree is removed with its directory.
+    fn open(&self, disk: &SimFs, dir: &Path) -> Result<Arc<SimTree>> {
+        match disk.create(&dir.join("db")) {
+            Ok(_) => drop(self.lock().remove(dir)),
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error.into()),
+        }
+        Ok(self.lock().entry(dir.to_path_buf()).or_default().clone())
+    }
+
+    /// The trees that the next process finds.
+    pub fn after_kill(&self) -> SimTrees {
+        let reopen = |(dir, tree): (&PathBuf, &Arc<SimTree>)| {
+            let tree = SimTree {
+                current: tree.flushed.clone(),
+                flushed: tree.flushed.clone(),
+                unflushed: Mutex::default(),
+            };
+            (dir.clone(), Arc::new(tree))
+        };
+        SimTrees(Arc::new(Mutex::new(self.lock().iter().map(reopen).collect())))
+    }
+
+    pub fn after_power_cut(&self, rng: &mut StdRng) -> SimTrees {
+        let trees = self.after_kill();
+        for tree in trees.lock().values() {
+            let mut lost = Batch::default();
+            for (key, _) in tree.scan(Bytes::new()..keys::END).flatten() {
+                if rng.random_ratio(1, 3) {
+                    lost.delete(key);
+                }
+            }
+            tree.apply(lost)
+                .and_then(|()| tree.flush())
+                .expect("it is in memory");
+        }
+        trees
+    }
+}
+
+impl SimTree {
+    fn flush_all_but(&self, latest: usize) -> Result<()> {
+        let mut unflushed = self.unflushed.lock().expect("no panic");
+        let count = unflushed.len().saturating_sub(latest);
+        unflushed
+            .drain(..count)
+            .try_for_each(|batch| self.flushed.commit(batch))
+    }
+}
+
+impl Tree for Arc<SimTree> {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        self.current.get(key)
+    }
+
+    fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
+        self.current.floor(from, key)
+    }
+
+    fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
+        self.current.scan(range)
+    }
+
+    fn apply(&self, batch: Batch) -> Result<()> {
+        self.current.commit(batch.clone())?;
+        self.unflushed.lock().expect("no panic").push_back(batch);
+        self.flush_all_but(MAX_UNFLUSHED)
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.flush_all_but(0)
+    }
+
+    fn sync(&self) -> Result<()> {
+        self.flush()
+    }
+
+    fn size_on_disk(&self) -> Result<u64> {
+        self.current.size_on_disk()
+    }
+}

@@ -1,0 +1,77 @@
+//! Garbage collection of value files: the live values of one file are appended again, and the file is removed.
+//!
+//! Live values are found by the tree's pointers into the file, never by reading its records. The key in a record is
+//! outdated once a snapshot's block is adopted under another key, and a dead record may be damaged.
+
+use bytes::Bytes;
+
+use super::{DiskEngine, Stored};
+use crate::storage::engine::readahead::ReadAhead;
+use crate::storage::{Batch, Result, keys};
+
+/// Entries of the tree that one step visits, and bytes that it moves.
+const ENTRIES_PER_STEP: usize = if cfg!(test) { 16 } else { 4096 };
+const BYTES_PER_STEP: usize = if cfg!(test) { 256 } else { 2 << 20 };
+
+/// A file that is being collected, and the next key of the tree to visit.
+pub(super) struct GcCursor {
+    file: u32,
+    next: Bytes,
+}
+
+impl DiskEngine {
+    /// Moves some live values, and removes their file after the last one. Returns whether there may be more to do.
+    pub(super) fn gc_step(&self, gc: &mut Option<GcCursor>) -> Result<bool> {
+        let begin = || {
+            let (file, next) = self.values.gc_candidate()?;
+            Some(GcCursor { file, next })
+        };
+        let Some(GcCursor { file, next }) = gc.take().or_else(begin) else {
+            return Ok(false);
+        };
+        if self.values.has_live(file)
+            && let Some(next) = self.move_values(file, next)?
+            && self.values.has_live(file)
+        {
+            *gc = Some(GcCursor { file, next });
+            return Ok(true);
+        }
+        // Otherwise a kill could bring back pointers to the removed file. After a power loss the tree is not used.
+        self.tree.flush()?;
+        self.values.remove(file)?;
+        Ok(true)
+    }
+
+    /// Moves the values in `file` of some keys, starting at `from`. Returns the next key, unless the tree has no more.
+    fn move_values(&self, file: u32, from: Bytes) -> Result<Option<Bytes>> {
+        let mut moved = Vec::new();
+        let mut replaced = Vec::new();
+        let mut readahead = ReadAhead::default();
+        let mut bytes = 0;
+        let mut next = None;
+        for (visited, pair) in self.tree.scan(from..keys::END).enumerate() {
+            let (key, stored) = pair?;
+            if visited == ENTRIES_PER_STEP || bytes >= BYTES_PER_STEP {
+                next = Some(key);
+                break;
+            }
+            let pointer = match Stored::parse(&stored)? {
+                Stored::Pointer(pointer) if pointer.file() == file => pointer,
+                _ => continue,
+            };
+            #[cfg(test)]
+            if self.values.is_missed_by_injected_bug(&key, &pointer) {
+                continue;
+            }
+            if let Some(value) = self.values.read(&pointer, &mut readahead)? {
+                bytes += value.len();
+                moved.push((key.clone(), value));
+                replaced.push((key, pointer));
+            }
+        }
+        if !moved.is_empty() {
+            self.write(&moved, Batch::default(), &replaced)?;
+        }
+        Ok(next)
+    }
+}

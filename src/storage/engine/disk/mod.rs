@@ -1,0 +1,279 @@
+//! The engine on disk: a [`Tree`], with large values in a [`ValueLog`].
+//!
+//! Small values are stored in the tree. For a large one the tree has a [`ValuePointer`]. This keeps the tree's leaves
+//! small, so they are cheap to rewrite and fit into memory, and a start that reads everything does not fill the cache.
+//!
+//! ```text
+//! tree value = 0, the value | 1, its pointer
+//! ```
+//!
+//! **Reads during garbage collection** may have a pointer into a file that is being removed. A file that was found is
+//! read to the end. If it is not found, the tree has a new pointer by then, and the read is repeated with it.
+
+mod gc;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::{BufMut, Bytes};
+
+use self::gc::GcCursor;
+use super::readahead::ReadAhead;
+use super::tree::{OpenTree, Tree};
+use super::value_log::ValueLog;
+use super::value_pointer::ValuePointer;
+use crate::storage::fs::Fs;
+use crate::storage::{Batch, Engine, Error, ExportedValue, LinkTargets, Pair, Result, keys};
+
+/// Subdirectory of the value log.
+const VALUES: &str = "values";
+/// Values of at least this size are stored in the value log.
+const LARGE_VALUE: usize = if cfg!(test) { 20 } else { 512 };
+
+const INLINE: u8 = 0;
+const POINTER: u8 = 1;
+
+pub struct DiskEngine {
+    // Dropped before its directory is removed.
+    tree: Box<dyn Tree>,
+    values: ValueLog,
+    /// Progress of garbage collection. Its lock is held by each change of the engine.
+    gc: Mutex<Option<GcCursor>>,
+    dir: Directory,
+}
+
+/// The directory, which is removed on drop if the engine was discarded.
+struct Directory {
+    fs: Arc<dyn Fs>,
+    path: PathBuf,
+    is_discarded: AtomicBool,
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        if self.is_discarded.load(Ordering::Relaxed) {
+            // On failure the next start removes it.
+            let _ = self.fs.remove_dir_all(&self.path);
+        }
+    }
+}
+
+impl DiskEngine {
+    /// Opens the engine in `dir`, or creates it. A value file is full at `value_file_bytes`.
+    pub fn open(fs: Arc<dyn Fs>, dir: &Path, open_tree: &OpenTree, value_file_bytes: u64) -> Result<Self> {
+        fs.create_dir_all(dir)?;
+        let tree = open_tree(dir)?;
+        let values = ValueLog::open(fs.clone(), &dir.join(VALUES), value_file_bytes)?;
+        for pair in tree.scan(Bytes::new()..keys::END) {
+            let (key, stored) = pair?;
+            if let Stored::Pointer(pointer) = Stored::parse(&stored)? {
+                values.add_live(&key, &pointer)?;
+            }
+        }
+        Ok(DiskEngine {
+            tree,
+            values,
+            gc: Mutex::default(),
+            dir: Directory {
+                fs,
+                path: dir.to_path_buf(),
+                is_discarded: AtomicBool::new(false),
+            },
+        })
+    }
+
+    fn lock_changes(&self) -> MutexGuard<'_, Option<GcCursor>> {
+        self.gc.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The value of a key that has `stored` in the tree; none if the key was deleted meanwhile.
+    fn read_value(&self, key: &[u8], mut stored: Bytes, readahead: &mut ReadAhead) -> Result<Option<Bytes>> {
+        loop {
+            let pointer = match Stored::parse(&stored)? {
+                Stored::Inline(value) => return Ok(Some(value)),
+                Stored::Pointer(pointer) => pointer,
+            };
+            if let Some(value) = self.values.read(&pointer, readahead)? {
+                return Ok(Some(value));
+            }
+            match self.tree.get(key)? {
+                None => return Ok(None),
+                Some(now) if now == stored => {
+                    return Err(self.values.damaged(pointer.file(), "it is missing"));
+                }
+                Some(now) => stored = now,
+            }
+        }
+    }
+
+    /// Appends `large` values to the value log, and applies their pointers to the tree together with `changes`. The
+    /// values at `replaced` are dead afterwards.
+    fn write(&self, large: &[Pair], mut changes: Batch, replaced: &[(Bytes, ValuePointer)]) -> Result<()> {
+        let pointers = self.values.append(large)?;
+        for ((key, _), pointer) in large.iter().zip(pointers) {
+            changes.put(key.clone(), Stored::Pointer(pointer).encode());
+        }
+        self.tree.apply(changes)?;
+        for (key, pointer) in replaced {
+            self.values.remove_live(key, pointer);
+        }
+        Ok(())
+    }
+}
+
+/// A value of the tree.
+enum Stored {
+    Inline(Bytes),
+    Pointer(ValuePointer),
+}
+
+impl Stored {
+    fn parse(bytes: &Bytes) -> Result<Stored> {
+        let stored = match bytes.split_first() {
+            Some((&INLINE, _)) => Some(Stored::Inline(bytes.slice(1..))),
+            Some((&POINTER, pointer)) => ValuePointer::decode(pointer).map(Stored::Pointer),
+            _ => None,
+        };
+        stored.ok_or_else(|| Error::Corrupt("the tree has neither a value nor a pointer".to_string()))
+    }
+
+    fn encode(&self) -> Bytes {
+        match self {
+            Stored::Inline(value) => [&[INLINE], &value[..]].concat().into(),
+            Stored::Pointer(pointer) => {
+                let mut stored = Vec::with_capacity(1 + ValuePointer::ENCODED_LEN);
+                stored.put_u8(POINTER);
+                pointer.encode(&mut stored);
+                stored.into()
+            }
+        }
+    }
+}
+
+impl Engine for DiskEngine {
+    fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
+        match self.tree.get(key)? {
+            Some(stored) => self.read_value(key, stored, &mut ReadAhead::default()),
+            None => Ok(None),
+        }
+    }
+
+    fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
+        if from > key {
+            return Ok(None);
+        }
+        // If the last key is deleted meanwhile, another one is the last.
+        while let Some((key, stored)) = self.tree.floor(from, key)? {
+            if let Some(value) = self.read_value(&key, stored, &mut ReadAhead::default())? {
+                return Ok(Some((key, value)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_> {
+        let mut readahead = ReadAhead::default();
+        Box::new(self.tree.scan(range).filter_map(move |pair| {
+            let loaded = pair.and_then(|(key, stored)| {
+                let value = self.read_value(&key, stored, &mut readahead)?;
+                Ok(value.map(|value| (key, value)))
+            });
+            loaded.transpose()
+        }))
+    }
+
+    fn export_linked(
+        &self,
+        range: Range<Bytes>,
+        targets: &LinkTargets<'_>,
+    ) -> Result<Vec<(Bytes, ExportedValue)>> {
+        let mut exported = Vec::new();
+        let mut numbers = BTreeSet::new();
+        // No file is removed while this is held.
+        let no_change = self.lock_changes();
+        for pair in self.tree.scan(range) {
+            let (key, stored) = pair?;
+            let value = match Stored::parse(&stored)? {
+                Stored::Inline(value) => ExportedValue::Inline(value),
+                Stored::Pointer(pointer) => {
+                    numbers.insert(pointer.file());
+                    ExportedValue::Linked(pointer)
+                }
+            };
+            exported.push((key, value));
+        }
+        let link = |number| self.values.link(number, targets);
+        let files = numbers.into_iter().map(link).collect::<Result<Vec<_>>>()?;
+        drop(no_change);
+        // The snapshot replaces the log, so a power loss must not take these values.
+        for file in files {
+            self.values.sync_file(&*file)?;
+        }
+        Ok(exported)
+    }
+
+    fn adopt_files(&self, files: &[PathBuf]) -> Result<Option<Vec<u32>>> {
+        let _no_other_change = self.lock_changes();
+        Ok(self.values.adopt(files)?)
+    }
+
+    fn adopt_values(&self, pairs: Vec<(Bytes, ValuePointer)>) -> Result<()> {
+        let _no_other_change = self.lock_changes();
+        let mut changes = Batch::default();
+        for (key, pointer) in pairs {
+            self.values.add_live(&key, &pointer)?;
+            changes.put(key, Stored::Pointer(pointer).encode());
+        }
+        self.tree.apply(changes)
+    }
+
+    fn commit(&self, batch: Batch) -> Result<()> {
+        let _no_other_change = self.lock_changes();
+        let mut changes = Batch::default();
+        let mut large = Vec::new();
+        let mut replaced = Vec::new();
+        // Of several changes of a key only the last is written.
+        let last: BTreeMap<Bytes, Option<Bytes>> = batch.changes.into_iter().collect();
+        for (key, value) in last {
+            if let Some(stored) = self.tree.get(&key)?
+                && let Stored::Pointer(pointer) = Stored::parse(&stored)?
+            {
+                replaced.push((key.clone(), pointer));
+            }
+            match value {
+                Some(value) if value.len() >= LARGE_VALUE => large.push((key, value)),
+                Some(value) => changes.put(key, Stored::Inline(value).encode()),
+                None => changes.delete(key),
+            }
+        }
+        self.write(&large, changes, &replaced)
+    }
+
+    fn garbage_bytes(&self) -> u64 {
+        self.values.garbage()
+    }
+
+    fn collect_garbage(&self) -> Result<bool> {
+        self.gc_step(&mut self.lock_changes())
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.values.sync()?;
+        self.tree.sync()
+    }
+
+    fn size_on_disk(&self) -> Result<u64> {
+        Ok(self.tree.size_on_disk()? + self.values.size())
+    }
+
+    fn linkable_bytes(&self) -> u64 {
+        self.values.size()
+    }
+
+    fn discard(&self) {
+        self.dir.is_discarded.store(true, Ordering::Relaxed);
+    }
+}

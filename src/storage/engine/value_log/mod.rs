@@ -1,0 +1,335 @@
+//! Large values outside the engine's tree, in append-only files.
+//!
+//! A tree on disk rewrites a leaf whenever something in it changes, and caches the leaves it has read. This is cheap
+//! for small values. Large ones are stored here, and the tree has pointers to them:
+//!
+//! ```text
+//! file    = record …                                      numbered; the newest is appended to
+//! record  = key length u32 | value length u32 | key | value                       (little-endian)
+//! ```
+//!
+//! Only values are ever read, and each is verified against the checksum in its pointer. Damage anywhere else is harmless.
+//!
+//! **Garbage collection.** A value without a pointer in the tree is dead. A file is collected when more than half of it
+//! is dead, or when it is very small ([`ValueLog::gc_candidate`]).
+//!
+//! **Snapshots** hard-link files ([`ValueLog::link`]), and read them for as long as they need: what was written never
+//! changes.
+//!
+//! **Crashes.** A value is written before its pointer, so all pointers are valid after a kill. A file may end in the
+//! middle of a record that has no pointer, so each start begins a new file.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::readahead::ReadAhead;
+use super::value_pointer::{ValuePointer, length};
+use crate::storage::fs::{File, Fs};
+use crate::storage::{Error, LinkTargets, Pair, Result, keys};
+
+/// A write that crosses a multiple of this syncs the file. Nothing relies on it, but a snapshot syncs whole files, and
+/// much unsynced data would delay the syncs of the Raft log, on all members at once.
+const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
+/// Approximate bytes of records per write.
+const WRITE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
+/// Length of a record before its key.
+const HEADER_LEN: usize = 8;
+/// A file that is smaller than a full one by this factor is merged into the newest. Each start leaves one.
+const SMALL_FILE_RATIO: u64 = 16;
+
+struct ValueFile {
+    file: Arc<dyn File>,
+    length: u64,
+    /// Bytes of the records that the tree has pointers to.
+    live: u64,
+    /// No key before this one has a pointer into the file.
+    first_key: Bytes,
+}
+
+impl ValueFile {
+    fn new(file: Box<dyn File>) -> io::Result<ValueFile> {
+        Ok(ValueFile {
+            length: file.length()?,
+            file: file.into(),
+            live: 0,
+            first_key: keys::END,
+        })
+    }
+}
+
+type Files = BTreeMap<u32, ValueFile>;
+
+/// The files. One thread at a time appends and removes, any number read.
+pub(crate) struct ValueLog {
+    fs: Arc<dyn Fs>,
+    dir: PathBuf,
+    /// Size of a full file.
+    file_bytes: u64,
+    files: RwLock<Files>,
+    /// Held during a sync. Linux reports lost writes to one sync only, so after a failure no sync may succeed.
+    has_sync_failed: Mutex<bool>,
+}
+
+impl ValueLog {
+    /// Opens the files in `dir`. The caller then reports all live values by [`ValueLog::add_live`].
+    pub(crate) fn open(fs: Arc<dyn Fs>, dir: &Path, file_bytes: u64) -> io::Result<ValueLog> {
+        fs.create_dir_all(dir)?;
+        let values = ValueLog {
+            fs,
+            dir: dir.to_path_buf(),
+            file_bytes,
+            files: RwLock::default(),
+            has_sync_failed: Mutex::default(),
+        };
+        for number in values
+            .fs
+            .list(dir)?
+            .iter()
+            .filter_map(|name| parse_file_name(name))
+        {
+            values.open_file(number)?;
+        }
+        values.start_file()?;
+        Ok(values)
+    }
+
+    fn files(&self) -> RwLockReadGuard<'_, Files> {
+        self.files.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock(&self) -> RwLockWriteGuard<'_, Files> {
+        self.files.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn path(&self, number: u32) -> PathBuf {
+        self.dir.join(format!("{number:08x}.values"))
+    }
+
+    fn open_file(&self, number: u32) -> io::Result<()> {
+        let file = ValueFile::new(self.fs.open(&self.path(number))?)?;
+        self.lock().insert(number, file);
+        Ok(())
+    }
+
+    fn start_file(&self) -> io::Result<()> {
+        let number = self.newest().0 + 1;
+        let file = ValueFile::new(self.fs.create(&self.path(number))?)?;
+        self.lock().insert(number, file);
+        Ok(())
+    }
+
+    /// Number and length of the newest file.
+    fn newest(&self) -> (u32, u64) {
+        let files = self.files();
+        files
+            .last_key_value()
+            .map_or((0, 0), |(number, file)| (*number, file.length))
+    }
+
+    /// A file and its length, unless it was removed.
+    fn file(&self, number: u32) -> Option<(Arc<dyn File>, u64)> {
+        let files = self.files();
+        files.get(&number).map(|file| (file.file.clone(), file.length))
+    }
+
+    /// The error for a file that does not hold what was written to it.
+    pub(crate) fn damaged(&self, number: u32, what: impl Display) -> Error {
+        Error::Corrupt(format!("{}: {what}", self.path(number).display()))
+    }
+
+    /// Appends values with few writes, and returns their pointers in the same order. They count as live.
+    pub(crate) fn append(&self, pairs: &[Pair]) -> Result<Vec<ValuePointer>> {
+        let mut pointers = Vec::with_capacity(pairs.len());
+        let mut records = BytesMut::new();
+        let (mut file, mut at) = self.newest();
+        for (key, value) in pairs {
+            let value_offset = at + (records.len() + HEADER_LEN + key.len()) as u64;
+            records.put_u32_le(length(key)?);
+            records.put_u32_le(length(value)?);
+            records.put_slice(key);
+            records.put_slice(value);
+            let pointer = ValuePointer::new(file, value_offset as u32, value)?;
+            pointers.push(pointer);
+            let is_full = pointer.end() >= self.file_bytes;
+            if is_full || records.len() >= WRITE_BYTES || pointers.len() == pairs.len() {
+                self.write(file, at, &records)?;
+                records.clear();
+                // At once, because the newest file is never collected.
+                if is_full {
+                    self.start_file()?;
+                }
+                (file, at) = self.newest();
+            }
+        }
+        for ((key, _), pointer) in pairs.iter().zip(&pointers) {
+            self.add_live(key, pointer)?;
+        }
+        Ok(pointers)
+    }
+
+    /// Appends records to the newest file, and syncs it when it has grown enough.
+    fn write(&self, number: u32, at: u64, records: &[u8]) -> io::Result<()> {
+        let (file, length) = self.file(number).expect("the newest file is never removed");
+        assert_eq!(at, length, "value files are append-only");
+        file.write_at(at, records)?;
+        let end = at + records.len() as u64;
+        self.lock().entry(number).and_modify(|file| file.length = end);
+        if at / SYNC_INTERVAL_BYTES != end / SYNC_INTERVAL_BYTES {
+            self.sync_file(&*file)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the contents of one of the files durable.
+    pub(crate) fn sync_file(&self, file: &dyn File) -> io::Result<()> {
+        let mut has_failed = self
+            .has_sync_failed
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if *has_failed {
+            return Err(io::Error::other("an earlier sync of a value file failed"));
+        }
+        file.sync_data().inspect_err(|_| *has_failed = true)
+    }
+
+    /// Makes all files and their names durable.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        let files: Vec<_> = self.files().values().map(|file| file.file.clone()).collect();
+        files.iter().try_for_each(|file| self.sync_file(&**file))?;
+        self.fs.sync_dir(&self.dir)
+    }
+
+    /// The value of a pointer; none if its file was removed, as its live values are in another file then.
+    pub(crate) fn read(&self, pointer: &ValuePointer, readahead: &mut ReadAhead) -> Result<Option<Bytes>> {
+        let value = readahead.get(pointer).or_else(|| {
+            let (file, length) = self.file(pointer.file)?;
+            Some(readahead.read(pointer, &*file, length))
+        });
+        value
+            .transpose()
+            .map_err(|error| self.damaged(pointer.file, error))
+    }
+
+    /// Hard-links a file, or makes a durable copy on a disk that can't link. Returns the file, which the caller syncs.
+    pub(crate) fn link(&self, number: u32, targets: &LinkTargets<'_>) -> Result<Arc<dyn File>> {
+        let (file, length) = self
+            .file(number)
+            .ok_or_else(|| self.damaged(number, "it is missing"))?;
+        let other = (targets.of)(number);
+        match targets.fs.link(&self.path(number), &other) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                copy(&*file, length, &*targets.fs.create(&other)?)?;
+            }
+            linked => linked?,
+        }
+        Ok(file)
+    }
+
+    /// Hard-links files of another value log, and returns their numbers here. None if this disk can't link.
+    pub(crate) fn adopt(&self, files: &[PathBuf]) -> io::Result<Option<Vec<u32>>> {
+        let mut adopted = Vec::new();
+        for (path, number) in files.iter().zip(self.newest().0 + 1..) {
+            if self.fs.link(path, &self.path(number)).is_err() {
+                for number in adopted {
+                    self.fs.remove(&self.path(number))?;
+                }
+                return Ok(None);
+            }
+            adopted.push(number);
+        }
+        adopted.iter().try_for_each(|number| self.open_file(*number))?;
+        // The others have further links, so nothing is appended to them.
+        self.start_file()?;
+        Ok(Some(adopted))
+    }
+
+    /// Counts a value as live: the tree has this pointer at this key.
+    pub(crate) fn add_live(&self, key: &[u8], pointer: &ValuePointer) -> Result<()> {
+        let mut files = self.lock();
+        let file = files
+            .get_mut(&pointer.file)
+            .filter(|file| pointer.end() <= file.length)
+            .ok_or_else(|| self.damaged(pointer.file, "it is missing or truncated"))?;
+        file.live += record_bytes(key, pointer);
+        if key < &file.first_key[..] {
+            file.first_key = Bytes::copy_from_slice(key);
+        }
+        Ok(())
+    }
+
+    /// Counts a value as dead: the tree does not have this pointer any more.
+    pub(crate) fn remove_live(&self, key: &[u8], pointer: &ValuePointer) {
+        if let Some(file) = self.lock().get_mut(&pointer.file) {
+            let live = file.live.checked_sub(record_bytes(key, pointer));
+            file.live = live.expect("a value dies once");
+        }
+    }
+
+    /// Whether the tree has a pointer into a file.
+    pub(crate) fn has_live(&self, number: u32) -> bool {
+        self.files().get(&number).is_some_and(|file| file.live > 0)
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.files().values().map(|file| file.length).sum()
+    }
+
+    /// The files that are worth collecting. The newest never is, as it is appended to.
+    fn gc_candidates<'a>(&self, files: &'a Files) -> impl Iterator<Item = (&'a u32, &'a ValueFile)> {
+        let small = self.file_bytes / SMALL_FILE_RATIO;
+        let closed = files.iter().take(files.len() - 1);
+        closed.filter(move |(_, file)| 2 * file.live < file.length || file.length < small)
+    }
+
+    /// The file that is cheapest to collect, and the first key that may have a pointer into it.
+    pub(crate) fn gc_candidate(&self) -> Option<(u32, Bytes)> {
+        let files = self.files();
+        let (number, file) = self.gc_candidates(&files).min_by_key(|(_, file)| file.live)?;
+        Some((*number, file.first_key.clone()))
+    }
+
+    /// Bytes of dead records in the files that are worth collecting.
+    pub(crate) fn garbage(&self) -> u64 {
+        let files = self.files();
+        let dead = |(_, file): (&u32, &ValueFile)| file.length.saturating_sub(file.live);
+        self.gc_candidates(&files).map(dead).sum()
+    }
+
+    /// Removes a file without live values. Reads in progress continue.
+    pub(crate) fn remove(&self, number: u32) -> Result<()> {
+        if self.has_live(number) {
+            return Err(self.damaged(number, "the tree has lost pointers to it"));
+        }
+        self.lock().remove(&number);
+        // Not synced: if a power loss brings the file back, the whole state is rebuilt.
+        Ok(self.fs.remove(&self.path(number))?)
+    }
+}
+
+fn parse_file_name(name: &str) -> Option<u32> {
+    let digits = name.strip_suffix(".values").filter(|digits| digits.len() == 8)?;
+    u32::from_str_radix(digits, 16).ok()
+}
+
+fn record_bytes(key: &[u8], pointer: &ValuePointer) -> u64 {
+    (HEADER_LEN + key.len()) as u64 + u64::from(pointer.length)
+}
+
+/// Copies the first `length` bytes of a file, durably.
+fn copy(from: &dyn File, length: u64, to: &dyn File) -> io::Result<()> {
+    let mut at = 0;
+    while at < length {
+        let chunk = (length - at).min(WRITE_BYTES as u64);
+        to.write_at(at, &from.read_at(at, chunk as usize)?)?;
+        at += chunk;
+    }
+    to.sync_data()
+}
