@@ -56,6 +56,8 @@ pub enum KnownFault {
     GcTrustsRecordKeys,
     /// Garbage collection walks all records of a value file, so a damaged dead one hides those after it.
     GcReadsDeadRecords,
+    /// The engine of a snapshot that is loaded but not installed stays on the disk.
+    UnusedStateLeaks,
 }
 
 #[cfg(not(test))]
@@ -84,7 +86,7 @@ mod put_back {
     }
 
     impl KnownFault {
-        pub const ALL: [KnownFault; 23] = [
+        pub const ALL: [KnownFault; 24] = [
             KnownFault::LeaderRestore,
             KnownFault::ReadWithoutQuorum,
             KnownFault::ReadFromFollower,
@@ -108,6 +110,7 @@ mod put_back {
             KnownFault::IdReused,
             KnownFault::GcTrustsRecordKeys,
             KnownFault::GcReadsDeadRecords,
+            KnownFault::UnusedStateLeaks,
         ];
     }
 }

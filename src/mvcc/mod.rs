@@ -168,6 +168,8 @@ pub struct Store {
     pins: Mutex<BTreeMap<i64, usize>>,
     /// The pace of garbage collection that somebody has requested.
     gc_pace: Mutex<GcPace>,
+    /// Applies to later engines too: a defragmentation may finish after a snapshot has replaced the store.
+    is_discarded: Mutex<bool>,
 }
 
 struct Inner {
@@ -294,6 +296,10 @@ impl Store {
     }
 
     fn set_engine(&self, engine: Arc<dyn Engine>) {
+        let is_discarded = self.is_discarded.lock().unwrap_or_else(PoisonError::into_inner);
+        if *is_discarded {
+            engine.discard();
+        }
         self.engine.store(Arc::new(engine));
     }
 
@@ -304,6 +310,7 @@ impl Store {
 
     /// Removes the store's files once its last view is dropped: another store replaces it.
     pub fn discard(&self) {
+        *self.is_discarded.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.engine().discard();
     }
 

@@ -40,6 +40,7 @@ impl Store {
             options,
             pins: Mutex::new(BTreeMap::new()),
             gc_pace: Mutex::default(),
+            is_discarded: Mutex::default(),
         })
     }
 }

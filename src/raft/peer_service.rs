@@ -260,7 +260,6 @@ impl Peer for PeerService {
             .load_ahead(snapshot, self.replica.snapshots().clone())
             .await?;
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
-        loader.discard_unused();
         let reply = installed.map_err(stopping)?;
         Ok(Response::new(peer::SnapshotReply {
             vote: Some(to_wire_vote(&reply.vote)),

@@ -5,31 +5,21 @@
 //! replaced by a snapshot of the loaded state, which takes no space of its own.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use super::applied_meta::AppliedMeta;
 use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
-use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
+use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
 use crate::state::{Options, State};
 use crate::threads;
 
-/// See the module. Clones share it.
+/// See the module.
 #[derive(Clone)]
 pub struct SnapshotLoader {
     /// Opens the engines.
     defragmenter: Defragmenter,
     /// How a state is opened.
     options: Options,
-    loaded: Arc<Mutex<Option<Loaded>>>,
-}
-
-/// The state of a snapshot that is not installed yet.
-struct Loaded {
-    /// The snapshot file.
-    name: String,
-    state: State,
-    applied_meta: AppliedMeta,
 }
 
 impl SnapshotLoader {
@@ -38,66 +28,42 @@ impl SnapshotLoader {
         SnapshotLoader {
             defragmenter,
             options,
-            loaded: Arc::default(),
         }
     }
 
-    fn loaded(&self) -> MutexGuard<'_, Option<Loaded>> {
-        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Loads the state of a snapshot into a new engine. Blocks.
+    pub fn load_now(&self, file: &SnapshotFile) -> io::Result<LoadedState> {
+        let records = file.placed_records()?;
+        let engine = self.defragmenter.fresh_engine()?;
+        let restored =
+            State::restore_linked(engine.clone(), self.options.clone(), file.value_files(), records);
+        let (state, raft_meta) = restored.map_err(|error| {
+            // The disk may be full, so the incomplete engine must not stay.
+            engine.discard();
+            io::Error::other(error)
+        })?;
+        Ok(LoadedState::new(state, raft_meta))
     }
 
-    /// The state that a snapshot holds, and its last entry.
-    pub async fn load(&self, file: SnapshotFile) -> io::Result<(State, AppliedMeta)> {
+    /// The state of a snapshot: the one that was loaded ahead, if there is one.
+    pub async fn load(&self, file: SnapshotFile) -> io::Result<LoadedState> {
+        if let Some(loaded) = file.take_loaded() {
+            return Ok(loaded);
+        }
         let loader = self.clone();
-        threads::spawn_blocking(move || {
-            let records = file.placed_records()?;
-            let engine = loader.defragmenter.fresh_engine()?;
-            let restored = State::restore_linked(engine.clone(), loader.options, file.value_files(), records);
-            let (state, applied_meta) = restored.map_err(|error| {
-                // Perhaps the disk is full: what is there of it must not stay.
-                engine.discard();
-                io::Error::other(error)
-            })?;
-            Ok((state, AppliedMeta::decode(&applied_meta)?))
-        })
-        .await
-        .map_err(io::Error::other)?
+        let loaded = threads::spawn_blocking(move || loader.load_now(&file));
+        loaded.await.map_err(io::Error::other)?
     }
 
     /// Loads a received snapshot, and returns the one to install instead.
     pub async fn load_ahead(&self, received: Snapshot, store: Arc<SnapshotStore>) -> io::Result<Snapshot> {
-        let (state, applied_meta) = self.load(received.snapshot).await?;
-        let (meta, source) = (received.meta, state.snapshot());
+        let Snapshot { meta, snapshot } = received;
+        let loaded = self.load(snapshot).await?;
         let written = threads::spawn_blocking(move || {
-            let snapshot = store.write_linked(&meta, source)?;
-            Ok::<_, io::Error>(Snapshot { meta, snapshot })
+            let linked = store.write_linked(&meta, loaded.state().snapshot())?;
+            let snapshot = linked.with_loaded(loaded);
+            Ok(Snapshot { meta, snapshot })
         });
-        let written = written.await.map_err(io::Error::other)?;
-        let to_install = written.inspect_err(|_| state.discard())?;
-        let loaded = Loaded {
-            name: to_install.snapshot.name(),
-            state,
-            applied_meta,
-        };
-        discard(self.loaded().replace(loaded));
-        Ok(to_install)
-    }
-
-    /// The state that was loaded ahead from this file.
-    pub(super) fn take(&self, name: &str) -> Option<(State, AppliedMeta)> {
-        let loaded = self.loaded().take_if(|loaded| loaded.name == name)?;
-        Some((loaded.state, loaded.applied_meta))
-    }
-
-    /// Drops what was loaded ahead, if Raft had no use for it.
-    pub fn discard_unused(&self) {
-        discard(self.loaded().take());
-    }
-}
-
-/// Removes its engine from the disk too.
-fn discard(loaded: Option<Loaded>) {
-    if let Some(loaded) = loaded {
-        loaded.state.discard();
+        written.await.map_err(io::Error::other)?
     }
 }

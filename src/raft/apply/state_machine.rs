@@ -263,10 +263,8 @@ impl RaftStateMachine<Types> for StateMachine {
     /// Until this returns openraft neither votes nor answers heartbeats. So the state was loaded before
     /// ([`SnapshotLoader::load_ahead`]), and is only swapped here.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
-        let (state, applied_meta) = match self.loader.take(&file.name()) {
-            Some(loaded) => loaded,
-            None => self.loader.load(file.clone()).await?,
-        };
+        let loaded = self.loader.load(file.clone()).await?;
+        let applied_meta = AppliedMeta::decode(loaded.raft_meta())?;
         if applied_meta.applied != meta.last_log_id {
             return Err(io::Error::other("the snapshot differs from its description"));
         }
@@ -276,7 +274,7 @@ impl RaftStateMachine<Types> for StateMachine {
             .await
             .map_err(io::Error::other)??;
         let old = self
-            .ask(move |applier| applier.replace(state, applied_meta))
+            .ask(move |applier| applier.replace(loaded.install(), applied_meta))
             .await?;
         threads::spawn_blocking(move || drop(old));
         Ok(())

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::format::{FrameEncoder, FrameReader, encode_head, write};
+use super::loaded::LoadedState;
 use super::names::ReservedNames;
 use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use crate::raft::Snapshot;
@@ -35,6 +36,8 @@ pub struct SnapshotFile {
     pub(super) value_files: Arc<BTreeMap<u32, PathBuf>>,
     /// Removes the file while it is temporary.
     pub(super) temp_file: Option<Arc<TempFile>>,
+    /// Its state, if that was loaded ahead of the install.
+    loaded: Arc<Mutex<Option<LoadedState>>>,
 }
 
 /// Removes a temporary file when it is dropped, with the value files that it links. A file that was renamed stays, and so
@@ -89,6 +92,18 @@ impl SnapshotFile {
             .unwrap_or_default()
     }
 
+    /// The same snapshot with its state, which is dropped with it.
+    pub fn with_loaded(self, state: LoadedState) -> SnapshotFile {
+        SnapshotFile {
+            loaded: Arc::new(Mutex::new(Some(state))),
+            ..self
+        }
+    }
+
+    pub fn take_loaded(&self) -> Option<LoadedState> {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+
     /// The same snapshot after its file was renamed.
     pub(super) fn renamed(self, path: PathBuf) -> SnapshotFile {
         SnapshotFile {
@@ -140,6 +155,7 @@ impl SnapshotFile {
             file_size: self.size,
             value_files: Arc::default(),
             temp_file: None,
+            loaded: Arc::default(),
         })
     }
 
@@ -210,6 +226,7 @@ pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
         file_size: frames.size,
         value_files: Arc::new(value_files.collect()),
         temp_file: None,
+        loaded: Arc::default(),
     };
     Ok(Snapshot {
         meta: frames.meta,

@@ -5,6 +5,7 @@
 //! | `store` | the directory: the current snapshot, and how another becomes current (built here, received, installed) |
 //! | `file` | one snapshot: its records, and its chunks on the way to a peer |
 //! | `format` | the file format, written and read |
+//! | `loaded` | the state of a snapshot that is not installed yet |
 //! | `names` | the names of the files |
 //! | [`policy`] | when a snapshot is taken |
 //!
@@ -14,7 +15,7 @@
 //! being built when a newer one arrives is dropped.
 //!
 //! **A snapshot is not a second copy of the state.** Nearly all of the state lies in value log files of the
-//! engine, which never change once they are full (`storage/engine/value_log.rs`). The snapshot hard-links
+//! engine, which never change once they are full (`storage/engine/value_log/`). The snapshot hard-links
 //! them and refers to the records in them. So it costs a sync and a thousandth of the state's size; and no
 //! space, until the state has moved on:
 //!
@@ -29,10 +30,12 @@
 
 mod file;
 mod format;
+mod loaded;
 mod names;
 pub mod policy;
 mod store;
 
 pub use file::SnapshotFile;
 pub use format::write;
+pub use loaded::LoadedState;
 pub use store::SnapshotStore;

@@ -99,15 +99,31 @@ impl SnapshotStore {
             let records = source.records().map(|record| record.map_err(io::Error::other));
             return Ok(self.prepare(meta.clone(), records)?.snapshot);
         };
-        // Left over from one that failed.
-        self.remove_value_files(meta)?;
         let mut temp_file = self.new_temp_file(meta);
         temp_file.names = Some(names);
+        // Left over from one that failed, if removing them failed too.
+        self.remove_value_files(meta)?;
+        let mut written = self
+            .link_and_write(meta, &source, &temp_file.path)
+            .inspect_err(|_| {
+                let _ = self.remove_value_files(meta);
+            })?;
+        temp_file.value_files = written.value_files.clone();
+        written.temp_file = Some(Arc::new(temp_file));
+        Ok(written)
+    }
+
+    fn link_and_write(
+        &self,
+        meta: &SnapshotMeta,
+        source: &SnapshotSource,
+        path: &Path,
+    ) -> io::Result<SnapshotFile> {
         let pieces = source.export_records(&LinkTargets {
             fs: &*self.fs,
             of: &|number| self.dir.join(value_file_name(meta, number)),
         });
-        let mut writer = SnapshotWriter::create(&*self.fs, &temp_file.path, meta)?;
+        let mut writer = SnapshotWriter::create(&*self.fs, path, meta)?;
         for piece in pieces.map_err(io::Error::other)? {
             match piece.map_err(io::Error::other)? {
                 SnapshotRecord::Inline(record) => writer.record(&record)?,
@@ -117,10 +133,7 @@ impl SnapshotStore {
         writer.finish()?;
         // The links must be durable before the snapshot gets its name.
         self.fs.sync_dir(&self.dir)?;
-        let mut written = verify(&self.fs, &temp_file.path)?.snapshot;
-        temp_file.value_files = written.value_files.clone();
-        written.temp_file = Some(Arc::new(temp_file));
-        Ok(written)
+        Ok(verify(&self.fs, path)?.snapshot)
     }
 
     /// Reserves the names of a snapshot's value files. None if another one up to the same entry has them: a leader sends
