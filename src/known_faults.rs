@@ -58,6 +58,8 @@ pub enum KnownFault {
     GcReadsDeadRecords,
     /// The engine of a snapshot that is loaded but not installed stays on the disk.
     UnusedStateLeaks,
+    /// The log after a snapshot is purged while that snapshot is in transit.
+    LogPurgedInTransit,
 }
 
 #[cfg(not(test))]
@@ -86,7 +88,7 @@ mod put_back {
     }
 
     impl KnownFault {
-        pub const ALL: [KnownFault; 24] = [
+        pub const ALL: [KnownFault; 25] = [
             KnownFault::LeaderRestore,
             KnownFault::ReadWithoutQuorum,
             KnownFault::ReadFromFollower,
@@ -111,6 +113,7 @@ mod put_back {
             KnownFault::GcTrustsRecordKeys,
             KnownFault::GcReadsDeadRecords,
             KnownFault::UnusedStateLeaks,
+            KnownFault::LogPurgedInTransit,
         ];
     }
 }

@@ -71,7 +71,10 @@ impl Values {
             initial_corrupt_check: self.boolean("initial-corrupt-check")
                 || feature_gates::is_on(self, "InitialCorruptCheck")?,
             quota_bytes: self.quota()?,
-            disk_reserve_bytes: self.number("disk-reserve-bytes")?,
+            disk_reserve_bytes: match self.get("disk-reserve-bytes") {
+                "" => None,
+                _ => Some(self.number("disk-reserve-bytes")?),
+            },
             listen_metrics_urls: self.list("listen-metrics-urls"),
             metrics_extensive: self.get("metrics") == "extensive",
             http: HttpOptions {

@@ -143,8 +143,8 @@ pub struct Config {
     pub initial_corrupt_check: bool,
     /// `--quota-backend-bytes`; none: no quota.
     pub quota_bytes: Option<u64>,
-    /// `--disk-reserve-bytes`.
-    pub disk_reserve_bytes: u64,
+    /// `--disk-reserve-bytes`; none: scaled to the volume.
+    pub disk_reserve_bytes: Option<u64>,
     /// TLS of the client port.
     pub client_tls: Tls,
     /// TLS between members.

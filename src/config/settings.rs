@@ -341,8 +341,8 @@ pub const SETTINGS: &[Setting] = &[
     served(
         "disk-reserve-bytes",
         Size,
-        "268435456",
-        "Free space of the disk below which a member takes no more, and NOSPACE is raised if too few members have more; 0: never",
+        "",
+        "Free disk space below which a member accepts no more data, and NOSPACE is raised if too few members have more; 0: never; default: 256 MiB, or an eighth of a volume under 2 GiB",
     ),
     served(
         "listen-metrics-urls",

@@ -175,10 +175,13 @@ impl Peer for PeerService {
         let replies = stream::once(ready(first))
             .chain(rest)
             .map(move |request| {
-                let refused = refuse_entries(&replica, &request);
+                let has_room = replica.has_room_for(&request.entries);
                 let raft = replica.raft().clone();
                 async move {
-                    refused?;
+                    if !has_room {
+                        // The leader pauses before it tries again.
+                        return Err(Status::unavailable("the disk of this member is full: make room"));
+                    }
                     handle_append(raft, request).await
                 }
             })
@@ -388,15 +391,6 @@ impl Peer for PeerService {
         let queued = MembershipRequest::Change(change, answer);
         self.membership_requests.send(queued).await.map_err(stopping)?;
         Ok(Response::new(reply.await.map_err(stopping)?))
-    }
-}
-
-/// A log that meets a full disk ends the member. So it takes no entries before that, and stays behind until there is room.
-fn refuse_entries(replica: &Replica, request: &peer::AppendRequest) -> Result<(), Status> {
-    match replica.disk_space() == DiskSpace::Full && !request.entries.is_empty() {
-        // The leader pauses before it tries again.
-        true => Err(Status::unavailable("the disk of this member is full: make room")),
-        false => Ok(()),
     }
 }
 

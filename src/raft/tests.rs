@@ -12,7 +12,7 @@ mod read_index;
 mod sim_network;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -42,7 +42,7 @@ use crate::pb::pontoon::command::command::Op;
 use crate::state::{Options, State, TokenChange};
 use crate::storage::fs::{Fs, SimFs};
 use crate::storage::wal::{Wal, WalOptions};
-use crate::storage::{Engine, MemoryEngine};
+use crate::storage::{Engine, EngineDirs, MemoryEngine};
 
 fn memory() -> Arc<dyn Engine> {
     Arc::new(MemoryEngine::default())
@@ -51,7 +51,7 @@ fn memory() -> Arc<dyn Engine> {
 fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
     StateMachineContext {
         snapshots,
-        defragmenter: Defragmenter::new(Path::new("/nowhere"), Arc::new(|| Ok(memory()))),
+        defragmenter: Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(|| Ok(memory()))),
         options: Options::default(),
         applied: watch::channel(0).0,
         lease_sink: Arc::new(|_| {}),
@@ -246,7 +246,7 @@ async fn a_snapshot_that_was_loaded_ahead_is_only_swapped_in() {
         Ok(memory())
     };
     let context = StateMachineContext {
-        defragmenter: Defragmenter::new(Path::new("/nowhere"), Arc::new(fresh_engine)),
+        defragmenter: Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(fresh_engine)),
         ..context(snapshots.clone())
     };
     let (state, _) = State::open(memory(), Options::default()).expect("opened");

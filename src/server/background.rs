@@ -21,6 +21,7 @@ pub(super) fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> V
     let own = wiring::member_record(config, server.member_id());
     let mut tasks = vec![
         tokio::spawn(publish(server.clone(), own)),
+        tokio::spawn(server.quota_guard().clone().measure()),
         tokio::spawn(server.quota_guard().clone().watch()),
         tokio::spawn(count_leader_changes(server.clone())),
         tokio::spawn(feature_level::raise(server.clone(), peer_info.clone())),

@@ -11,7 +11,7 @@ use crate::raft::replica::Replica;
 use crate::state::FEATURE_LEVEL;
 use crate::storage::fs::{Fs, RealFs};
 use crate::storage::wal::WalOptions;
-use crate::storage::{OpenTree, sled_trees};
+use crate::storage::{DiskBudget, OpenTree, sled_trees};
 
 /// Memory for the storage engine's own cache.
 const ENGINE_CACHE: u64 = 16 << 20;
@@ -22,9 +22,9 @@ pub struct Environment {
     pub fs: Arc<dyn Fs>,
     /// Opens the tree of an engine.
     pub open_tree: OpenTree,
-    /// Size of a full value file.
-    pub value_file_bytes: u64,
-    /// Sizes of the log.
+    /// Sizes of files and reserves; none: scaled to the volume and the quota.
+    pub disk_budget: Option<DiskBudget>,
+    /// Settings of the log, except its segment size.
     pub wal: WalOptions,
     /// How much of the log stays behind a snapshot.
     pub purge_limits: purge::Limits,
@@ -44,7 +44,7 @@ impl Environment {
         Ok(Environment {
             fs: Arc::new(RealFs),
             open_tree: sled_trees(ENGINE_CACHE),
-            value_file_bytes: 64 << 20,
+            disk_budget: None,
             wal: WalOptions::default(),
             purge_limits: purge::Limits::default(),
             feature_level: FEATURE_LEVEL,

@@ -205,6 +205,8 @@ async fn serve(
 ) -> anyhow::Result<ShutdownReason> {
     tokio::select! {
         ready = enter_cluster(config, data_dir, &server, bootstrap) => ready?,
+        // A member that is catching up must not fill its disk.
+        () = server.quota_guard().clone().measure() => unreachable!("it runs until it is aborted"),
         reason = shutdown.wait() => return Ok(reason),
     }
     let mut background = background::start(config, &server, &bootstrap.peer_info);

@@ -35,7 +35,9 @@ use crate::raft::identity::Identity;
 use crate::raft::peer_service::{MembershipRequest, PeerInfo};
 use crate::raft::replica::member_status::{ResourceReport, Resources};
 use crate::raft::replica::{Options, Replica};
-use crate::storage::EngineDirs;
+use crate::storage::fs::volume_bytes;
+use crate::storage::wal::WalOptions;
+use crate::storage::{DiskBudget, EngineDirs};
 
 /// A member whose replica is open. It can serve its peers, and clients once it belongs to a cluster.
 pub(super) struct Member {
@@ -156,6 +158,7 @@ fn replica_options(
         Box::new(data_dir.persist_cluster_id()),
     );
     let tokens = tokens.clone();
+    let budget = disk_budget(config, data_dir, environment);
     Ok(Options {
         wal_dir: data_dir.join("wal"),
         has_log: data_dir.has_log(),
@@ -164,9 +167,12 @@ fn replica_options(
             fs: environment.fs.clone(),
             dir: data_dir.join("state"),
             open_tree: environment.open_tree.clone(),
-            value_file_bytes: environment.value_file_bytes,
+            budget,
         },
-        wal: environment.wal.clone(),
+        wal: WalOptions {
+            segment_bytes: budget.segment_bytes,
+            ..environment.wal.clone()
+        },
         purge_limits: environment.purge_limits,
         fs: Arc::new(InstrumentedFs::new(
             environment.fs.clone(),
@@ -229,11 +235,21 @@ fn proposal_limits(config: &Config, timeout: Duration) -> Limits {
     }
 }
 
+/// By the smaller volume, if the log has its own.
+fn disk_budget(config: &Config, data_dir: &DataDir, environment: &Environment) -> DiskBudget {
+    environment.disk_budget.unwrap_or_else(|| {
+        let dirs = [data_dir.path().to_path_buf(), data_dir.join("wal")];
+        let volume = dirs.iter().filter_map(|dir| volume_bytes(dir)).min();
+        DiskBudget::new(volume.unwrap_or(u64::MAX), config.quota_bytes)
+    })
+}
+
 fn quota_config(config: &Config, data_dir: &DataDir, environment: &Environment) -> QuotaConfig {
+    let default_reserve = disk_budget(config, data_dir, environment).reserve();
     QuotaConfig {
         fs: environment.fs.clone(),
         quota: config.quota_bytes,
-        reserve: config.disk_reserve_bytes,
+        reserve: config.disk_reserve_bytes.unwrap_or(default_reserve),
         data_dir: data_dir.path().to_path_buf(),
     }
 }

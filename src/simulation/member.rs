@@ -20,6 +20,7 @@ use crate::server;
 use crate::server::environment::Environment;
 use crate::server::runtimes::ConsensusRuntime;
 use crate::state::FEATURE_LEVEL;
+use crate::storage::DiskBudget;
 use crate::storage::fs::SimFs;
 use crate::storage::wal::WalOptions;
 use crate::threads::simulated;
@@ -28,6 +29,7 @@ pub struct Member {
     number: usize,
     config: Config,
     wal: WalOptions,
+    disk_budget: DiskBudget,
     pub disk: SimFs,
     trees: SimTrees,
     /// How long its log takes for a batch.
@@ -56,9 +58,12 @@ impl Member {
             number,
             config: settings(number, plan),
             wal: WalOptions {
-                segment_bytes: plan.segment_bytes,
                 cache_bytes: plan.segment_bytes as usize,
                 ..WalOptions::default()
+            },
+            disk_budget: DiskBudget {
+                segment_bytes: plan.segment_bytes,
+                value_file_bytes: plan.segment_bytes / 4,
             },
             disk: SimFs::default(),
             trees: SimTrees::default(),
@@ -113,13 +118,13 @@ impl Member {
         let (stop, stopped) = watch::channel(false);
         let replica = Arc::<OnceLock<Replica>>::default();
         let open_tree = self.trees.opener(self.disk.clone());
-        let (config, purge_limits) = (self.config.clone(), self.purge_limits);
+        let (config, purge_limits, disk_budget) = (self.config.clone(), self.purge_limits, self.disk_budget);
         let (fs, wal, opened) = (Arc::new(self.disk.clone()), self.wal.clone(), replica.clone());
         let run = Box::pin(async move {
             let environment = Environment {
                 fs,
                 open_tree,
-                value_file_bytes: 2 << 10,
+                disk_budget: Some(disk_budget),
                 wal,
                 purge_limits,
                 feature_level,

@@ -10,10 +10,12 @@
 //! | [`engine`] | the engines: on disk, and in memory |
 //! | [`keys`] | every key of the engine |
 //! | [`fs`] | file operations, and the simulated disk of the tests |
+//! | `disk_budget` | sizes of files and reserves, scaled to the volume and the quota |
 //! | `compact_deque` | a queue with tight capacity |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod compact_deque;
+mod disk_budget;
 pub mod engine;
 pub mod fs;
 pub mod keys;
@@ -26,6 +28,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::compact_deque::CompactDeque;
+pub use self::disk_budget::DiskBudget;
 pub use self::engine::dirs::EngineDirs;
 pub use self::engine::memory::MemoryEngine;
 pub use self::engine::sled::sled_trees;
@@ -152,7 +155,11 @@ impl Batch {
 /// Opens the engine in `dir`, or creates it, with `cache` bytes of cache.
 pub fn open_engine(dir: &Path, cache: u64) -> Result<Arc<dyn Engine>> {
     // Small in tests, so that there are many files.
-    let value_file_bytes = if cfg!(test) { 2 << 10 } else { 64 << 20 };
+    let value_file_bytes = if cfg!(test) {
+        2 << 10
+    } else {
+        DiskBudget::default().value_file_bytes
+    };
     let fs = Arc::new(fs::RealFs);
     let engine = engine::disk::DiskEngine::open(fs, dir, &sled_trees(cache), value_file_bytes)?;
     Ok(Arc::new(engine))

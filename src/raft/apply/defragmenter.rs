@@ -7,17 +7,12 @@
 //! number.
 
 use std::io;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
 use crate::state::{DefragResult, Persister};
-use crate::storage::fs::free_bytes;
 use crate::storage::{Engine, EngineDirs};
-
-/// Free space that a defragmentation leaves, besides what it needs itself.
-const SPARE_BYTES: u64 = 64 << 20;
 
 /// Why the state was not defragmented. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -43,17 +38,17 @@ pub type FreshEngine = Arc<dyn Fn() -> io::Result<Arc<dyn Engine>> + Send + Sync
 /// Opens engines, and holds the requests for a defragmentation. Clones share them.
 #[derive(Clone)]
 pub struct Defragmenter {
-    state_dir: Arc<Path>,
+    dirs: EngineDirs,
     fresh_engine: FreshEngine,
     /// Requests that come during a defragmentation wait for the same one.
     waiting: Arc<Mutex<Vec<oneshot::Sender<DefragmentResult>>>>,
 }
 
 impl Defragmenter {
-    /// `fresh_engine` opens engines in `state_dir`.
-    pub fn new(state_dir: &Path, fresh_engine: FreshEngine) -> Defragmenter {
+    /// `fresh_engine` opens engines in `dirs`.
+    pub fn new(dirs: EngineDirs, fresh_engine: FreshEngine) -> Defragmenter {
         Defragmenter {
-            state_dir: state_dir.into(),
+            dirs,
             fresh_engine,
             waiting: Arc::default(),
         }
@@ -110,9 +105,19 @@ impl Defragmenter {
     /// sled does not survive a full disk, so the copy is not even started if it might fill it.
     fn refusal(&self, persister: &Persister) -> Option<DefragmentError> {
         // An engine adds overhead to its contents.
-        let needed = 2 * persister.logical_bytes() + SPARE_BYTES;
-        let free = free_bytes(&self.state_dir).ok()?;
+        let needed = 2 * persister.logical_bytes() + self.dirs.budget.gc_floor();
+        let free = self.free_bytes()?;
         (free < needed).then_some(DefragmentError::NoRoom { needed, free })
+    }
+
+    /// Whether the disk has room for what garbage collection copies. Assumed so if the free space is unknown.
+    pub fn can_collect_garbage(&self) -> bool {
+        self.free_bytes()
+            .is_none_or(|free| free >= self.dirs.budget.gc_floor())
+    }
+
+    fn free_bytes(&self) -> Option<u64> {
+        self.dirs.fs.free_bytes(&self.dirs.dir).ok()
     }
 
     fn respond(&self, result: DefragmentResult) {

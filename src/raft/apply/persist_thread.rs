@@ -101,14 +101,19 @@ async fn run(
     let mut throttle = BackgroundThrottle::new();
     loop {
         let began = Instant::now();
-        if persister.save()? {
+        let has_saved = persister.save()?;
+        if has_saved {
             metrics.backend_commits.observe(began.elapsed());
-            // Whatever the throttle allows, so that collection keeps up with steady writes.
+        }
+        let can_collect = defragmenter.can_collect_garbage();
+        if has_saved && can_collect {
+            // Regardless of the throttle, so that collection keeps up with steady writes.
             persister.collect_garbage()?;
         }
         // A client waits for the defragmentation, so it comes before garbage collection.
         if defragmenter.step(persister)?
-            || throttle.remaining_pause().is_zero()
+            || can_collect
+                && throttle.remaining_pause().is_zero()
                 && collect_garbage_slice(persister, metrics, &mut throttle)?
         {
             // Here it may be stopped.

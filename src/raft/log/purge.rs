@@ -1,11 +1,15 @@
 //! When the log is purged.
 //!
-//! openraft purges entries that a snapshot covers, when it is asked to. Some are kept, so that a member that was away for
-//! a moment gets them rather than the whole state: [`Limits::kept`] entries, but not more than [`KEPT_BYTES`].
+//! openraft purges entries that a snapshot covers, when it is asked to. Some are kept:
 //!
-//! openraft does not purge what it is sending. To a member that receives more slowly than clients write it never stops
-//! sending, so the log would grow without bound. At [`MAX_BYTES`] such members are
-//! [sent a snapshot instead](super::super::network::Peers::send_snapshots_before).
+//! * **The newest,** so that a member that was away for a moment gets them rather than the whole state: [`Limits::kept`]
+//!   entries, but no more than [`DiskBudget::snapshot_interval`] bytes.
+//! * **Those that a member is about to need:** after the last entry of a member that responds, and after a snapshot that is
+//!   in transit. Otherwise, under steady writes, each snapshot would be outdated on arrival and the member would never
+//!   catch up.
+//!
+//! A member may receive more slowly than clients write. So the second rule ends at [`DiskBudget::max_log_bytes`], and such
+//! members are [sent a snapshot instead](crate::raft::network::Peers::send_snapshots_before).
 //!
 //! ```text
 //!   covered by the snapshot                     snapshot
@@ -13,23 +17,16 @@
 //!   1                9000                       15000          19000
 //! ```
 
-use crate::raft::Raft;
-use crate::raft::network::Peers;
+use crate::known_faults::{KnownFault, is_back};
+use crate::storage::DiskBudget;
 use crate::storage::wal::Wal;
-
-/// Bytes of entries that are kept.
-const KEPT_BYTES: u64 = 64 << 20;
-/// Bytes of the log from which on members that are behind get a snapshot.
-const MAX_BYTES: u64 = 192 << 20;
-/// Fewer bytes than this are not purged, unless there are many entries. It is the size of a segment of the log.
-const MIN_BYTES: u64 = 16 << 20;
 
 /// Numbers of entries that decide when the log is purged.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     /// These are kept.
     pub kept: u64,
-    /// Fewer than these are not purged, unless they are large.
+    /// Fewer than these are not purged, unless they fill a segment.
     pub min_purged: u64,
 }
 
@@ -42,13 +39,33 @@ impl Default for Limits {
     }
 }
 
+/// What the log is needed for.
+#[derive(Debug, Clone, Copy)]
+pub struct Needs {
+    /// Index of the last entry that a snapshot covers.
+    pub covered: u64,
+    /// Bytes of that snapshot.
+    pub state_bytes: u64,
+    /// A member that is catching up needs the entries after this one.
+    pub needed_after: Option<u64>,
+    /// If so, less is kept.
+    pub is_disk_low: bool,
+}
+
+/// A decision to purge.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Purge {
+    /// The last entry to purge.
+    pub upto: u64,
+    /// The log is too large to wait for members that lack that entry.
+    pub is_forced: bool,
+}
+
 /// What the log holds.
 #[derive(Debug, Clone, Copy)]
-struct Observation {
+struct Contents {
     /// Index of the first entry.
     first: u64,
-    /// Index of the last entry that a snapshot covers.
-    covered: u64,
     /// Index of the first of the newest entries that are to be kept.
     kept_from: u64,
     /// Bytes of all entries, and of those to be kept.
@@ -56,46 +73,39 @@ struct Observation {
     kept_bytes: u64,
 }
 
-impl Observation {
-    fn of(wal: &Wal, covered: u64, limits: Limits) -> Self {
-        let (kept_from, kept_bytes) = wal.newest(limits.kept, KEPT_BYTES);
-        Observation {
-            first: wal.state().first,
-            covered,
-            kept_from,
-            bytes: wal.entry_bytes(),
-            kept_bytes,
-        }
-    }
-
-    /// The last entry to purge.
-    fn purge_upto(&self, limits: Limits) -> Option<u64> {
-        let upto = self.kept_from.checked_sub(1)?.min(self.covered);
-        let entries = (upto + 1).saturating_sub(self.first);
-        let is_worth_it =
-            entries >= limits.min_purged || self.bytes.saturating_sub(self.kept_bytes) >= MIN_BYTES;
-        (entries > 0 && is_worth_it).then_some(upto)
-    }
+/// How far to purge the log, if that is worth it.
+pub fn decide(wal: &Wal, needs: Needs, limits: Limits, budget: DiskBudget) -> Option<Purge> {
+    let max_kept_bytes = if needs.is_disk_low {
+        budget.segment_bytes
+    } else {
+        budget.snapshot_interval()
+    };
+    let (kept_from, kept_bytes) = wal.newest(limits.kept, max_kept_bytes);
+    let contents = Contents {
+        first: wal.state().first,
+        kept_from,
+        bytes: wal.entry_bytes(),
+        kept_bytes,
+    };
+    contents.decide(needs, limits, budget)
 }
 
-/// Purges the log if it is worth it. `covered`: the last entry in the current snapshot. An error means that Raft has
-/// stopped.
-pub(crate) async fn purge(
-    raft: &Raft,
-    wal: &Wal,
-    peers: &Peers,
-    covered: u64,
-    limits: Limits,
-) -> Result<(), ()> {
-    let seen = Observation::of(wal, covered, limits);
-    let Some(upto) = seen.purge_upto(limits) else {
-        return Ok(());
-    };
-    raft.trigger().purge_log(upto).await.map_err(drop)?;
-    if seen.bytes > MAX_BYTES {
-        peers.send_snapshots_before(upto);
+impl Contents {
+    fn decide(&self, needs: Needs, limits: Limits, budget: DiskBudget) -> Option<Purge> {
+        let state_bytes = if needs.is_disk_low { 0 } else { needs.state_bytes };
+        let is_forced = self.bytes > budget.max_log_bytes(state_bytes);
+        let is_waiting = !is_forced && !is_back(KnownFault::LogPurgedInTransit);
+        let needed_after = needs.needed_after.filter(|_| is_waiting).unwrap_or(u64::MAX);
+        let upto = self
+            .kept_from
+            .checked_sub(1)?
+            .min(needs.covered)
+            .min(needed_after);
+        let entries = (upto + 1).saturating_sub(self.first);
+        let is_worth_it = entries >= limits.min_purged
+            || self.bytes.saturating_sub(self.kept_bytes) >= budget.segment_bytes;
+        (entries > 0 && is_worth_it).then_some(Purge { upto, is_forced })
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -104,36 +114,61 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    #[test]
-    fn entries_are_kept_by_number_and_by_size() {
-        let seen = |covered, kept_from, bytes, kept_bytes| Observation {
+    /// A log from entry 100 on; sizes in MiB.
+    fn log(kept_from: u64, bytes: u64, kept_bytes: u64) -> Contents {
+        Contents {
             first: 100,
-            covered,
             kept_from,
             bytes: bytes * MIB,
             kept_bytes: kept_bytes * MIB,
-        };
+        }
+    }
+
+    fn covered(covered: u64) -> Needs {
+        Needs {
+            covered,
+            state_bytes: 100 * MIB,
+            needed_after: None,
+            is_disk_low: false,
+        }
+    }
+
+    fn purge(log: Contents, needs: Needs) -> Option<(u64, bool)> {
+        let purge = log.decide(needs, Limits::default(), DiskBudget::default())?;
+        Some((purge.upto, purge.is_forced))
+    }
+
+    #[test]
+    fn entries_are_kept_by_number_and_by_size() {
+        assert_eq!(purge(log(10_000, 9, 4), covered(20_000)), Some((9999, false)));
         assert_eq!(
-            seen(20_000, 10_000, 9, 4).purge_upto(Limits::default()),
-            Some(9999)
-        );
-        assert_eq!(
-            seen(5000, 10_000, 9, 4).purge_upto(Limits::default()),
-            Some(5000),
+            purge(log(10_000, 9, 4), covered(5000)),
+            Some((5000, false)),
             "only what a snapshot covers"
         );
+        assert_eq!(purge(log(1000, 9, 8), covered(20_000)), None, "too few");
         assert_eq!(
-            seen(20_000, 1000, 9, 8).purge_upto(Limits::default()),
-            None,
-            "too few"
-        );
-        assert_eq!(
-            seen(150, 140, 100, 64).purge_upto(Limits::default()),
-            Some(139),
+            purge(log(140, 100, 64), covered(150)),
+            Some((139, false)),
             "few, but large"
         );
-        for nothing in [seen(0, 0, 0, 0), seen(99, 5000, 90, 60), seen(5000, 100, 64, 64)] {
-            assert_eq!(nothing.purge_upto(Limits::default()), None, "{nothing:?}");
-        }
+        assert_eq!(purge(log(0, 0, 0), covered(0)), None);
+        assert_eq!(purge(log(5000, 90, 60), covered(99)), None);
+        assert_eq!(purge(log(100, 64, 64), covered(5000)), None);
+    }
+
+    #[test]
+    fn entries_are_kept_for_a_member_up_to_a_bound_that_grows_with_the_state() {
+        let needs = Needs {
+            needed_after: Some(3000),
+            ..covered(20_000)
+        };
+        assert_eq!(purge(log(10_000, 392, 4), needs), Some((3000, false)));
+        assert_eq!(purge(log(10_000, 393, 4), needs), Some((9999, true)));
+        let on_a_low_disk = Needs {
+            is_disk_low: true,
+            ..needs
+        };
+        assert_eq!(purge(log(10_000, 193, 4), on_a_low_disk), Some((9999, true)));
     }
 }

@@ -126,16 +126,26 @@ impl PeerConnection {
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, Status> {
         // Opened before the wait: a newer snapshot may replace it meanwhile.
         let chunks = self.snapshot_chunks(vote, &snapshot)?;
+        let upto = snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index);
+        let transit = self.peers.begin_transit(upto);
         if !self.peers.health.answers_heartbeats(self.target) {
             tracing::info!(to = %self.node.name, "a snapshot waits for a member that does not answer");
             self.peers.health.wait_for_heartbeat(self.target).await;
         }
         let began = Instant::now();
-        let (upto, bytes) = (snapshot.meta.last_log_id, snapshot.snapshot.size());
+        let bytes = snapshot.snapshot.size();
         let sent = self.try_snapshot(&snapshot, chunks).await;
+        if sent.is_ok() {
+            // Until openraft has recorded the peer's new position, and the peer answers heartbeats again.
+            let grace = self.peers.timing.stream_idle();
+            tokio::spawn(async move {
+                tokio::time::sleep(grace).await;
+                drop(transit);
+            });
+        }
         self.peers.metrics.journal.record(Event::SnapshotSent {
             to: Id(self.target),
-            upto: upto.map_or(0, |log_id| log_id.index),
+            upto,
             bytes,
             took_ms: began.elapsed().as_millis() as u64,
             why: sent.as_ref().err().map(root_cause),

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use http::HeaderValue;
@@ -60,6 +60,8 @@ pub struct Peers {
     dial_overrides: BTreeMap<String, String>,
     /// See [`Peers::send_snapshots_before`].
     oldest_sent: watch::Sender<u64>,
+    /// See [`Peers::begin_transit`].
+    in_transit: Mutex<Vec<Weak<u64>>>,
     /// Drives the connections.
     runtime: Handle,
     channels: Mutex<BTreeMap<(String, ChannelKind), PeerChannel>>,
@@ -91,6 +93,7 @@ impl Peers {
             tls,
             dial_overrides: BTreeMap::new(),
             oldest_sent: watch::channel(0).0,
+            in_transit: Mutex::default(),
             runtime: Handle::current(),
             channels: Mutex::default(),
             addresses: RwLock::default(),
@@ -131,6 +134,26 @@ impl Peers {
     /// The index of [`Peers::send_snapshots_before`].
     pub(super) fn oldest_sent(&self) -> watch::Receiver<u64> {
         self.oldest_sent.subscribe()
+    }
+
+    /// Counts a snapshot up to this entry as in transit until the returned value is dropped.
+    pub(super) fn begin_transit(&self, index: u64) -> Arc<u64> {
+        let transit = Arc::new(index);
+        let mut all = self.in_transit.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|other| other.strong_count() > 0);
+        all.push(Arc::downgrade(&transit));
+        transit
+    }
+
+    /// The last entry of each snapshot that is in transit.
+    pub fn snapshots_in_transit(&self) -> Vec<u64> {
+        let all = self.in_transit.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter().filter_map(Weak::upgrade).map(|index| *index).collect()
+    }
+
+    /// Whether the member `id` answered the last heartbeat.
+    pub fn answers_heartbeats(&self, id: u64) -> bool {
+        self.health.answers_heartbeats(id)
     }
 
     /// Whether the member `id` responds, and since when, if that is known.

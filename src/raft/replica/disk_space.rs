@@ -3,14 +3,20 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use futures::future::join_all;
+use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
+use prost::Message;
 
 use super::Replica;
+use crate::pb::pontoon::command::Command;
 use crate::pb::pontoon::peer::ConfirmVoteRequest;
-use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::read_index::is_quorum;
+use crate::raft::{Entry, Node};
+use crate::state;
+use crate::storage::DiskBudget;
 
 /// How much room the disk has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -21,16 +27,35 @@ pub enum DiskSpace {
     Enough,
     /// Less than the reserve.
     Low,
-    /// So little that no entries are taken.
+    /// Less than half of the reserve, and the other members can commit without this one: it accepts no entries that add
+    /// data.
+    Critical,
+    /// So little that it accepts no entries at all.
     Full,
 }
 
 impl Replica {
+    /// The sizes of files and reserves.
+    pub fn disk_budget(&self) -> DiskBudget {
+        self.inner.disk_budget
+    }
+
+    /// Whether the log accepts these encoded entries. A log that meets a full disk stops the member, so it refuses entries
+    /// before that, and stays behind until there is room.
+    pub(in crate::raft) fn has_room_for(&self, entries: &[Bytes]) -> bool {
+        match self.disk_space() {
+            DiskSpace::Enough | DiskSpace::Low => true,
+            DiskSpace::Critical => !entries.iter().any(adds_data),
+            DiskSpace::Full => entries.is_empty(),
+        }
+    }
+
     /// How much room there was when it was last measured.
     pub fn disk_space(&self) -> DiskSpace {
         match self.inner.disk_space.load(Ordering::Relaxed) {
             0 => DiskSpace::Enough,
             1 => DiskSpace::Low,
+            2 => DiskSpace::Critical,
             _ => DiskSpace::Full,
         }
     }
@@ -68,4 +93,12 @@ impl Replica {
         let reply = with_timeout(self.timing().election, client.confirm_vote(request)).await;
         reply.is_ok_and(|reply| !reply.disk_is_low)
     }
+}
+
+fn adds_data(entry: &Bytes) -> bool {
+    let Ok(EntryPayload::Normal(command)) = Entry::decode(entry.clone()).map(|entry| entry.payload) else {
+        return false;
+    };
+    let op = Command::decode(command.0).ok().and_then(|command| command.op);
+    op.is_some_and(|op| state::quota_cost(&op) > 0)
 }

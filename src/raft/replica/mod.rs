@@ -11,11 +11,13 @@
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
 //! | `disk_space` | whether this member, and the others, have room for more |
+//! | `housekeeping` | takes snapshots and purges the log |
 //! | `checksum` | compares the contents of members |
 //! | [`member_status`] | a member's state as JSON, for the web page and `pontoon top` |
 
 mod checksum;
 mod disk_space;
+mod housekeeping;
 mod leadership;
 pub mod member_status;
 mod membership;
@@ -32,7 +34,7 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, oneshot, watch};
+use tokio::sync::{Mutex, Notify, oneshot, watch};
 use tokio::time::Instant;
 
 pub use self::checksum::Checksum;
@@ -58,9 +60,9 @@ use super::snapshot::SnapshotStore;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::metrics::Metrics;
 use crate::state::{self, DefragResult, Reader, SnapshotSource};
-use crate::storage::EngineDirs;
 use crate::storage::fs::Fs;
 use crate::storage::wal::{Wal, WalError, WalOptions};
+use crate::storage::{DiskBudget, EngineDirs};
 use crate::threads;
 use crate::transport::tls::ClientTls;
 
@@ -169,6 +171,9 @@ struct Inner {
     timing: Timing,
     /// A [`DiskSpace`].
     disk_space: AtomicU8,
+    disk_budget: DiskBudget,
+    /// See [`Replica::reclaim_disk_space`].
+    reclaim: Notify,
     /// When a leader last sent a request.
     last_leader_contact: std::sync::Mutex<Option<Instant>>,
     /// See [`Replica::wait_leader_lost`].
@@ -242,14 +247,6 @@ impl Replica {
         let batcher = ProposalBatcher::start(raft.clone());
         let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.election);
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
-        tokio::spawn(super::snapshot::policy::run_snapshot_trigger(
-            raft.clone(),
-            wal.clone(),
-            peers.clone(),
-            snapshots.clone(),
-            options.snapshot_count,
-            options.purge_limits,
-        ));
         let inner = Inner {
             raft,
             wal,
@@ -271,6 +268,8 @@ impl Replica {
             resources: options.resources,
             timing: options.timing,
             disk_space: AtomicU8::default(),
+            disk_budget: options.engines.budget,
+            reclaim: Notify::new(),
             last_leader_contact: std::sync::Mutex::default(),
             leader_lost: watch::Sender::new(false),
             state_closed: Mutex::new(Some(closed)),
@@ -278,6 +277,11 @@ impl Replica {
         let replica = Replica {
             inner: Arc::new(inner),
         };
+        tokio::spawn(housekeeping::run(
+            replica.clone(),
+            options.snapshot_count,
+            options.purge_limits,
+        ));
         tokio::spawn(self::leadership::observer::run(replica.clone()));
         tokio::spawn(self::leadership::startup_election::run(replica.clone()));
         Ok(replica)

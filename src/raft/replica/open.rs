@@ -48,13 +48,14 @@ pub(crate) struct Recovered {
 /// Opens everything, and puts it in order after a crash.
 pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<Recovered, OpenError> {
     let wal = open_wal(options, failure)?;
-    let snapshots = Arc::new(SnapshotStore::open(options.fs.clone(), &options.snapshot_dir)?);
+    let snapshots = SnapshotStore::open(options.fs.clone(), &options.snapshot_dir)?;
+    let snapshots = Arc::new(snapshots.with_budget(options.engines.budget));
     let log = LogStore::new(wal.clone());
     let snapshot_at = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     if let Some(at) = &snapshot_at {
         log.reconcile_with_snapshot(at)?;
     }
-    let defragmenter = Defragmenter::new(&options.engines.dir, numbered_engines(options.engines.clone()));
+    let defragmenter = Defragmenter::new(options.engines.clone(), numbered_engines(options.engines.clone()));
     let (state, applied_meta) = open_state(options, &log, &snapshots, &defragmenter)?;
     Ok(Recovered {
         wal,

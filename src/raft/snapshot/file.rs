@@ -30,8 +30,6 @@ pub struct SnapshotFile {
     pub(super) path: PathBuf,
     /// Bytes of the snapshot with all records inline, as a peer gets it.
     size: u64,
-    /// Bytes of the snapshot file itself.
-    file_size: u64,
     /// Links to the value files that hold its records, by number.
     pub(super) value_files: Arc<BTreeMap<u32, PathBuf>>,
     /// Removes the file while it is temporary.
@@ -74,14 +72,10 @@ impl SnapshotFile {
         self.size
     }
 
-    /// Bytes on disk that only this snapshot uses: the snapshot file, and value files that the state no
-    /// longer links.
-    pub fn exclusive_bytes(&self) -> u64 {
-        let value_files = self
-            .value_files
-            .values()
-            .map(|path| self.fs.exclusive_bytes(path).unwrap_or(0));
-        self.file_size + value_files.sum::<u64>()
+    /// Bytes of the value files that nothing else links.
+    pub(super) fn exclusive_value_bytes(&self) -> u64 {
+        let exclusive = |path: &PathBuf| self.fs.exclusive_bytes(path).unwrap_or(0);
+        self.value_files.values().map(exclusive).sum()
     }
 
     /// The file name.
@@ -152,7 +146,6 @@ impl SnapshotFile {
             fs: fs.clone(),
             path: path.to_path_buf(),
             size: self.size,
-            file_size: self.size,
             value_files: Arc::default(),
             temp_file: None,
             loaded: Arc::default(),
@@ -223,7 +216,6 @@ pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
         fs: fs.clone(),
         path: path.to_path_buf(),
         size: frames.inline_size,
-        file_size: frames.size,
         value_files: Arc::new(value_files.collect()),
         temp_file: None,
         loaded: Arc::default(),

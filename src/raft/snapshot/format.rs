@@ -215,7 +215,7 @@ pub struct FrameReader {
     /// The log id and membership of the snapshot.
     pub meta: SnapshotMeta,
     /// Bytes of the snapshot file.
-    pub size: u64,
+    size: u64,
     /// What the size of the part read so far would be with all records inline.
     pub inline_size: u64,
     at: u64,

@@ -3,130 +3,84 @@
 //! A snapshot costs little (`raft/snapshot/mod.rs`). But it lets the log be purged, and a member that was
 //! away for a while should get the missing entries rather than the whole state. So a snapshot is taken when
 //!
-//! * the log grew by a quarter of the state's size since the last one, and by 64 MiB at least; or
+//! * the log grew by a quarter of the state's size since the last one, and by [`DiskBudget::snapshot_interval`] at least; or
 //! * the last snapshot keeps that many bytes on disk which the state no longer uses; or
-//! * `--snapshot-count` entries were applied since the last one, if that is set.
+//! * `--snapshot-count` entries were applied since the last one, if that is set; or
+//! * the disk is low, and a snapshot would free a segment's worth of either.
 //!
 //! If a snapshot is refused, as the disk is too full, the next attempt comes after as much again, not half a
 //! second later.
 //!
-//! Behind a snapshot the log is purged (`raft/log/purge.rs`).
+//! `raft/replica/housekeeping.rs` polls the policy, and purges the log after a snapshot.
 
-use std::sync::Arc;
-use std::time::Duration;
+use crate::raft::LogId;
+use crate::storage::DiskBudget;
 
-use openraft::async_runtime::WatchReceiver;
-
-use super::SnapshotStore;
-use crate::raft::log::purge::{self, purge};
-use crate::raft::network::Peers;
-use crate::raft::{LogId, Raft};
-use crate::storage::wal::Wal;
-
-/// Fewer new bytes than this are not worth a snapshot, nor are fewer than a quarter of the last one.
-const MIN_BYTES: u64 = 64 << 20;
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Garbage collection counts as finished when the snapshot's exclusive bytes did not change for so many
+/// Garbage collection counts as finished when the snapshot's stale bytes did not change for so many
 /// polls. A value file is dropped when its last value is collected, and on a busy member the next one may
 /// follow seconds later (`raft/apply/background_throttle.rs`).
 const STABLE_POLLS: u32 = 30;
 
 /// What one poll finds.
 #[derive(Debug, Clone, Copy, Default)]
-struct Observation {
+pub struct Observation {
     /// Bytes written to the log since the start.
-    written: u64,
-    applied: u64,
+    pub written: u64,
+    pub applied: u64,
     /// The last entry in the current snapshot.
-    snapshot: Option<LogId>,
+    pub snapshot: Option<LogId>,
     /// Bytes of the current snapshot with all records inline.
-    size: u64,
-    /// Bytes on disk that only the current snapshot uses.
-    exclusive: u64,
+    pub size: u64,
+    /// Bytes of value files that only the current snapshot links.
+    pub stale: u64,
+    /// The disk is low, and a snapshot would free some of it.
+    pub is_urgent: bool,
 }
 
 /// Decides at each poll whether a snapshot is due.
 #[derive(Debug, Default)]
-struct SnapshotPolicy {
+pub struct SnapshotPolicy {
     /// `--snapshot-count`; 0: off.
     count: u64,
+    budget: DiskBudget,
     /// The poll at which a snapshot was last triggered.
     triggered: Observation,
-    /// The current snapshot, and its exclusive bytes when it was first seen or another one was triggered.
-    first: (Option<LogId>, u64),
-    /// Its exclusive bytes at the last poll, and for how many polls before that they were the same.
-    exclusive: (u64, u32),
+    /// The stale bytes at the last poll, and for how many polls before that they were the same.
+    stale: (u64, u32),
 }
 
 impl SnapshotPolicy {
-    fn is_due(&mut self, seen: &Observation) -> bool {
-        if self.first.0 != seen.snapshot {
-            self.first = (seen.snapshot, seen.exclusive);
+    /// `count`: `--snapshot-count`.
+    pub fn new(count: u64, budget: DiskBudget) -> SnapshotPolicy {
+        SnapshotPolicy {
+            count,
+            budget,
+            ..SnapshotPolicy::default()
         }
-        let limit = MIN_BYTES.max(seen.size / 4);
+    }
+
+    pub fn is_due(&mut self, seen: &Observation) -> bool {
+        let limit = self.budget.snapshot_interval().max(seen.size / 4);
         let covered = seen.snapshot.map_or(0, |log_id| log_id.index);
+        // If the snapshot that was triggered is not there, it was refused or is still being written.
+        let (counted_from, stale_before) = if self.triggered.snapshot == seen.snapshot {
+            (covered.max(self.triggered.applied), self.triggered.stale)
+        } else {
+            (covered, 0)
+        };
+        self.stale = match self.stale {
+            (stale, polls) if stale == seen.stale => (stale, polls.saturating_add(1)),
+            _ => (seen.stale, 0),
+        };
         let by_log = seen.written - self.triggered.written > limit;
-        self.exclusive = match self.exclusive {
-            (exclusive, polls) if exclusive == seen.exclusive => (exclusive, polls.saturating_add(1)),
-            _ => (seen.exclusive, 0),
-        };
         // While garbage is still being collected, the next snapshot would soon keep garbage too.
-        let by_garbage =
-            self.exclusive.1 >= STABLE_POLLS && seen.exclusive.saturating_sub(self.first.1) > limit;
-        let counted_from = match self.triggered.snapshot == seen.snapshot {
-            // The snapshot that was triggered is not there: it was refused, or is still being written.
-            true => covered.max(self.triggered.applied),
-            false => covered,
-        };
+        let by_garbage = self.stale.1 >= STABLE_POLLS && seen.stale.saturating_sub(stale_before) > limit;
         let by_count = self.count > 0 && seen.applied.saturating_sub(counted_from) >= self.count;
-        let is_due = (by_log || by_garbage || by_count) && seen.applied > covered;
+        let is_due = (by_log || by_garbage || by_count || seen.is_urgent) && seen.applied > covered;
         if is_due {
             self.triggered = *seen;
-            self.first.1 = seen.exclusive;
         }
         is_due
-    }
-}
-
-/// Triggers snapshots when they are due, and purges the log behind them, until Raft stops. `count`: see
-/// [`SnapshotPolicy::count`].
-pub(crate) async fn run_snapshot_trigger(
-    raft: Raft,
-    wal: Wal,
-    peers: Arc<Peers>,
-    snapshots: Arc<SnapshotStore>,
-    count: u64,
-    purge_limits: purge::Limits,
-) {
-    let mut policy = SnapshotPolicy {
-        count,
-        ..SnapshotPolicy::default()
-    };
-    loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let metrics = raft.metrics().borrow_watched().clone();
-        if metrics.running_state.is_err() {
-            return;
-        }
-        let current = snapshots.current();
-        let current = current.as_ref();
-        let seen = Observation {
-            written: wal.bytes_written(),
-            applied: metrics.last_applied.map_or(0, |log_id| log_id.index),
-            snapshot: current.and_then(|current| current.meta.last_log_id),
-            size: current.map_or(0, |current| current.snapshot.size()),
-            exclusive: current.map_or(0, |current| current.snapshot.exclusive_bytes()),
-        };
-        if policy.is_due(&seen) && raft.trigger().snapshot().await.is_err() {
-            return;
-        }
-        if let Some(covered) = seen.snapshot
-            && purge(&raft, &wal, &peers, covered.index, purge_limits)
-                .await
-                .is_err()
-        {
-            return;
-        }
     }
 }
 
@@ -138,19 +92,20 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     /// Sizes in MiB. Entry 100 is applied; the last snapshot is of entry 50.
-    fn seen(size: u64, written: u64, exclusive: u64) -> Observation {
+    fn seen(size: u64, written: u64, stale: u64) -> Observation {
         Observation {
             written: written * MIB,
             applied: 100,
             snapshot: Some(new_log_id(1, 1, 50)),
             size: size * MIB,
-            exclusive: exclusive * MIB,
+            stale: stale * MIB,
+            is_urgent: false,
         }
     }
 
-    /// How many snapshots are due in so many polls that find so many exclusive MiB.
-    fn count_due(policy: &mut SnapshotPolicy, exclusive: u64, polls: u32) -> usize {
-        let polls = (0..polls).filter(|_| policy.is_due(&seen(100, 0, exclusive)));
+    /// How many snapshots are due in so many polls that find so many stale MiB.
+    fn count_due(policy: &mut SnapshotPolicy, stale: u64, polls: u32) -> usize {
+        let polls = (0..polls).filter(|_| policy.is_due(&seen(100, 0, stale)));
         polls.count()
     }
 
@@ -168,9 +123,8 @@ mod tests {
     #[test]
     fn due_when_the_last_one_keeps_much_garbage_and_collection_has_finished() {
         let mut policy = SnapshotPolicy::default();
-        // The bytes of the first poll do not count as garbage.
-        for exclusive in [500, 550, 600, 650] {
-            assert_eq!(count_due(&mut policy, exclusive, STABLE_POLLS), 0);
+        for stale in [500, 550, 600, 650] {
+            assert_eq!(count_due(&mut policy, stale, STABLE_POLLS), 0);
         }
         assert_eq!(count_due(&mut policy, 650, 3 * STABLE_POLLS), 1);
     }
@@ -203,8 +157,7 @@ mod tests {
         assert_eq!(due, [true, false, false, true, false]);
 
         let mut by_garbage = SnapshotPolicy::default();
-        let due =
-            [0, 65, 65, 129, 130].map(|exclusive| count_due(&mut by_garbage, exclusive, STABLE_POLLS + 1));
+        let due = [0, 65, 65, 129, 130].map(|stale| count_due(&mut by_garbage, stale, STABLE_POLLS + 1));
         assert_eq!(due, [0, 1, 0, 0, 1]);
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use tonic::{Status, Streaming};
@@ -18,17 +18,17 @@ use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use crate::raft::log::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{Snapshot, SnapshotMeta};
 use crate::state::{SnapshotRecord, SnapshotSource};
-use crate::storage::LinkTargets;
 use crate::storage::fs::Fs;
+use crate::storage::{DiskBudget, LinkTargets};
 use crate::threads::block_in_place;
-
-/// Free space that a snapshot leaves for the log: the current segment and the next.
-const LOG_RESERVE_BYTES: u64 = 32 << 20;
 
 /// This member's snapshots. At most one is current; the others are being written or received.
 pub struct SnapshotStore {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
+    budget: DiskBudget,
+    /// Whether the file system has hard links, once that is known. If not, value files are copied.
+    has_hard_links: OnceLock<bool>,
     current: Mutex<Option<Snapshot>>,
     /// Held while a file is renamed and made current.
     adopt_lock: Mutex<()>,
@@ -50,6 +50,8 @@ impl SnapshotStore {
         let store = SnapshotStore {
             fs,
             dir: dir.to_path_buf(),
+            budget: DiskBudget::default(),
+            has_hard_links: OnceLock::new(),
             current: Mutex::new(newest),
             adopt_lock: Mutex::default(),
             next_temp: AtomicU64::default(),
@@ -57,6 +59,11 @@ impl SnapshotStore {
         };
         store.remove_stale_files(names)?;
         Ok(store)
+    }
+
+    /// Leaves as much free space as `budget` asks for.
+    pub fn with_budget(self, budget: DiskBudget) -> Self {
+        SnapshotStore { budget, ..self }
     }
 
     /// Removes all files that do not belong to the current snapshot.
@@ -166,22 +173,42 @@ impl SnapshotStore {
         let Ok(free) = self.fs.free_bytes(&self.dir) else {
             return true;
         };
-        let has = |bytes: u64| free >= bytes.saturating_add(LOG_RESERVE_BYTES);
-        has(total) || (has(exclusive) && self.has_hard_links().unwrap_or(false))
+        let has = |bytes: u64| free >= bytes.saturating_add(self.budget.segment_bytes);
+        has(total) || (has(exclusive) && self.has_hard_links())
     }
 
-    /// Whether the file system has hard links. If not, value files are copied.
-    fn has_hard_links(&self) -> io::Result<bool> {
+    /// Bytes that a new snapshot would free: value files that the current one links, and the state has removed.
+    pub fn stale_bytes(&self) -> u64 {
+        let exclusive = self
+            .current()
+            .map_or(0, |current| current.snapshot.exclusive_value_bytes());
+        if exclusive > 0 && self.has_hard_links() {
+            exclusive
+        } else {
+            0
+        }
+    }
+
+    fn has_hard_links(&self) -> bool {
+        if let Some(known) = self.has_hard_links.get() {
+            return *known;
+        }
+        self.try_hard_link()
+            .is_ok_and(|linked| *self.has_hard_links.get_or_init(|| linked))
+    }
+
+    fn try_hard_link(&self) -> io::Result<bool> {
         let number = self.next_temp.fetch_add(1, Ordering::Relaxed);
         let path = |which: &str| self.dir.join(format!("{which}.{number}{TEMP_EXTENSION}"));
         let (one, other) = (path("one"), path("other"));
         drop(self.fs.create(&one)?);
-        let linked = self.fs.link(&one, &other).is_ok();
-        if linked {
-            self.fs.remove(&other)?;
-        }
+        let linked = self.fs.link(&one, &other);
         self.fs.remove(&one)?;
-        Ok(linked)
+        match linked {
+            Ok(()) => self.fs.remove(&other).map(|()| true),
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(error),
+            Err(_) => Ok(false),
+        }
     }
 
     /// Writes a snapshot that is to be installed. When this returns it is durable, but not current.
@@ -242,7 +269,7 @@ impl SnapshotStore {
 
     /// Refuses a snapshot that would fill the disk: for a moment there are its file and the state that is loaded from it.
     fn check_room(&self, size: u64) -> Result<(), Status> {
-        let needed = 2 * size + LOG_RESERVE_BYTES;
+        let needed = 2 * size + self.budget.log_floor();
         match self.fs.free_bytes(&self.dir) {
             Ok(free) if free < needed => Err(Status::resource_exhausted(format!(
                 "no room for a snapshot of {size} bytes: it needs {needed} bytes of the disk, and {free} are free"

@@ -8,15 +8,18 @@
 //! etcd's file, that size does not shrink when data is deleted or compacted (the space is reused), only by
 //! defragmentation. The log and snapshot files are not counted, as in etcd.
 //!
-//! Space that a compaction has freed is reclaimed first, as fast as possible.
-//!
-//! **The disk.** A member stops for good if its log meets a full disk. So it acts before that, when less than
-//! `--disk-reserve-bytes` is free beside what is still to be written. The reserve is what deleting, compacting and
+//! **The disk.** A member stops if its log meets a full disk. So it acts before that, when less than
+//! `--disk-reserve-bytes` is free in addition to what is still to be written. The reserve is what deleting, compacting and
 //! defragmenting need to free space.
 //!
-//! * While the others can commit entries without it, one small disk does not stop writes. A leader hands over, and a
-//!   member that has only half of the reserve left takes no more of the log. It catches up when there is room.
-//! * Otherwise the alarm is raised.
+//! * While the others can commit entries without it, one small disk does not stop writes. A leader transfers its
+//!   leadership, and a member that has only half of the reserve left accepts no entries that add data. It catches up when
+//!   there is room.
+//! * Otherwise the alarm is raised, which stops new data at its source. The member accepts all entries down to a hard floor
+//!   ([`DiskBudget`](crate::storage::DiskBudget)): a put that is in the log already must not block the deletes after it.
+//!
+//! Before either limit raises the alarm, space is reclaimed as fast as possible: compacted versions, the log, and value
+//! files that only the snapshot links.
 //!
 //! Measuring sizes costs system calls, so it is done at an interval. In between, admitted writes are charged by their
 //! estimated cost: once against the quota, and against the disk as often as they are written there.
@@ -24,7 +27,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Mutex;
@@ -36,7 +39,7 @@ use crate::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use crate::pb::pontoon::command::command::Op;
 use crate::raft::replica::{DiskSpace, Replica};
 use crate::server::proposals::Proposer;
-use crate::state::{self, GcPace};
+use crate::state;
 use crate::storage::fs::Fs;
 
 /// How often sizes are measured. A disk of 1 GB/s fills the default reserve in that time.
@@ -84,6 +87,8 @@ struct Inner {
     charged: AtomicU64,
     /// Free disk space then, beyond the reserve and what was still to be written; `u64::MAX` if it is not checked.
     disk_room: AtomicU64,
+    /// The disk is low, and the others cannot commit without this member.
+    is_needed: AtomicBool,
     /// Held while an alarm is raised.
     raising: Mutex<()>,
 }
@@ -99,6 +104,7 @@ impl QuotaGuard {
                 size: AtomicU64::new(0),
                 charged: AtomicU64::new(0),
                 disk_room: AtomicU64::new(u64::MAX),
+                is_needed: AtomicBool::new(false),
                 raising: Mutex::new(()),
             }),
         };
@@ -137,15 +143,14 @@ impl QuotaGuard {
         }
     }
 
-    /// Waits until garbage collection has freed enough for this cost, if it can. Once the alarm is raised nobody waits.
+    /// Waits until enough is freed for this cost, if that is possible. Once the alarm is raised nobody waits.
     async fn reclaim(&self, cost: u64) -> bool {
         let reader = self.inner.replica.reader();
         if reader.has_alarm(AlarmType::Nospace) {
             return false;
         }
         let deadline = Instant::now() + MAX_RECLAIM;
-        while reader.has_garbage() && Instant::now() < deadline {
-            reader.request_gc(GcPace::Full);
+        while self.request_space(cost) && Instant::now() < deadline {
             tokio::time::sleep(RECLAIM_POLL_INTERVAL).await;
             self.refresh();
             if self.try_charge(cost) {
@@ -153,6 +158,13 @@ impl QuotaGuard {
             }
         }
         false
+    }
+
+    /// Starts to free space for this cost. Returns whether there is any to free.
+    fn request_space(&self, cost: u64) -> bool {
+        let replica = &self.inner.replica;
+        let has_garbage = replica.reclaim_garbage();
+        (!self.disk_fits(cost) && replica.reclaim_disk_space()) || has_garbage
     }
 
     fn try_charge(&self, cost: u64) -> bool {
@@ -177,12 +189,35 @@ impl QuotaGuard {
             && charged.saturating_mul(WRITES_PER_COMMAND) <= room
     }
 
-    /// Measures the sizes at an interval, and raises the alarm on its own: other members admit writes too, and
-    /// other processes use the disk. Runs until it is aborted.
-    pub async fn watch(self) {
+    /// Measures the sizes at an interval, as other members admit writes too and other processes use the disk. Frees space
+    /// while the disk is low. Runs until it is aborted.
+    pub async fn measure(self) {
+        let inner = &*self.inner;
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
             self.refresh();
+            let is_low = inner.replica.disk_space() != DiskSpace::Enough;
+            let is_needed = is_low && !inner.replica.others_have_disk_space().await;
+            inner.is_needed.store(is_needed, Ordering::Relaxed);
+            if is_low {
+                self.request_space(0);
+            }
+        }
+    }
+
+    /// Raises the alarm when a limit is exceeded, without waiting for a write. Runs until it is aborted.
+    pub async fn watch(self) {
+        let replica = &self.inner.replica;
+        loop {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            if replica.disk_space() != DiskSpace::Enough && replica.is_snapshot_waiting_for_entry() {
+                // Listing the alarms is an entry that changes nothing. On failure the next round tries again.
+                let _ = self
+                    .inner
+                    .proposer
+                    .propose(Op::Alarm(AlarmRequest::default()))
+                    .await;
+            }
             if !self.try_charge(0) && !self.reclaim(0).await {
                 self.raise_alarm(0).await;
             }
@@ -209,9 +244,11 @@ impl QuotaGuard {
         inner
             .disk_room
             .store(free.saturating_sub(wanted), Ordering::Relaxed);
-        let space = match free {
-            free if free < wanted.saturating_sub(inner.limits.reserve / 2) => DiskSpace::Full,
-            free if free < wanted => DiskSpace::Low,
+        let half = inner.limits.reserve / 2;
+        let space = match free.saturating_sub(unsaved) {
+            left if left < half.min(inner.replica.disk_budget().log_floor()) => DiskSpace::Full,
+            left if left < half && !inner.is_needed.load(Ordering::Relaxed) => DiskSpace::Critical,
+            left if left < inner.limits.reserve => DiskSpace::Low,
             _ => DiskSpace::Enough,
         };
         if inner.replica.set_disk_space(space) != space {
@@ -226,7 +263,7 @@ impl QuotaGuard {
             DiskSpace::Low => {
                 tracing::warn!(%data_dir, free_bytes, reserve_bytes, "the disk is nearly full: make room");
             }
-            DiskSpace::Full => tracing::warn!(
+            DiskSpace::Critical | DiskSpace::Full => tracing::warn!(
                 %data_dir,
                 free_bytes,
                 reserve_bytes,

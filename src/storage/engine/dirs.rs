@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::disk::DiskEngine;
 use super::tree::OpenTree;
 use crate::storage::fs::Fs;
-use crate::storage::{Engine, Result};
+use crate::storage::{DiskBudget, Engine, Result};
 
 /// Engines in numbered directories.
 #[derive(Clone)]
@@ -16,8 +16,7 @@ pub struct EngineDirs {
     pub fs: Arc<dyn Fs>,
     pub dir: PathBuf,
     pub open_tree: OpenTree,
-    /// Size of a full value file.
-    pub value_file_bytes: u64,
+    pub budget: DiskBudget,
 }
 
 impl EngineDirs {
@@ -28,7 +27,10 @@ impl EngineDirs {
             fs: Arc::new(crate::storage::fs::RealFs),
             dir,
             open_tree: crate::storage::sled_trees(1 << 20),
-            value_file_bytes: 2 << 10,
+            budget: DiskBudget {
+                value_file_bytes: 2 << 10,
+                ..DiskBudget::default()
+            },
         }
     }
 
@@ -48,7 +50,12 @@ impl EngineDirs {
     /// Opens an engine, or creates it.
     pub fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
         let dir = self.path(number);
-        let engine = DiskEngine::open(self.fs.clone(), &dir, &self.open_tree, self.value_file_bytes)?;
+        let engine = DiskEngine::open(
+            self.fs.clone(),
+            &dir,
+            &self.open_tree,
+            self.budget.value_file_bytes,
+        )?;
         Ok(Arc::new(engine))
     }
 

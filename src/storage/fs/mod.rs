@@ -73,6 +73,12 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
+/// The size of the file system of `path`, if it reports one.
+pub fn volume_bytes(path: &Path) -> Option<u64> {
+    let stat = rustix::fs::statvfs(path).ok()?;
+    Some(stat.f_blocks.saturating_mul(stat.f_frsize)).filter(|bytes| *bytes > 0)
+}
+
 /// The sorted names of the directory entries of one type.
 fn list_entries(dir: &Path, is_wanted: fn(&FileType) -> bool) -> io::Result<Vec<String>> {
     let mut names = Vec::new();

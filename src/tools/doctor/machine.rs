@@ -20,7 +20,7 @@ const RECORD_BYTES: usize = 2300;
 const SYNC_WARNS_ABOVE: Duration = Duration::from_millis(10);
 /// A tenth of the default election timeout. Slower disks cause leader elections.
 pub const SYNC_FAILS_ABOVE: Duration = Duration::from_millis(100);
-/// Below this, members raise NOSPACE (`--disk-reserve-bytes`).
+/// Below this, or an eighth of a small volume, members raise NOSPACE (`--disk-reserve-bytes`).
 const DISK_RESERVE: u64 = 256 << 20;
 const SPACE_WARNS_BELOW: u64 = 1 << 30;
 /// Busy members need this many for connections, log segments and the storage engine.
@@ -131,11 +131,18 @@ pub fn free_space(dir: &Path) -> Finding {
     };
     let free = stat.f_bavail * stat.f_frsize;
     let found = format!("{}: {} free", dir.display(), bytesize::ByteSize(free));
-    let next = "make room: below --disk-reserve-bytes (256 MiB by default) writes are refused with NOSPACE";
-    match free {
-        0..DISK_RESERVE => Finding::fail("space", found, next),
-        DISK_RESERVE..SPACE_WARNS_BELOW => Finding::warn("space", found, next),
-        _ => Finding::ok("space", found),
+    let volume = stat.f_blocks * stat.f_frsize;
+    let reserve = DISK_RESERVE.min(volume / 8);
+    let next = format!(
+        "make room: below --disk-reserve-bytes ({} by default) writes are refused with NOSPACE",
+        bytesize::ByteSize(reserve)
+    );
+    if free < reserve {
+        Finding::fail("space", found, next)
+    } else if free < SPACE_WARNS_BELOW.min(volume / 2) {
+        Finding::warn("space", found, next)
+    } else {
+        Finding::ok("space", found)
     }
 }
 
