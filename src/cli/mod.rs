@@ -173,7 +173,8 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    crate::server::run(config, Environment::of_process()?).await
+    let ended = crate::server::run(config, Environment::of_process()?).await;
+    ended.map_err(crate::server::restart_if_requested)
 }
 
 /// A reader that has seen enough is no error.

@@ -145,6 +145,8 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
     /// `--disk-reserve-bytes`; none: scaled to the volume.
     pub disk_reserve_bytes: Option<u64>,
+    /// `--scrub-bytes-per-second`; 0: off.
+    pub scrub_bytes_per_second: u64,
     /// TLS of the client port.
     pub client_tls: Tls,
     /// TLS between members.

@@ -345,6 +345,12 @@ pub const SETTINGS: &[Setting] = &[
         "Free disk space below which a member accepts no more data, and NOSPACE is raised if too few members have more; 0: never; default: 256 MiB, or an eighth of a volume under 2 GiB",
     ),
     served(
+        "scrub-bytes-per-second",
+        Size,
+        "2097152",
+        "Rate at which the applied state and the snapshot are read in the background to find damage; 0: off",
+    ),
+    served(
         "listen-metrics-urls",
         Urls,
         "",

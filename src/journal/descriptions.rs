@@ -73,6 +73,10 @@ pub fn describe(event: &Event, names: &Names) -> String {
         Event::Serving {} => "serves clients".to_string(),
         Event::Stopping {} => "is shutting down".to_string(),
         Event::Failed { why } => format!("must stop: {why}"),
+        Event::Damaged { what } => format!("found damaged data: {what}"),
+        Event::Repaired { source, took_ms, .. } => {
+            format!("repaired damaged data from {source} in {}", format_ms(*took_ms))
+        }
         // Raft begins every member as a learner.
         Event::Role {
             from: Role::Learner,
@@ -255,6 +259,12 @@ pub fn explain(event: &Event) -> &'static str {
         }
         Event::Failed { .. } => {
             "A member that can't trust its disk or its state stops, rather than return wrong data."
+        }
+        Event::Damaged { .. } => {
+            "A file does not hold what was written to it. The member stops serving until it has a healthy copy."
+        }
+        Event::Repaired { .. } => {
+            "No data was lost, but the disk may be failing: check it, and replace it if so."
         }
         Event::Role { to, .. } => match to {
             Role::Learner => "A learner gets all data but has no vote.",

@@ -130,6 +130,14 @@ pub enum Event {
     Stopping {},
     /// The member stops because of a fatal error.
     Failed { why: String },
+    /// A file of the applied state or the snapshot is damaged.
+    Damaged { what: String },
+    /// The damage was repaired from this source.
+    Repaired {
+        what: String,
+        source: String,
+        took_ms: u64,
+    },
     /// The role changed.
     Role { from: Role, to: Role, term: u64 },
     /// The term increased.
@@ -208,6 +216,8 @@ impl Event {
             Event::Serving {} => "serving",
             Event::Stopping {} => "stopping",
             Event::Failed { .. } => "failed",
+            Event::Damaged { .. } => "damaged",
+            Event::Repaired { .. } => "repaired",
             Event::Role { .. } => "role",
             Event::Term { .. } => "term",
             Event::Campaign { .. } => "campaign",
@@ -233,6 +243,7 @@ impl Event {
             Event::LeaderLost { .. }
             | Event::LinkDown { .. }
             | Event::SlowSync { .. }
+            | Event::Damaged { .. }
             | Event::Failed { .. } => true,
             Event::SnapshotSent { why, .. } | Event::SnapshotReceived { why, .. } => why.is_some(),
             Event::Started { left, .. } => *left == PreviousExit::PowerCut,

@@ -88,6 +88,10 @@ pub struct Metrics {
     pub txns: Counter,
     /// Versions that were reclaimed after a compaction.
     pub versions_reclaimed: Counter,
+    /// Bytes that the scrubber has verified.
+    pub scrubbed_bytes: Counter,
+    /// The damage that was repaired when this run started, and the source of the repair.
+    pub repair: std::sync::OnceLock<String>,
     /// Events that were queued for clients.
     pub watch_events: Counter,
     /// Leases that began.
@@ -157,6 +161,8 @@ impl Metrics {
             deletes: Counter::default(),
             txns: Counter::default(),
             versions_reclaimed: Counter::default(),
+            scrubbed_bytes: Counter::default(),
+            repair: std::sync::OnceLock::new(),
             watch_events: Counter::default(),
             leases_granted: Counter::default(),
             leases_revoked: Counter::default(),

@@ -37,6 +37,7 @@ mod open;
 mod persist;
 mod read_budget;
 mod revision;
+mod scrub;
 mod snapshot;
 mod version_reader;
 pub mod versions;

@@ -32,9 +32,6 @@ use super::{Entry, LogId, Node, Role, Vote};
 use crate::storage::fs::Fs;
 use crate::storage::wal::{Wal, WalOptions};
 
-/// Bytes of one read of the log.
-const READ_BYTES: usize = 4 << 20;
-
 /// Where a member keeps its log and snapshots.
 pub struct MemberStorage {
     /// The file operations.
@@ -143,8 +140,9 @@ impl OpenedLog {
                 .map_or(0, |id| id.index))
         };
         let covered = snapshot.as_ref().and_then(|meta| meta.last_log_id);
+        let log = LogStore::new(wal.clone());
         if let Some(covered) = &covered {
-            LogStore::new(wal.clone()).reconcile_with_snapshot(covered)?;
+            log.reconcile_with_snapshot(covered)?;
         }
         let mut membership = snapshot
             .as_ref()
@@ -154,7 +152,7 @@ impl OpenedLog {
             |membership: &Membership<u64, Node>| membership.get_node(&storage.member_id).is_some();
         let mut is_removed = false;
         let mut last: Option<LogId> = covered;
-        for_each_entry(&wal, |entry| {
+        log.for_each_entry(|entry| {
             // The log may still have entries that the snapshot covers.
             if covered.is_none_or(|covered| covered.index < entry.log_id.index) {
                 last = Some(entry.log_id);
@@ -185,20 +183,6 @@ impl OpenedLog {
         };
         Ok(OpenedLog { wal, summary })
     }
-}
-
-fn for_each_entry(wal: &Wal, mut visit: impl FnMut(&Entry)) -> io::Result<()> {
-    let state = wal.state();
-    let Some(last) = state.last else { return Ok(()) };
-    let mut next = state.first;
-    while next <= last {
-        let entries = wal.read(next, last + 1, READ_BYTES)?;
-        for (index, bytes) in entries {
-            visit(&Entry::decode(bytes)?);
-            next = index + 1;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

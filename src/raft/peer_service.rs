@@ -23,7 +23,8 @@ use crate::pb::pontoon::peer::peer_server::{Peer, PeerServer};
 use crate::raft::identity::Identity;
 use crate::raft::log::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::proposals::forward_codec::ForwardResult;
-use crate::raft::replica::{DiskSpace, Replica};
+use crate::raft::replica::Replica;
+use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Raft, Types};
 
 /// Requests of one stream that are processed concurrently.
@@ -239,14 +240,7 @@ impl Peer for PeerService {
         request: Request<Streaming<peer::SnapshotChunk>>,
     ) -> Result<Response<peer::SnapshotReply>, Status> {
         let mut chunks = request.into_inner();
-        let first = chunks
-            .message()
-            .await?
-            .ok_or_else(|| Status::invalid_argument("empty snapshot stream"))?;
-        let head = first
-            .head
-            .clone()
-            .ok_or_else(|| Status::invalid_argument("snapshot without a head"))?;
+        let (head, first) = SnapshotStore::receive_head(&mut chunks).await?;
         self.identity.check(head.target)?;
         let vote = wire_vote(head.vote)?;
         let began = Instant::now();
@@ -267,6 +261,22 @@ impl Peer for PeerService {
         Ok(Response::new(peer::SnapshotReply {
             vote: Some(to_wire_vote(&reply.vote)),
         }))
+    }
+
+    type FetchSnapshotStream = Replies<peer::SnapshotChunk>;
+
+    async fn fetch_snapshot(
+        &self,
+        request: Request<peer::FetchSnapshotRequest>,
+    ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
+        let request = request.into_inner();
+        self.identity.check(request.target)?;
+        let replica = self.replica.clone();
+        let chunks = self.run_in_background(async move {
+            let current = replica.snapshot_for_repair(request.min_index).await?;
+            Ok::<_, Status>(current.snapshot.chunks(None, None)?)
+        });
+        Ok(Response::new(Box::pin(chunks.await??.map(Ok))))
     }
 
     async fn transfer_leader(

@@ -36,6 +36,11 @@ pub(super) fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> V
             .corrupt_check_time
             .map(|interval| tokio::spawn(corruption::run_periodic_check(server.clone(), interval))),
     );
+    if config.scrub_bytes_per_second > 0 {
+        tasks.push(tokio::spawn(
+            server.replica.clone().scrub(config.scrub_bytes_per_second),
+        ));
+    }
     tasks
 }
 

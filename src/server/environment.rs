@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
+use super::Restart;
 use super::runtimes::ConsensusRuntime;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
@@ -34,6 +35,8 @@ pub struct Environment {
     pub consensus: ConsensusRuntime,
     /// Stops the member; none: the signals of the process do.
     pub stop: Option<watch::Receiver<bool>>,
+    /// Set if the previous run ended in order to repair damage.
+    pub restart: Option<Restart>,
     /// Set once the replica is open, for those who look at it from outside.
     pub replica: Arc<OnceLock<Replica>>,
 }
@@ -50,6 +53,7 @@ impl Environment {
             feature_level: FEATURE_LEVEL,
             consensus: ConsensusRuntime::start()?,
             stop: None,
+            restart: Restart::of_process(),
             replica: Arc::default(),
         })
     }

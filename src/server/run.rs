@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use futures::FutureExt;
 use hyper_util::service::TowerToHyperService;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::auth::jwt::Jwt;
 use super::bootstrap::{self, BootstrapConfig, StartupStatus, TakeoverService, dns_discovery};
@@ -20,7 +21,7 @@ use super::ports::Ports;
 use super::resources::fd_limit;
 use super::shutdown::{Removed, ShutdownReason, ShutdownSignal, Signals};
 use super::wiring::Member;
-use super::{Server, background, listen, service_manager, wiring};
+use super::{Restart, Server, background, listen, service_manager, wiring};
 use crate::config::Config;
 use crate::journal::Event;
 use crate::pb::pontoon::command::MemberRecord;
@@ -35,6 +36,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs a member until it is stopped, or until it fails, which is the error.
 pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result<()> {
+    let started_at = Instant::now();
     fd_limit::raise_fd_limit();
     let Opened {
         data_dir,
@@ -57,7 +59,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         lease_expiry,
         membership_requests,
     } = tokio::select! {
-        member = Member::start(&config, &data_dir, jwt, &certificates, &environment) => member?,
+        member = Member::start(&config, &data_dir, &bootstrap, jwt, &certificates, &environment) => member?,
         // The state may take long to be rebuilt. What is not complete is rebuilt at the next start.
         () = signals.wait() => return Ok(()),
     };
@@ -73,8 +75,9 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     );
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
     let shutdown = ShutdownSignal {
-        signals,
+        signals: signals.clone(),
         removed: track_removal(replica.clone(), &bootstrap),
+        replica: replica.clone(),
     };
 
     let outcome = tokio::select! {
@@ -85,11 +88,33 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
             Err(anyhow::anyhow!(reason))
         }
     };
-    // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the state.
-    let reason = outcome?;
-    stop.send_replace(true);
-    lease_expiry.abort();
-    close(&config, &data_dir, &replica, reason).await
+    let (ended, damage) = match outcome {
+        Ok(reason) => {
+            stop.send_replace(true);
+            lease_expiry.abort();
+            let closed = close(&config, &data_dir, &replica, &reason).await;
+            match reason {
+                ShutdownReason::Damaged(damage) => (closed, Some(damage)),
+                ShutdownReason::Signal | ShutdownReason::Removed => (closed, None),
+            }
+        }
+        // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the state.
+        Err(failure) => (Err(failure), replica.damage()),
+    };
+    let Some(damage) = damage else { return ended };
+    if damage.is_in_state {
+        data_dir.invalidate_state();
+    }
+    if signals.is_set() {
+        return ended;
+    }
+    let previous = environment.restart.as_ref();
+    Err(Restart::after(
+        damage.what,
+        &replica,
+        previous,
+        started_at.elapsed(),
+    ))
 }
 
 /// What a member has before it knows its cluster.
@@ -215,10 +240,18 @@ async fn serve(
     background.extend(service_manager::ready());
 
     let reason = shutdown.wait().await;
-    if reason == ShutdownReason::Removed {
-        tracing::warn!("this member was removed from the cluster");
+    match &reason {
+        ShutdownReason::Signal => service_manager::stopping(),
+        ShutdownReason::Removed => {
+            tracing::warn!("this member was removed from the cluster");
+            service_manager::stopping();
+        }
+        // The process continues, so systemd must not wait for its exit.
+        ShutdownReason::Damaged(damage) => {
+            let what = damage.what.clone();
+            server.metrics.journal.record(Event::Damaged { what });
+        }
     }
-    service_manager::stopping();
     server.metrics.journal.record(Event::Stopping {});
     background.iter().for_each(tokio::task::JoinHandle::abort);
     drain(&server, ports).await;
@@ -270,14 +303,14 @@ async fn close(
     config: &Config,
     data_dir: &DataDir,
     replica: &Replica,
-    reason: ShutdownReason,
+    reason: &ShutdownReason,
 ) -> anyhow::Result<()> {
     replica.close().await.context("cannot close the log")?;
     if let Some(failure) = replica.failure().wait().now_or_never() {
         data_dir.invalidate_state();
         bail!(failure);
     }
-    if reason == ShutdownReason::Removed {
+    if matches!(reason, ShutdownReason::Removed) {
         data_dir
             .mark_removed()
             .context("cannot mark --data-dir as removed")?;
@@ -287,7 +320,7 @@ async fn close(
         .context("cannot mark --data-dir as closed")?;
     tracing::info!("stopped");
     match reason {
-        ShutdownReason::Signal => Ok(()),
+        ShutdownReason::Signal | ShutdownReason::Damaged(_) => Ok(()),
         ShutdownReason::Removed => Err(removed(config, replica.identity().member_id()).into()),
     }
 }

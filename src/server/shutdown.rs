@@ -1,10 +1,12 @@
-//! What stops a member in good order: a signal, or its removal from the cluster.
+//! What stops a member in good order: a signal, its removal from the cluster, or damage that it must repair.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+
+use crate::raft::replica::{Damage, Replica};
 
 /// The cluster removed this member.
 #[derive(Debug)]
@@ -30,18 +32,20 @@ impl fmt::Display for Removed {
 impl std::error::Error for Removed {}
 
 /// Why a member stops in good order.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ShutdownReason {
     /// It was asked to.
     Signal,
     /// The cluster removed it.
     Removed,
+    /// It must restart to repair this.
+    Damaged(Damage),
 }
 
 /// Waits for whatever stops the member.
 pub(super) struct ShutdownSignal {
     pub signals: Signals,
     pub removed: watch::Receiver<bool>,
+    pub replica: Replica,
 }
 
 impl ShutdownSignal {
@@ -50,11 +54,13 @@ impl ShutdownSignal {
             () = self.signals.wait() => ShutdownReason::Signal,
             // The sender lives as long as the process.
             _ = self.removed.wait_for(|removed| *removed) => ShutdownReason::Removed,
+            damage = self.replica.wait_damage() => ShutdownReason::Damaged(damage),
         }
     }
 }
 
 /// The request to stop.
+#[derive(Clone)]
 pub(super) struct Signals(watch::Receiver<bool>);
 
 impl From<watch::Receiver<bool>> for Signals {
@@ -82,6 +88,11 @@ impl Signals {
             }
         });
         Ok(Signals(stopped))
+    }
+
+    /// Whether the member is to stop.
+    pub fn is_set(&self) -> bool {
+        *self.0.borrow()
     }
 
     /// Returns once the member is to stop.

@@ -25,7 +25,7 @@ use super::resources::instrumented_fs::InstrumentedFs;
 use super::resources::quota::{QuotaConfig, QuotaGuard};
 use super::runtimes::LongWork;
 use super::watches::{self, Watches};
-use super::{GRPC_OVERHEAD_BYTES, Server};
+use super::{GRPC_OVERHEAD_BYTES, Server, repair};
 use crate::config::{self, Config};
 use crate::journal::Event;
 use crate::metrics::Metrics;
@@ -54,6 +54,7 @@ impl Member {
     pub async fn start(
         config: &Config,
         data_dir: &DataDir,
+        bootstrap: &BootstrapConfig,
         jwt: Option<Arc<Jwt>>,
         certificates: &Certificates,
         environment: &Environment,
@@ -79,7 +80,7 @@ impl Member {
             &metrics,
             environment,
         )?;
-        let replica = Replica::open(options)
+        let replica = repair::open_replica(options, bootstrap, environment.restart.as_ref())
             .await
             .with_context(|| format!("cannot open --data-dir {}", config.data_dir.display()))?;
         let (level, known) = (replica.reader().feature_level(), environment.feature_level);
@@ -180,6 +181,7 @@ fn replica_options(
             metrics.clone(),
         )),
         trust_state: data_dir.trust_state(),
+        verify_snapshot: false,
         timing: timing(config),
         consensus: environment.consensus.handle().clone(),
         peer_tls: certificates.to_peers.clone(),

@@ -16,9 +16,9 @@ use crate::config::{self, Config, Values};
 use crate::known_faults::{KnownFault, is_back};
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
-use crate::server;
 use crate::server::environment::Environment;
 use crate::server::runtimes::ConsensusRuntime;
+use crate::server::{self, Restart};
 use crate::state::FEATURE_LEVEL;
 use crate::storage::DiskBudget;
 use crate::storage::fs::SimFs;
@@ -37,6 +37,8 @@ pub struct Member {
     purge_limits: purge::Limits,
     /// Of the version that it starts next.
     feature_level: u32,
+    /// Passed to its next run.
+    pub restart: Option<Restart>,
     process: Option<Process>,
 }
 
@@ -76,6 +78,7 @@ impl Member {
                 true => FEATURE_LEVEL - 1,
                 false => FEATURE_LEVEL,
             },
+            restart: None,
             process: None,
         };
         member.replace_disk();
@@ -96,6 +99,7 @@ impl Member {
             let known = known.replace("has_log = true", "has_log = false");
             std::fs::write(identity, known).expect("written");
         }
+        self.restart = None;
         self.disk = SimFs::default();
         self.disk.record();
         self.trees = SimTrees::default();
@@ -120,6 +124,7 @@ impl Member {
         let open_tree = self.trees.opener(self.disk.clone());
         let (config, purge_limits, disk_budget) = (self.config.clone(), self.purge_limits, self.disk_budget);
         let (fs, wal, opened) = (Arc::new(self.disk.clone()), self.wal.clone(), replica.clone());
+        let restart = self.restart.take();
         let run = Box::pin(async move {
             let environment = Environment {
                 fs,
@@ -130,6 +135,7 @@ impl Member {
                 feature_level,
                 consensus: ConsensusRuntime::start()?,
                 stop: Some(stopped),
+                restart,
                 replica: opened,
             };
             server::run(config, environment).await

@@ -234,6 +234,16 @@ impl Reader {
         self.current.load().has_garbage()
     }
 
+    /// See [`Store::scrub`].
+    pub fn scrub(&self, from: Bytes, budget: u64) -> storage::Result<(u64, Option<Bytes>)> {
+        self.current.load().scrub(from, budget)
+    }
+
+    /// The first damage that any read of the state has met.
+    pub fn damage(&self) -> Option<String> {
+        self.current.load().damage()
+    }
+
     /// How full the store's caches are.
     pub fn cache_usage(&self) -> CacheUsage {
         self.current.load().cache_usage()

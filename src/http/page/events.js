@@ -29,7 +29,7 @@ export class Events {
   }
 
   item(record) {
-    const isWarning = ["leader-lost", "link-down", "failed", "slow-sync"].includes(record.kind) || record.answer === "none";
+    const isWarning = ["leader-lost", "link-down", "failed", "damaged", "slow-sync"].includes(record.kind) || record.answer === "none";
     const kind = isWarning ? " trouble" : record.kind === "leader-elected" ? " win" : "";
     return el("li", {},
       el("span", { class: "t" }, formatTime(record.at)),

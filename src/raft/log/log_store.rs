@@ -97,6 +97,17 @@ impl LogStore {
         }
     }
 
+    /// Visits all entries in order, without holding them in memory.
+    pub fn for_each_entry(&self, mut visit: impl FnMut(&Entry)) -> io::Result<()> {
+        let mut next = 0;
+        loop {
+            let entries = self.entries(next, u64::MAX)?;
+            let Some(last) = entries.last() else { return Ok(()) };
+            next = last.index() + 1;
+            entries.iter().for_each(&mut visit);
+        }
+    }
+
     fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         self.wal
             .read(from, to, READ_BYTES)?

@@ -33,9 +33,7 @@ use super::{ChannelKind, Peers, with_timeout};
 use crate::journal::{Event, Id};
 use crate::pb::pontoon::peer;
 use crate::pb::pontoon::peer::peer_client::PeerClient;
-use crate::raft::log::entry::{
-    encode_stored_membership, from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote,
-};
+use crate::raft::log::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::{Node, Snapshot, Types, Vote};
 use crate::transport::root_cause::root_cause;
@@ -125,7 +123,8 @@ impl PeerConnection {
     /// Sends a snapshot once the peer responds.
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, Status> {
         // Opened before the wait: a newer snapshot may replace it meanwhile.
-        let chunks = self.snapshot_chunks(vote, &snapshot)?;
+        let chunks = snapshot.snapshot.chunks(Some(self.target()), Some(&vote));
+        let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
         let upto = snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index);
         let transit = self.peers.begin_transit(upto);
         if !self.peers.health.answers_heartbeats(self.target) {
@@ -154,24 +153,6 @@ impl PeerConnection {
             exchange.snapshots_sent.record(sent.is_ok(), began.elapsed());
         }
         sent
-    }
-
-    /// The messages that a snapshot is sent as.
-    fn snapshot_chunks(
-        &self,
-        vote: Vote,
-        snapshot: &Snapshot,
-    ) -> Result<ReceiverStream<peer::SnapshotChunk>, Status> {
-        let head = peer::SnapshotHead {
-            target: Some(self.target()),
-            vote: Some(to_wire_vote(&vote)),
-            last: snapshot.meta.last_log_id.as_ref().map(to_wire_log_id),
-            membership: encode_stored_membership(&snapshot.meta.last_membership),
-            snapshot_id: snapshot.snapshot.name(),
-            size: snapshot.snapshot.size(),
-        };
-        let chunks = snapshot.snapshot.chunks(head);
-        chunks.map_err(|error| Status::internal(error.to_string()))
     }
 
     async fn try_snapshot(

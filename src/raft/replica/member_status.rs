@@ -67,6 +67,9 @@ pub struct MemberStatus {
     pub tail: Vec<TailEntry>,
     /// Alarms of the cluster, as far as it has applied them: `NOSPACE`.
     pub alarms: Vec<&'static str>,
+    /// The damage that was repaired when this run started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repair: Option<String>,
     /// The rest of the member.
     #[serde(flatten)]
     pub resources: Resources,
@@ -170,6 +173,7 @@ impl Replica {
                 .iter()
                 .map(|alarm| alarm.alarm().as_str_name())
                 .collect(),
+            repair: counters.repair.get().cloned(),
             resources: (self.inner.resources)(),
         }
     }

@@ -7,6 +7,7 @@
 //! | file | |
 //! |---|---|
 //! | [`open`] | recovers the log and the applied state from disk |
+//! | `scrub`, [`repair`] | find damage on disk, and replace a damaged snapshot |
 //! | `leadership` | who leads, whether the leader is still there, leadership transfer |
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
@@ -23,6 +24,8 @@ pub mod member_status;
 mod membership;
 pub mod open;
 mod peer_rpc;
+pub mod repair;
+mod scrub;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,6 +45,7 @@ pub use self::disk_space::DiskSpace;
 use self::member_status::ResourceReport;
 use self::open::{Recovered, recover};
 pub use self::peer_rpc::MAX_JOURNAL_RECORDS;
+pub use self::scrub::Damage;
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::defragmenter::{DefragmentError, Defragmenter};
@@ -85,6 +89,8 @@ pub struct Options {
     pub fs: Arc<dyn Fs>,
     /// Whether the applied state in the engine may be used; otherwise it is rebuilt.
     pub trust_state: bool,
+    /// Whether to read the whole snapshot at the start, including the values that it links.
+    pub verify_snapshot: bool,
     /// Heartbeat interval and election timeout.
     pub timing: Timing,
     /// Votes, heartbeats and replication run here, and nothing that a client's request can hold up.
@@ -107,6 +113,21 @@ pub struct Options {
     pub resources: ResourceReport,
 }
 
+impl Options {
+    /// Connections to the other members.
+    fn peers(&self) -> Peers {
+        let peers = Peers::new(
+            self.identity.clone(),
+            self.timing,
+            self.peer_tls.clone(),
+            self.metrics.clone(),
+        );
+        peers
+            .on_runtime(self.consensus.clone())
+            .with_dial_overrides(self.dial_overrides.clone())
+    }
+}
+
 /// Why a replica does not open.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
@@ -116,6 +137,9 @@ pub enum OpenError {
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// The snapshot is damaged or missing: the file, and what is wrong with it. See [`repair`].
+    #[error("{0}")]
+    Damaged(String),
     /// The applied state can't be rebuilt.
     #[error("cannot rebuild the applied state: {0}")]
     State(String),
@@ -223,14 +247,7 @@ impl Replica {
         };
         let state_machine = StateMachine::new(state, applied_meta, context);
         let snapshot_loader = state_machine.loader();
-        let peers = Peers::new(
-            options.identity.clone(),
-            options.timing,
-            options.peer_tls.clone(),
-            options.metrics.clone(),
-        );
-        let peers = peers.on_runtime(options.consensus.clone());
-        let peers = Arc::new(peers.with_dial_overrides(options.dial_overrides.clone()));
+        let peers = Arc::new(options.peers());
         let config = options
             .timing
             .config()

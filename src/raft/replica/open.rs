@@ -11,6 +11,8 @@
 //! * the state is not older than the snapshot, and
 //! * its last entry is in the log, or is the last entry of the snapshot.
 //!
+//! If the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see [`repair`](super::repair).
+//!
 //! The last entry may be missing in the log: entries that a majority of other members has on disk are applied
 //! before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
 //!
@@ -25,14 +27,15 @@ use std::io;
 use std::sync::Arc;
 
 use super::{FatalErrorSignal, OpenError, Options};
-use crate::raft::LogId;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::{Defragmenter, numbered_engines};
+use crate::raft::apply::snapshot_loader::SnapshotLoader;
 use crate::raft::log::log_store::LogStore;
-use crate::raft::snapshot::SnapshotStore;
+use crate::raft::snapshot::{SnapshotStore, is_damage};
+use crate::raft::{LogId, Snapshot};
 use crate::state::{self, State};
+use crate::storage::EngineDirs;
 use crate::storage::wal::{Wal, WalOptions};
-use crate::storage::{Engine, EngineDirs};
 
 /// What a member has on its disk.
 pub(crate) struct Recovered {
@@ -48,8 +51,16 @@ pub(crate) struct Recovered {
 /// Opens everything, and puts it in order after a crash.
 pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<Recovered, OpenError> {
     let wal = open_wal(options, failure)?;
-    let snapshots = SnapshotStore::open(options.fs.clone(), &options.snapshot_dir)?;
-    let snapshots = Arc::new(snapshots.with_budget(options.engines.budget));
+    let recovered = recover_state(options, wal.clone());
+    if matches!(recovered, Err(OpenError::Damaged(_))) {
+        // The repair opens it again.
+        wal.close()?;
+    }
+    recovered
+}
+
+fn recover_state(options: &Options, wal: Wal) -> Result<Recovered, OpenError> {
+    let snapshots = Arc::new(open_snapshots(options, &wal)?);
     let log = LogStore::new(wal.clone());
     let snapshot_at = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     if let Some(at) = &snapshot_at {
@@ -65,6 +76,35 @@ pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<R
         state,
         applied_meta,
     })
+}
+
+/// Opens the current snapshot, which must cover what the log has purged.
+fn open_snapshots(options: &Options, wal: &Wal) -> Result<SnapshotStore, OpenError> {
+    let unreadable = |error: io::Error| {
+        if is_damage(&error) {
+            OpenError::Damaged(error.to_string())
+        } else {
+            error.into()
+        }
+    };
+    let snapshots = SnapshotStore::open(options.fs.clone(), &options.snapshot_dir).map_err(unreadable)?;
+    let current = snapshots.current();
+    let covered = current.as_ref().and_then(|current| current.meta.last_log_id);
+    if let Some((purged, _)) = wal.state().purged
+        && covered.is_none_or(|covered| covered.index < purged)
+    {
+        let dir = options.snapshot_dir.display();
+        return Err(OpenError::Damaged(format!(
+            "{dir}: the snapshot up to entry {purged} is missing"
+        )));
+    }
+    if let Some(current) = current.filter(|_| options.verify_snapshot) {
+        let mut records = current.snapshot.records().map_err(unreadable)?;
+        records
+            .try_for_each(|record| record.map(drop))
+            .map_err(unreadable)?;
+    }
+    Ok(snapshots.with_budget(options.engines.budget))
 }
 
 /// Opens the log. If it fails later, the member stops.
@@ -88,20 +128,34 @@ pub(crate) fn open_state(
     snapshots: &SnapshotStore,
     defragmenter: &Defragmenter,
 ) -> Result<(State, AppliedMeta), OpenError> {
-    if let Some(opened) = open_existing(options, log, snapshots)? {
+    let snapshot = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
+    if let Some(opened) = open_existing(options, log, snapshot)? {
         return Ok(opened);
     }
-    for number in options.engines.numbers()? {
-        options.engines.remove(number)?;
+    // The old engines stay while the snapshot may turn out to be damaged, unless they take the space of the new one.
+    let old = options.engines.numbers()?;
+    let remove_old = || old.iter().try_for_each(|number| options.engines.remove(*number));
+    match rebuild(defragmenter, snapshots) {
+        Ok(rebuilt) => {
+            remove_old()?;
+            Ok(rebuilt)
+        }
+        Err(damaged @ OpenError::Damaged(_)) => Err(damaged),
+        Err(error) => {
+            tracing::warn!(%error, "rebuild failed: removing the old applied state and retrying");
+            for number in options.engines.numbers()? {
+                options.engines.remove(number)?;
+            }
+            rebuild(defragmenter, snapshots)
+        }
     }
-    rebuild(defragmenter.fresh_engine()?, snapshots)
 }
 
-/// Opens the state in the engine if it can be trusted. Otherwise logs why not.
-fn open_existing(
+/// Opens the state in the engine if it can be trusted. Otherwise logs why not. `snapshot`: the last entry of the snapshot.
+pub(super) fn open_existing(
     options: &Options,
     log: &LogStore,
-    snapshots: &SnapshotStore,
+    snapshot: Option<LogId>,
 ) -> Result<Option<(State, AppliedMeta)>, OpenError> {
     let numbers = options.engines.numbers()?;
     if numbers.is_empty() {
@@ -115,7 +169,7 @@ fn open_existing(
     }
     // The newest complete one. After a crash during a defragmentation the newest is incomplete.
     for number in numbers.iter().rev() {
-        match open_engine(&options.engines, *number, log, snapshots) {
+        match open_engine(&options.engines, *number, log, snapshot) {
             Ok(opened) => {
                 for other in numbers.iter().filter(|other| *other != number) {
                     options.engines.remove(*other)?;
@@ -137,14 +191,13 @@ fn open_engine(
     engines: &EngineDirs,
     number: u64,
     log: &LogStore,
-    snapshots: &SnapshotStore,
+    snapshot: Option<LogId>,
 ) -> Result<(State, AppliedMeta), String> {
     let engine = engines.open(number).map_err(|error| error.to_string())?;
     let (state, applied_meta) =
         State::open(engine, state::Options::default()).map_err(|error| error.to_string())?;
     let applied_meta = applied_meta.ok_or("it is incomplete")?;
     let applied_meta = AppliedMeta::decode(&applied_meta).map_err(|error| error.to_string())?;
-    let snapshot = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     check_last_entry(applied_meta.applied, log, snapshot)?;
     Ok((state, applied_meta))
 }
@@ -165,21 +218,23 @@ fn check_last_entry(applied: Option<LogId>, log: &LogStore, snapshot: Option<Log
     }
 }
 
-/// Loads the snapshot, if there is one, into an empty engine.
+/// Loads the snapshot, if there is one, into a new engine.
 pub(crate) fn rebuild(
-    engine: Arc<dyn Engine>,
+    defragmenter: &Defragmenter,
     snapshots: &SnapshotStore,
 ) -> Result<(State, AppliedMeta), OpenError> {
-    let Some(snapshot) = snapshots.current() else {
-        let (state, _) =
-            State::open(engine, state::Options::default()).map_err(|e| OpenError::State(e.to_string()))?;
+    let Some(Snapshot { snapshot, .. }) = snapshots.current() else {
+        let opened = State::open(defragmenter.fresh_engine()?, state::Options::default());
+        let (state, _) = opened.map_err(|error| OpenError::State(error.to_string()))?;
         return Ok((state, AppliedMeta::default()));
     };
-    let (files, records) = (
-        snapshot.snapshot.value_files(),
-        snapshot.snapshot.placed_records()?,
-    );
-    let (state, applied_meta) = State::restore_linked(engine, state::Options::default(), files, records)
-        .map_err(|e| OpenError::State(e.to_string()))?;
-    Ok((state, AppliedMeta::decode(&applied_meta)?))
+    let loader = SnapshotLoader::new(defragmenter.clone(), state::Options::default());
+    let loaded = loader
+        .load_now(&snapshot)
+        .map_err(|error| match snapshot.damage() {
+            Some(damage) => OpenError::Damaged(damage),
+            None => OpenError::State(error.to_string()),
+        })?;
+    let applied_meta = AppliedMeta::decode(loaded.raft_meta())?;
+    Ok((loaded.install(), applied_meta))
 }

@@ -3,17 +3,18 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::format::{FrameEncoder, FrameReader, encode_head, write};
+use super::format::{FrameEncoder, FrameReader, encode_head, is_damage, write};
 use super::loaded::LoadedState;
 use super::names::ReservedNames;
-use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
-use crate::raft::Snapshot;
+use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
+use crate::raft::log::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
+use crate::raft::{Snapshot, Vote};
 use crate::storage::ValuePointer;
 use crate::storage::fs::Fs;
 use crate::threads::Thread;
@@ -36,6 +37,19 @@ pub struct SnapshotFile {
     pub(super) temp_file: Option<Arc<TempFile>>,
     /// Its state, if that was loaded ahead of the install.
     loaded: Arc<Mutex<Option<LoadedState>>>,
+    damage: DamageNote,
+}
+
+/// The first damage that a reader of a snapshot has met. Clones share it.
+#[derive(Clone, Default)]
+struct DamageNote(Arc<OnceLock<String>>);
+
+impl DamageNote {
+    fn note(&self, error: &io::Error) {
+        if is_damage(error) {
+            self.0.get_or_init(|| error.to_string());
+        }
+    }
 }
 
 /// Removes a temporary file when it is dropped, with the value files that it links. A file that was renamed stays, and so
@@ -109,8 +123,8 @@ impl SnapshotFile {
 
     /// All records, each verified as it is read.
     pub fn records(&self) -> io::Result<impl Iterator<Item = io::Result<Bytes>> + use<>> {
-        let mut frames = self.frames()?;
-        Ok(std::iter::from_fn(move || frames.next_record().transpose()))
+        let placed = self.placed_records()?;
+        Ok(placed.map(|placed| placed.map(|(record, _)| record)))
     }
 
     /// The same with the place of each value that is in a value file.
@@ -118,9 +132,16 @@ impl SnapshotFile {
         &self,
     ) -> io::Result<impl Iterator<Item = io::Result<(Bytes, Option<ValuePointer>)>> + use<>> {
         let mut frames = self.frames()?;
+        let damage = self.damage.clone();
         Ok(std::iter::from_fn(move || {
-            frames.next_placed_record().transpose()
+            let next = frames.next_placed_record();
+            next.inspect_err(|error| damage.note(error)).transpose()
         }))
+    }
+
+    /// The first damage that any read of this snapshot has met.
+    pub fn damage(&self) -> Option<String> {
+        self.damage.0.get().cloned()
     }
 
     /// The value files that it links, by number.
@@ -131,11 +152,13 @@ impl SnapshotFile {
     /// A reader with all files open, so that the snapshot can be read to the end even if it is replaced
     /// meanwhile.
     fn frames(&self) -> io::Result<FrameReader> {
-        let mut frames = FrameReader::open(self.fs.clone(), &self.path)?;
-        for number in self.value_files.keys() {
-            frames.value_file(*number)?;
-        }
-        Ok(frames)
+        let opened = FrameReader::open(self.fs.clone(), &self.path).and_then(|mut frames| {
+            for number in self.value_files.keys() {
+                frames.value_file(*number)?;
+            }
+            Ok(frames)
+        });
+        opened.inspect_err(|error| self.damage.note(error))
     }
 
     /// Copies the snapshot to a single file with all records inline.
@@ -149,18 +172,32 @@ impl SnapshotFile {
             value_files: Arc::default(),
             temp_file: None,
             loaded: Arc::default(),
+            damage: DamageNote::default(),
         })
     }
 
-    /// The snapshot with all records inline, as messages for a peer. The first message has the `head`.
-    pub fn chunks(&self, head: SnapshotHead) -> io::Result<ReceiverStream<SnapshotChunk>> {
+    /// The snapshot with all records inline, as messages for a peer. The first message describes it.
+    pub fn chunks(
+        &self,
+        target: Option<Target>,
+        vote: Option<&Vote>,
+    ) -> io::Result<ReceiverStream<SnapshotChunk>> {
         let frames = self.frames()?;
+        let head = SnapshotHead {
+            target,
+            vote: vote.map(to_wire_vote),
+            last: frames.meta.last_log_id.as_ref().map(to_wire_log_id),
+            membership: encode_stored_membership(&frames.meta.last_membership),
+            snapshot_id: self.name(),
+            size: self.size,
+        };
         let (tx, rx) = tokio::sync::mpsc::channel(CHUNKS_AHEAD);
-        let name = self.name();
+        let damage = self.damage.clone();
         Thread::start("send-snapshot", async move {
             if let Err(error) = send_chunks(frames, head, &tx).await {
                 // The stream ends early, which the receiver notices by the size.
-                tracing::error!(%name, %error, "cannot read a snapshot that is being sent");
+                tracing::error!(%error, "cannot read a snapshot that is being sent");
+                damage.note(&error);
             }
         })?;
         Ok(ReceiverStream::new(rx))
@@ -176,9 +213,9 @@ async fn send_chunks(
     let (mut head, mut offset, mut encoder) = (Some(head), 0, FrameEncoder::default());
     encoder.frame(&encode_head(&frames.meta))?;
     loop {
-        let record = frames.next_record()?;
+        let record = frames.next_placed_record()?;
         match &record {
-            Some(record) => encoder.frame(record)?,
+            Some((record, _)) => encoder.frame(record)?,
             None => encoder.end(),
         }
         while encoder.buffer.len() >= CHUNK_BYTES || (record.is_none() && !encoder.buffer.is_empty()) {
@@ -205,9 +242,8 @@ async fn send_chunks(
 /// Opens a snapshot and verifies its whole file. Linked value files must exist; their contents are verified
 /// when they are read.
 pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
-    let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-    let mut frames = FrameReader::open(fs.clone(), path).map_err(named)?;
-    while frames.next_frame().map_err(named)?.is_some() {}
+    let mut frames = FrameReader::open(fs.clone(), path)?;
+    while frames.next_frame()?.is_some() {}
     let value_files = frames
         .value_files
         .into_iter()
@@ -219,6 +255,7 @@ pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
         value_files: Arc::new(value_files.collect()),
         temp_file: None,
         loaded: Arc::default(),
+        damage: DamageNote::default(),
     };
     Ok(Snapshot {
         meta: frames.meta,

@@ -73,6 +73,24 @@ fn corrupt(what: &str) -> io::Error {
     )
 }
 
+/// Whether reading a snapshot failed because its files do not hold what was written. Other failures, such as missing
+/// permissions or a newer format, cannot be repaired by another copy.
+pub fn is_damage(error: &io::Error) -> bool {
+    use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
+    matches!(error.kind(), InvalidData | UnexpectedEof | NotFound)
+}
+
+/// The same error with the name of its file. An unreadable sector counts as damage.
+fn in_file(path: &Path, error: &io::Error) -> io::Error {
+    let is_unreadable = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+    let kind = if is_unreadable {
+        io::ErrorKind::InvalidData
+    } else {
+        error.kind()
+    };
+    io::Error::new(kind, format!("{}: {error}", path.display()))
+}
+
 /// Writes a snapshot file with all records inline. When this returns the contents are durable; the directory
 /// entry may not be.
 pub fn write(
@@ -210,7 +228,7 @@ pub enum Frame {
 /// Reads frames, and verifies each.
 pub struct FrameReader {
     fs: Arc<dyn Fs>,
-    dir: PathBuf,
+    path: PathBuf,
     file: Box<dyn File>,
     /// The log id and membership of the snapshot.
     pub meta: SnapshotMeta,
@@ -239,6 +257,10 @@ pub struct ValueFile {
 impl FrameReader {
     /// Opens the file and reads the head.
     pub fn open(fs: Arc<dyn Fs>, path: &Path) -> io::Result<Self> {
+        FrameReader::read_head(fs, path).map_err(|error| in_file(path, &error))
+    }
+
+    fn read_head(fs: Arc<dyn Fs>, path: &Path) -> io::Result<Self> {
         let file = fs.open(path)?;
         let size = file.length()?;
         if size < PREAMBLE_LEN {
@@ -251,11 +273,11 @@ impl FrameReader {
         let format = preamble.get_u32_le();
         if !(OLDEST_FORMAT..=FORMAT).contains(&format) {
             let text = format!("the snapshot has format {format}, this version of pontoon knows {FORMAT}");
-            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
         let mut frames = FrameReader {
             fs,
-            dir: path.parent().map(Path::to_path_buf).unwrap_or_default(),
+            path: path.to_path_buf(),
             file,
             meta: SnapshotMeta::default(),
             size,
@@ -267,26 +289,24 @@ impl FrameReader {
             is_ended: false,
             value_files: BTreeMap::new(),
         };
-        match frames.next_frame()? {
+        match frames.read_frame()? {
             Some(Frame::Inline(head)) => frames.meta = decode_head(&head)?,
             _ => return Err(corrupt("the head is missing")),
         }
         Ok(frames)
     }
 
-    /// The next record, inline or linked; none after the end frame.
-    pub fn next_record(&mut self) -> io::Result<Option<Bytes>> {
-        Ok(self.next_placed_record()?.map(|(record, _)| record))
-    }
-
-    /// The same with the place of its value, if it is linked.
+    /// The next record, with the place of its value if it is linked; none after the end frame.
     pub fn next_placed_record(&mut self) -> io::Result<Option<(Bytes, Option<ValuePointer>)>> {
         let (kind, pointer) = match self.next_frame()? {
             None => return Ok(None),
             Some(Frame::Inline(record)) => return Ok(Some((record, None))),
             Some(Frame::Linked(kind, pointer)) => (kind, pointer),
         };
-        let value = pointer.read(&*self.value_file(pointer.file())?.file)?;
+        let linked = self.value_file(pointer.file())?;
+        let value = pointer
+            .read(&*linked.file)
+            .map_err(|error| in_file(&linked.path, &error))?;
         let mut record = BytesMut::with_capacity(1 + value.len());
         record.put_u8(kind);
         record.put_slice(&value);
@@ -295,6 +315,10 @@ impl FrameReader {
 
     /// None after the end frame.
     pub fn next_frame(&mut self) -> io::Result<Option<Frame>> {
+        self.read_frame().map_err(|error| in_file(&self.path, &error))
+    }
+
+    fn read_frame(&mut self) -> io::Result<Option<Frame>> {
         if self.is_ended {
             return Ok(None);
         }
@@ -330,8 +354,9 @@ impl FrameReader {
         let parsed = parsed.and_then(|(kind, pointer)| Some((*kind, ValuePointer::decode(pointer)?)));
         let (kind, pointer) =
             parsed.ok_or_else(|| self.corrupt_here("a linked record has no valid pointer"))?;
-        if pointer.end() > self.value_file(pointer.file())?.length {
-            return Err(self.corrupt_here("a linked value file is truncated"));
+        let linked = self.value_file(pointer.file())?;
+        if pointer.end() > linked.length {
+            return Err(corrupt(&format!("{} is truncated", linked.path.display())));
         }
         Ok(Frame::Linked(kind, pointer))
     }
@@ -341,8 +366,8 @@ impl FrameReader {
         match self.value_files.entry(number) {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
-                let path = self.dir.join(value_file_name(&self.meta, number));
-                let file = self.fs.open(&path)?;
+                let path = self.path.with_file_name(value_file_name(&self.meta, number));
+                let file = self.fs.open(&path).map_err(|error| in_file(&path, &error))?;
                 let length = file.length()?;
                 Ok(entry.insert(ValueFile { path, file, length }))
             }

@@ -26,6 +26,13 @@ pub fn file_name(meta: &SnapshotMeta) -> String {
     prefix(meta) + SNAPSHOT_EXTENSION
 }
 
+/// The prefix of a snapshot file's name, and the index of the last entry that it covers.
+pub fn parse_file_name(name: &str) -> Option<(&str, u64)> {
+    let prefix = name.strip_suffix(SNAPSHOT_EXTENSION)?;
+    let (_, index) = prefix.split_once('-')?;
+    Some((prefix, u64::from_str_radix(index, 16).ok()?))
+}
+
 /// The name of the link to value file `number`.
 pub fn value_file_name(meta: &SnapshotMeta, number: u32) -> String {
     format!("{}.{number:08x}{VALUES_EXTENSION}", prefix(meta))

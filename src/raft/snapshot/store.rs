@@ -10,13 +10,14 @@ use bytes::Bytes;
 use tonic::{Status, Streaming};
 
 use super::file::{SnapshotFile, TempFile, verify};
-use super::format::{SnapshotWriter, write};
+use super::format::{FrameReader, SnapshotWriter, write};
 use super::names::{
-    ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, prefix, value_file_name,
+    ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, parse_file_name, prefix,
+    value_file_name,
 };
 use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use crate::raft::log::entry::{decode_stored_membership, from_wire_log_id};
-use crate::raft::{Snapshot, SnapshotMeta};
+use crate::raft::{Snapshot, SnapshotMeta, StoredMembership};
 use crate::state::{SnapshotRecord, SnapshotSource};
 use crate::storage::fs::Fs;
 use crate::storage::{DiskBudget, LinkTargets};
@@ -38,6 +39,15 @@ pub struct SnapshotStore {
     reserved: Arc<Mutex<BTreeSet<String>>>,
 }
 
+/// What is still known of a snapshot that is damaged or missing.
+#[derive(Default)]
+pub struct DamagedSnapshot {
+    /// The last entry that it covers, by its file name.
+    pub index: u64,
+    /// The members at that entry, if its head is readable.
+    pub membership: Option<StoredMembership>,
+}
+
 impl SnapshotStore {
     /// Finds the newest snapshot and verifies it. A corrupt one is an error, as the log before it is purged.
     /// All other files are left over from a crash, and are removed.
@@ -47,18 +57,43 @@ impl SnapshotStore {
         // Sorted by name, snapshots are in the order of the log.
         let newest = names.iter().rev().find(|name| name.ends_with(SNAPSHOT_EXTENSION));
         let newest = newest.map(|name| verify(&fs, &dir.join(name))).transpose()?;
-        let store = SnapshotStore {
+        let store = SnapshotStore::new(fs, dir, newest);
+        store.remove_stale_files(names)?;
+        Ok(store)
+    }
+
+    /// Opens a directory whose newest snapshot is damaged, in order to install another that is at least as new. There is no
+    /// current snapshot. The damaged files stay until the directory is opened again after the install.
+    pub fn open_damaged(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<(Self, DamagedSnapshot)> {
+        let store = SnapshotStore::new(fs.clone(), dir, None);
+        let mut damaged = DamagedSnapshot::default();
+        for name in fs.list(dir)? {
+            let path = dir.join(&name);
+            if name.ends_with(TEMP_EXTENSION) {
+                fs.remove(&path)?;
+            } else if let Some((prefix, index)) = parse_file_name(&name) {
+                // A snapshot up to the same entry must not replace its value files.
+                let mut reserved = store.reserved.lock().unwrap_or_else(PoisonError::into_inner);
+                reserved.insert(prefix.to_string());
+                let head = FrameReader::open(fs.clone(), &path).ok();
+                let membership = head.map(|frames| frames.meta.last_membership);
+                damaged = DamagedSnapshot { index, membership };
+            }
+        }
+        Ok((store, damaged))
+    }
+
+    fn new(fs: Arc<dyn Fs>, dir: &Path, current: Option<Snapshot>) -> Self {
+        SnapshotStore {
             fs,
             dir: dir.to_path_buf(),
             budget: DiskBudget::default(),
             has_hard_links: OnceLock::new(),
-            current: Mutex::new(newest),
+            current: Mutex::new(current),
             adopt_lock: Mutex::default(),
             next_temp: AtomicU64::default(),
             reserved: Arc::default(),
-        };
-        store.remove_stale_files(names)?;
-        Ok(store)
+        }
     }
 
     /// Leaves as much free space as `budget` asks for.
@@ -229,7 +264,20 @@ impl SnapshotStore {
         Ok(verify(&self.fs, path)?.snapshot)
     }
 
-    /// Receives a snapshot from a peer. When this returns it is durable, but not current.
+    /// Reads the first message of a snapshot from a peer, and the description in it.
+    pub async fn receive_head(
+        chunks: &mut Streaming<SnapshotChunk>,
+    ) -> Result<(SnapshotHead, SnapshotChunk), Status> {
+        let first = chunks.message().await?;
+        let mut first = first.ok_or_else(|| Status::invalid_argument("empty snapshot stream"))?;
+        let head = first.head.take();
+        Ok((
+            head.ok_or_else(|| Status::invalid_argument("snapshot without a head"))?,
+            first,
+        ))
+    }
+
+    /// Receives the rest. When this returns the snapshot is durable, but not current.
     pub async fn receive(
         &self,
         head: &SnapshotHead,

@@ -40,6 +40,7 @@ async fn single_member(dir: &Path) -> Replica {
         purge_limits: Default::default(),
         fs: Arc::new(SimFs::default()),
         trust_state: true,
+        verify_snapshot: false,
         timing: Timing {
             heartbeat: Duration::from_millis(50),
             election: Duration::from_millis(500),

@@ -30,6 +30,11 @@ impl StartupStatus {
         }
     }
 
+    /// The member is repairing its data. That may take long, so clients get this as an error instead of waiting.
+    pub fn report_repair(&self, problem: &str) {
+        StartupReporter::new(self).report(problem);
+    }
+
     /// Returns once the member has looked for a cluster, and found none.
     pub async fn has_no_cluster(&self) {
         // The sender is in `self`.

@@ -143,6 +143,7 @@ async fn member_without_cluster(
         purge_limits: Default::default(),
         fs: Arc::new(RealFs),
         trust_state: true,
+        verify_snapshot: false,
         timing,
         peer_tls: None,
         dial_overrides: BTreeMap::new(),

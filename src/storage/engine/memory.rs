@@ -124,5 +124,9 @@ impl Engine for MemoryEngine {
         self.size_on_disk().unwrap_or(0)
     }
 
+    fn damage(&self) -> Option<String> {
+        None
+    }
+
     fn discard(&self) {}
 }

@@ -20,7 +20,7 @@ const MAX_OPEN_FILES_PERCENT: u64 = 80;
 /// `read` is the outcome of a linearizable read.
 pub fn run_all(cluster: &ClusterView, read: &Result<(), String>) -> Vec<Finding> {
     let checks = [
-        reach, leader, lag, alarms, resources, versions, clocks, disks, files,
+        reach, leader, lag, alarms, repairs, resources, versions, clocks, disks, files,
     ];
     let mut findings = vec![quorum(cluster, read)];
     findings.extend(checks.iter().filter_map(|check| check(cluster)));
@@ -199,6 +199,17 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
         "see the members' logs"
     };
     Some(Finding::fail("alarms", found, next))
+}
+
+fn repairs(cluster: &ClusterView) -> Option<Finding> {
+    let members = cluster.state.as_ref()?["members"].as_array()?;
+    let repair = |member: &Value| {
+        let repair = member["figures"]["repair"].as_str()?;
+        Some(format!("{}: {repair}", member["name"].as_str()?))
+    };
+    let found: Vec<String> = members.iter().filter_map(repair).collect();
+    let next = "no data was lost, but check that member's disk and replace it if it is failing; a restart clears this warning";
+    (!found.is_empty()).then(|| Finding::warn("repair", found.join("; "), next))
 }
 
 /// Space and certificates. The member says what is too little.

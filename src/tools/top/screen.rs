@@ -28,7 +28,8 @@ impl EventLine {
         EventLine {
             text: format!("{}  {:<8}  {}", time_of_day(event.at), event.name, text("says")),
             explain: text("explain"),
-            is_failure: ["leader-lost", "link-down", "failed", "slow-sync"].contains(&kind.as_str()),
+            is_failure: ["leader-lost", "link-down", "failed", "damaged", "slow-sync"]
+                .contains(&kind.as_str()),
             is_election: kind == "leader-elected",
         }
     }

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::{BufMut, Bytes};
 
@@ -42,6 +42,7 @@ pub struct DiskEngine {
     values: ValueLog,
     /// Progress of garbage collection. Its lock is held by each change of the engine.
     gc: Mutex<Option<GcCursor>>,
+    damage: OnceLock<String>,
     dir: Directory,
 }
 
@@ -77,6 +78,7 @@ impl DiskEngine {
             tree,
             values,
             gc: Mutex::default(),
+            damage: OnceLock::new(),
             dir: Directory {
                 fs,
                 path: dir.to_path_buf(),
@@ -87,6 +89,14 @@ impl DiskEngine {
 
     fn lock_changes(&self) -> MutexGuard<'_, Option<GcCursor>> {
         self.gc.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes on the result of a read, and remembers if it met damage.
+    fn noting_damage<T>(&self, result: Result<T>) -> Result<T> {
+        if let Err(Error::Corrupt(what)) = &result {
+            self.damage.get_or_init(|| what.clone());
+        }
+        result
     }
 
     /// The value of a key that has `stored` in the tree; none if the key was deleted meanwhile.
@@ -155,10 +165,11 @@ impl Stored {
 
 impl Engine for DiskEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
-        match self.tree.get(key)? {
+        let value = self.tree.get(key).and_then(|stored| match stored {
             Some(stored) => self.read_value(key, stored, &mut ReadAhead::default()),
             None => Ok(None),
-        }
+        });
+        self.noting_damage(value)
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
@@ -166,8 +177,9 @@ impl Engine for DiskEngine {
             return Ok(None);
         }
         // If the last key is deleted meanwhile, another one is the last.
-        while let Some((key, stored)) = self.tree.floor(from, key)? {
-            if let Some(value) = self.read_value(&key, stored, &mut ReadAhead::default())? {
+        while let Some((key, stored)) = self.noting_damage(self.tree.floor(from, key))? {
+            let value = self.read_value(&key, stored, &mut ReadAhead::default());
+            if let Some(value) = self.noting_damage(value)? {
                 return Ok(Some((key, value)));
             }
         }
@@ -181,7 +193,7 @@ impl Engine for DiskEngine {
                 let value = self.read_value(&key, stored, &mut readahead)?;
                 Ok(value.map(|value| (key, value)))
             });
-            loaded.transpose()
+            self.noting_damage(loaded).transpose()
         }))
     }
 
@@ -257,7 +269,7 @@ impl Engine for DiskEngine {
     }
 
     fn collect_garbage(&self) -> Result<bool> {
-        self.gc_step(&mut self.lock_changes())
+        self.noting_damage(self.gc_step(&mut self.lock_changes()))
     }
 
     fn flush(&self) -> Result<()> {
@@ -271,6 +283,10 @@ impl Engine for DiskEngine {
 
     fn linkable_bytes(&self) -> u64 {
         self.values.size()
+    }
+
+    fn damage(&self) -> Option<String> {
+        self.damage.get().cloned()
     }
 
     fn discard(&self) {

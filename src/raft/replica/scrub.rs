@@ -1,0 +1,132 @@
+//! Finds damage in the applied state and the snapshot before a client or a peer needs the damaged bytes.
+//!
+//! Every read verifies checksums, and the engine and the snapshot each remember the first damage that any reader has met.
+//! So the scrubber only has to read: slowly, over and over. The server waits for [`Replica::damage`], and has it
+//! [repaired](super::repair).
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::sleep;
+
+use super::Replica;
+use crate::threads;
+
+/// Between two slices.
+const SLICE_INTERVAL: Duration = Duration::from_secs(1);
+/// Slices that are skipped after a pass, so that a small state is not read all the time.
+const SLICES_BETWEEN_PASSES: u32 = 10;
+const DAMAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Files that do not hold what was written to them.
+#[derive(Debug, Clone)]
+pub struct Damage {
+    /// The file, and what is wrong with it.
+    pub what: String,
+    /// Whether the applied state is damaged, rather than only the snapshot.
+    pub is_in_state: bool,
+}
+
+impl Replica {
+    /// The damage that a read has met, if any.
+    pub fn damage(&self) -> Option<Damage> {
+        if let Some(what) = self.reader().damage() {
+            return Some(Damage {
+                what,
+                is_in_state: true,
+            });
+        }
+        let what = self.snapshots().current()?.snapshot.damage()?;
+        Some(Damage {
+            what,
+            is_in_state: false,
+        })
+    }
+
+    /// Returns once a read has met damage.
+    pub async fn wait_damage(&self) -> Damage {
+        loop {
+            if let Some(damage) = self.damage() {
+                return damage;
+            }
+            sleep(DAMAGE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reads the state and the snapshot, at this rate together. Runs until it is aborted.
+    pub async fn scrub(self, bytes_per_second: u64) {
+        let mut scrubber = Scrubber::default();
+        loop {
+            sleep(SLICE_INTERVAL).await;
+            let replica = self.clone();
+            let slice = threads::spawn_blocking(move || {
+                let budget = bytes_per_second.div_ceil(2);
+                let bytes = scrubber.read_state(&replica, budget) + scrubber.read_snapshot(&replica, budget);
+                replica.metrics().scrubbed_bytes.add(bytes);
+                scrubber
+            });
+            // An error means that the runtime is shutting down.
+            let Ok(returned) = slice.await else { return };
+            scrubber = returned;
+        }
+    }
+}
+
+type Records = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
+
+/// How far the two passes are. A failed read ends its pass; if it met damage, that is remembered where it was found.
+#[derive(Default)]
+struct Scrubber {
+    next_key: Bytes,
+    state_pause: u32,
+    /// The name of the snapshot that is being read, and its remaining records.
+    snapshot: Option<(String, Records)>,
+    snapshot_pause: u32,
+}
+
+impl Scrubber {
+    fn read_state(&mut self, replica: &Replica, budget: u64) -> u64 {
+        if is_pausing(&mut self.state_pause) {
+            return 0;
+        }
+        let from = std::mem::take(&mut self.next_key);
+        let (bytes, next) = replica.reader().scrub(from, budget).unwrap_or_default();
+        match next {
+            Some(next) => self.next_key = next,
+            None => self.state_pause = SLICES_BETWEEN_PASSES,
+        }
+        bytes
+    }
+
+    fn read_snapshot(&mut self, replica: &Replica, budget: u64) -> u64 {
+        let Some(current) = replica.snapshots().current().map(|current| current.snapshot) else {
+            return 0;
+        };
+        // The open files of a snapshot that was replaced would keep their disk space.
+        self.snapshot.take_if(|(name, _)| *name != current.name());
+        if is_pausing(&mut self.snapshot_pause) {
+            return 0;
+        }
+        let open = || Some((current.name(), Box::new(current.records().ok()?) as Records));
+        let mut bytes = 0;
+        if let Some((name, mut records)) = self.snapshot.take().or_else(open) {
+            while let Some(Ok(record)) = records.next() {
+                bytes += record.len() as u64;
+                if bytes >= budget {
+                    self.snapshot = Some((name, records));
+                    return bytes;
+                }
+            }
+        }
+        self.snapshot_pause = SLICES_BETWEEN_PASSES;
+        bytes
+    }
+}
+
+/// Counts down a pause.
+fn is_pausing(slices: &mut u32) -> bool {
+    let is_pausing = *slices > 0;
+    *slices = slices.saturating_sub(1);
+    is_pausing
+}

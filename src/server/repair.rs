@@ -1,0 +1,159 @@
+//! A member with damaged files repairs itself.
+//!
+//! ```text
+//! a read meets damage ──► shut down ──► restart ──► open ──► serve
+//!                                                    │ ▲
+//!                                 snapshot damaged   ▼ │
+//!                                              replace the snapshot ──► no healthy copy: stop
+//! ```
+//!
+//! Repairs happen only at a start, when nothing else uses the files. So a running member that finds damage restarts. It
+//! replaces its own process image, which needs no service manager and leaves no task or open file of the old run behind.
+//! Nothing of this is stored: if the restart is interrupted, the damage is found again.
+
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::bootstrap::BootstrapConfig;
+use crate::journal::Event;
+use crate::raft::replica::repair::{RepairError, RepairSource, replace_snapshot};
+use crate::raft::replica::{OpenError, Options, Replica};
+
+/// Passes a [`Restart`] to the next run. It is not a setting, so it does not have their prefix.
+const VARIABLE: &str = "_PONTOON_RESTART";
+/// After this many restarts in a row a member stops: its disk is failing faster than it can be repaired.
+const MAX_RESTARTS: u32 = 3;
+/// A run that lasts this long ends such a row.
+const HEALTHY_UPTIME: Duration = Duration::from_secs(3600);
+
+/// The error with which a run ends if the member must start again to repair damage.
+#[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
+#[error("{damage}; start this member again to repair it")]
+pub struct Restart {
+    damage: String,
+    /// Restarts in a row, including this one.
+    count: u32,
+    /// The current addresses of the members, which a damaged state cannot provide.
+    peer_urls: Vec<String>,
+}
+
+impl Restart {
+    /// The restart that began this process, if any.
+    pub(super) fn of_process() -> Option<Restart> {
+        serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok()
+    }
+
+    /// The error for a run that found damage after `uptime`. `previous` began that run.
+    pub(super) fn after(
+        damage: String,
+        replica: &Replica,
+        previous: Option<&Restart>,
+        uptime: Duration,
+    ) -> anyhow::Error {
+        let previous = previous.filter(|_| uptime < HEALTHY_UPTIME);
+        let count = previous.map_or(1, |previous| previous.count + 1);
+        if count > MAX_RESTARTS {
+            return anyhow!(
+                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: replace its disk, and start it with an \
+                 empty --data-dir"
+            );
+        }
+        let members = replica.reader().members().into_iter();
+        let others = members.filter(|member| member.id != replica.identity().member_id());
+        let peer_urls = others.flat_map(|member| member.peer_urls).collect();
+        Restart {
+            damage,
+            count,
+            peer_urls,
+        }
+        .into()
+    }
+}
+
+/// If a run ended with a [`Restart`], replaces this process by a new run of the same command. Otherwise, or if that fails,
+/// returns the error.
+pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
+    let Some(Ok(restart)) = error.downcast_ref::<Restart>().map(serde_json::to_string) else {
+        return error;
+    };
+    tracing::warn!("restarting to repair damaged data");
+    // The file is gone if the binary was upgraded while it ran.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut command = Command::new(program.as_deref().unwrap_or(Path::new("/proc/self/exe")));
+    let mut arguments = std::env::args_os();
+    if let Some(name) = arguments.next() {
+        command.arg0(name);
+    }
+    let failed = command.args(arguments).env(VARIABLE, restart).exec();
+    error.context(format!("cannot restart ({failed})"))
+}
+
+/// Opens the replica, and repairs its snapshot if that is damaged. `restart` began this run.
+pub(super) async fn open_replica(
+    options: Options,
+    bootstrap: &BootstrapConfig,
+    restart: Option<&Restart>,
+) -> anyhow::Result<Replica> {
+    let began = Instant::now();
+    let metrics = options.metrics.clone();
+    let verifying = Options {
+        verify_snapshot: restart.is_some(),
+        ..options.clone()
+    };
+    let (replica, what, source) = match (Replica::open(verifying).await, restart) {
+        (Ok(replica), None) => return Ok(replica),
+        (Ok(replica), Some(restart)) => {
+            let what = restart.damage.clone();
+            // The journal of the run that found it is gone.
+            metrics.journal.record(Event::Damaged { what: what.clone() });
+            (replica, what, "its own snapshot and log".to_string())
+        }
+        (Err(OpenError::Damaged(what)), _) => {
+            metrics.journal.record(Event::Damaged { what: what.clone() });
+            let source = repair(&options, bootstrap, restart, &what).await?;
+            (Replica::open(options).await?, what, source)
+        }
+        (Err(error), _) => return Err(error.into()),
+    };
+    metrics
+        .repair
+        .get_or_init(|| format!("repaired from {source}: {what}"));
+    let took_ms = began.elapsed().as_millis() as u64;
+    metrics.journal.record(Event::Repaired {
+        what,
+        source,
+        took_ms,
+    });
+    Ok(replica)
+}
+
+/// Replaces the snapshot, and returns the source of the new one.
+async fn repair(
+    options: &Options,
+    bootstrap: &BootstrapConfig,
+    restart: Option<&Restart>,
+    what: &str,
+) -> anyhow::Result<String> {
+    bootstrap
+        .status
+        .report_repair(&format!("repairing damaged data: {what}"));
+    let mut peer_urls = bootstrap.known_peer_urls();
+    peer_urls.extend(restart.iter().flat_map(|restart| restart.peer_urls.clone()));
+    match replace_snapshot(options, peer_urls, &bootstrap.peer_urls).await {
+        Ok(RepairSource::OwnState) => Ok("its own applied state".to_string()),
+        Ok(RepairSource::Peer(name)) => Ok(name),
+        Err(error @ RepairError::NoHealthyCopy(_)) => Err(anyhow!(
+            "{what}; {error}. The damaged files were kept. Start another member that has this data and then this one \
+             again, or restore a backup with `pontoon snapshot restore`"
+        )),
+        Err(RepairError::Local(error)) => {
+            Err(anyhow::Error::new(error).context(format!("cannot repair {what}")))
+        }
+    }
+}
