@@ -107,6 +107,7 @@ impl Identity {
         Target {
             cluster_id: self.cluster_id(),
             member_id,
+            seen: None,
         }
     }
 
@@ -135,6 +136,10 @@ fn mismatch(what: &str, meant: u64, is: u64) -> Status {
 mod tests {
     use super::*;
 
+    fn target(cluster_id: u64, member_id: u64) -> Option<Target> {
+        Some(identity(cluster_id).target(member_id))
+    }
+
     fn identity(cluster_id: u64) -> Identity {
         Identity::new(7, cluster_id, Box::new(|_| Ok(())))
     }
@@ -142,66 +147,24 @@ mod tests {
     #[test]
     fn requests_for_another_member_or_cluster_are_refused() {
         let me = identity(1);
-        assert!(
-            me.check(Some(Target {
-                cluster_id: 1,
-                member_id: 7
-            }))
-            .is_ok()
-        );
-        assert!(
-            me.check(Some(Target {
-                cluster_id: 1,
-                member_id: 8
-            }))
-            .is_err()
-        );
-        assert!(
-            me.check(Some(Target {
-                cluster_id: 2,
-                member_id: 7
-            }))
-            .is_err()
-        );
+        assert!(me.check(target(1, 7)).is_ok());
+        assert!(me.check(target(1, 8)).is_err());
+        assert!(me.check(target(2, 7)).is_err());
         assert!(me.check(None).is_err());
     }
 
     #[test]
     fn a_new_member_adopts_the_first_cluster_that_addresses_its_id() {
         let me = identity(0);
-        assert!(
-            me.check(Some(Target {
-                cluster_id: 0,
-                member_id: 7
-            }))
-            .is_err()
-        );
-        assert!(
-            me.check(Some(Target {
-                cluster_id: 5,
-                member_id: 8
-            }))
-            .is_err()
-        );
+        assert!(me.check(target(0, 7)).is_err());
+        assert!(me.check(target(5, 8)).is_err());
         assert_eq!(
             (me.cluster_id(), me.foreign_cluster_id()),
             (0, 5),
             "the request was for another member"
         );
-        assert!(
-            me.check(Some(Target {
-                cluster_id: 5,
-                member_id: 7
-            }))
-            .is_ok()
-        );
+        assert!(me.check(target(5, 7)).is_ok());
         assert_eq!(me.cluster_id(), 5);
-        assert!(
-            me.check(Some(Target {
-                cluster_id: 6,
-                member_id: 7
-            }))
-            .is_err()
-        );
+        assert!(me.check(target(6, 7)).is_err());
     }
 }

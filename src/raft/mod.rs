@@ -22,6 +22,7 @@
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
 //! | `settings` | openraft's settings: timeouts, how much of the log is kept, what safety depends on |
 //! | [`identity`] | member id and cluster id |
+//! | [`rollback`] | detects a member that was started from an older copy of its data |
 //! | [`fatal_error`] | errors that must stop this member |
 //! | [`force_new_cluster`] | a single survivor continues alone |
 //! | [`bootstrap_from_backup`] | a new cluster begins with a backup |
@@ -38,6 +39,7 @@ pub mod peer_service;
 pub mod proposals;
 pub mod read_index;
 pub mod replica;
+pub mod rollback;
 mod settings;
 pub mod snapshot;
 #[cfg(test)]

@@ -58,6 +58,7 @@ impl PeerInfo {
             restored: self.restored.clone(),
             sought_by: identity.foreign_cluster_id(),
             feature_level: self.feature_level,
+            position: None,
         }
     }
 }
@@ -122,6 +123,16 @@ impl PeerService {
     }
 }
 
+/// Refuses a request for another member or cluster. Stops this member if the sender has seen more of its log than it has.
+fn check_target(replica: &Replica, target: Option<peer::Target>) -> Result<(), Status> {
+    replica.identity().check(target)?;
+    let checked = replica.rollback().check(target.and_then(|target| target.seen));
+    checked.map_err(|rollback| {
+        replica.failure().report(rollback.to_string());
+        Status::failed_precondition("its data directory was restored from an older copy")
+    })
+}
+
 /// Updates the addresses of a member of this cluster from its request. Returns whether it was removed.
 fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) -> bool {
     let reader = replica.reader();
@@ -150,10 +161,15 @@ impl Peer for PeerService {
         if !is_ours && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
+        let is_me = |expected: &peer::Target| is_ours && expected.member_id == self.identity.member_id();
+        if let Some(expected) = request.expected.filter(is_me) {
+            check_target(&self.replica, Some(expected))?;
+        }
         let replica = self.replica.clone();
         let removed = self.run_in_background(async move { is_ours && update_addresses(&replica, &request) });
         Ok(Response::new(peer::IdentifyReply {
             removed: removed.await?,
+            position: Some(self.replica.rollback().position()),
             ..self.info.reply(&self.identity)
         }))
     }
@@ -168,7 +184,7 @@ impl Peer for PeerService {
         let Some(first) = messages.message().await? else {
             return Err(Status::invalid_argument("append stream without a request"));
         };
-        self.identity.check(first.target)?;
+        check_target(&self.replica, first.target)?;
         self.replica.record_leader_contact();
         // A read error ends the stream, and the leader opens a new one.
         let rest = messages.scan((), |(), message| ready(message.ok()));
@@ -177,13 +193,14 @@ impl Peer for PeerService {
             .chain(rest)
             .map(move |request| {
                 let has_room = replica.has_room_for(&request.entries);
-                let raft = replica.raft().clone();
+                let replica = replica.clone();
                 async move {
                     if !has_room {
                         // The leader pauses before it tries again.
                         return Err(Status::unavailable("the disk of this member is full: make room"));
                     }
-                    handle_append(raft, request).await
+                    let reply = handle_append(replica.raft().clone(), request).await?;
+                    Ok(reply.map(|reply| with_position(reply, &replica)))
                 }
             })
             .buffered(MAX_CONCURRENT)
@@ -196,15 +213,15 @@ impl Peer for PeerService {
         request: Request<peer::AppendRequest>,
     ) -> Result<Response<peer::AppendReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         self.replica.record_leader_contact();
         let result = append(&self.raft, request).await?;
-        Ok(Response::new(append_reply(result)))
+        Ok(Response::new(with_position(append_reply(result), &self.replica)))
     }
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let mut raft_request = VoteRequest::new(wire_vote(request.vote)?, request.last.map(from_wire_log_id));
         raft_request.leadership_transfer = request.leadership_transfer;
         let reply = match request.pre_vote {
@@ -219,6 +236,7 @@ impl Peer for PeerService {
             vote: Some(to_wire_vote(&reply.vote)),
             granted: reply.vote_granted,
             last: reply.last_log_id.as_ref().map(to_wire_log_id),
+            position: Some(self.replica.rollback().position()),
         }))
     }
 
@@ -226,7 +244,7 @@ impl Peer for PeerService {
         &self,
         request: Request<peer::ConfirmVoteRequest>,
     ) -> Result<Response<peer::ConfirmVoteReply>, Status> {
-        self.identity.check(request.into_inner().target)?;
+        check_target(&self.replica, request.into_inner().target)?;
         let vote = self.replica.vote()?;
         Ok(Response::new(peer::ConfirmVoteReply {
             vote: vote.as_ref().map(to_wire_vote),
@@ -241,7 +259,7 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::SnapshotReply>, Status> {
         let mut chunks = request.into_inner();
         let (head, first) = SnapshotStore::receive_head(&mut chunks).await?;
-        self.identity.check(head.target)?;
+        check_target(&self.replica, head.target)?;
         let vote = wire_vote(head.vote)?;
         let began = Instant::now();
         let received = self.replica.snapshots().receive(&head, first, &mut chunks).await;
@@ -270,7 +288,7 @@ impl Peer for PeerService {
         request: Request<peer::FetchSnapshotRequest>,
     ) -> Result<Response<Self::FetchSnapshotStream>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let replica = self.replica.clone();
         let chunks = self.run_in_background(async move {
             let current = replica.snapshot_for_repair(request.min_index).await?;
@@ -284,7 +302,7 @@ impl Peer for PeerService {
         request: Request<peer::TransferLeaderRequest>,
     ) -> Result<Response<peer::TransferLeaderReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let raft_request = TransferLeaderRequest::new(
             wire_vote(request.from)?,
             request.to,
@@ -309,9 +327,9 @@ impl Peer for PeerService {
         request: Request<Streaming<peer::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let batches = request.into_inner().scan((), |(), batch| ready(batch.ok()));
-        let (replica, identity) = (self.replica.clone(), self.identity.clone());
+        let replica = self.replica.clone();
         let propose = move |batch: peer::ForwardRequest| {
-            let (replica, checked) = (replica.clone(), identity.check(batch.target));
+            let (replica, checked) = (replica.clone(), check_target(&replica, batch.target));
             async move {
                 checked?;
                 let (results, committed) = replica.propose_forwarded(batch.term, batch.commands).await;
@@ -331,7 +349,7 @@ impl Peer for PeerService {
         request: Request<peer::ReadIndexRequest>,
     ) -> Result<Response<peer::ReadIndexReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let asker = (request.asker, request.vote.map(from_wire_vote));
         use peer::read_index_reply::Result as Wire;
         let result = match self.replica.read_index_for(asker).await {
@@ -346,7 +364,7 @@ impl Peer for PeerService {
         request: Request<peer::LeaseClockRequest>,
     ) -> Result<Response<peer::LeaseClockReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let lease_clock = self.lease_clock.clone();
         let answer = self.run_in_background(async move { lease_clock.answer(request).await });
         Ok(Response::new(answer.await?))
@@ -357,7 +375,7 @@ impl Peer for PeerService {
         request: Request<peer::ChecksumRequest>,
     ) -> Result<Response<peer::ChecksumReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let replica = self.replica.clone();
         let checksum = self.run_in_background(async move { replica.checksum(request.revision).await });
         let checksum = checksum.await?.map_err(Status::failed_precondition)?;
@@ -369,7 +387,7 @@ impl Peer for PeerService {
 
     async fn look(&self, request: Request<peer::LookRequest>) -> Result<Response<peer::LookReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let replica = self.replica.clone();
         let reply =
             self.run_in_background(async move { replica.member_status_reply(request.run, request.after) });
@@ -393,7 +411,7 @@ impl Peer for PeerService {
         request: Request<peer::ChangeMembersRequest>,
     ) -> Result<Response<peer::ChangeMembersReply>, Status> {
         let request = request.into_inner();
-        self.identity.check(request.target)?;
+        check_target(&self.replica, request.target)?;
         let change = request
             .change
             .ok_or_else(|| Status::invalid_argument("no change"))?;
@@ -445,7 +463,17 @@ fn append_reply(result: StreamAppendResult<Types>) -> peer::AppendReply {
         Err(StreamAppendError::Conflict(at)) => Wire::Conflict(to_wire_log_id(&at)),
         Err(StreamAppendError::HigherVote(vote)) => Wire::HigherVote(to_wire_vote(&vote)),
     };
-    peer::AppendReply { result: Some(result) }
+    peer::AppendReply {
+        result: Some(result),
+        position: None,
+    }
+}
+
+fn with_position(reply: peer::AppendReply, replica: &Replica) -> peer::AppendReply {
+    peer::AppendReply {
+        position: Some(replica.rollback().position()),
+        ..reply
+    }
 }
 
 fn stopping(error: impl std::fmt::Display) -> Status {

@@ -88,6 +88,12 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
             Err(anyhow::anyhow!(reason))
         }
     };
+    if let Some(rollback) = replica.rollback().detected() {
+        data_dir
+            .mark_rolled_back()
+            .context("cannot mark --data-dir as an older copy")?;
+        return Err(rolled_back(&config).context(rollback.to_string()));
+    }
     let (ended, damage) = match outcome {
         Ok(reason) => {
             stop.send_replace(true);
@@ -140,6 +146,9 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         return Err(removed(config, data_dir.member_id()?).into());
     }
     force_new_cluster::run_at_start(&data_dir, config.force_new_cluster)?;
+    if data_dir.is_rolled_back() {
+        return Err(rolled_back(config));
+    }
     let certificates = Certificates::open(config, &config.data_dir)?;
     let status = StartupStatus::default();
     let encrypt = |sockets| BoundListener::encrypt(sockets, certificates.clients.as_ref());
@@ -331,4 +340,13 @@ fn removed(config: &Config, id: u64) -> Removed {
         id,
         data_dir: config.data_dir.clone(),
     }
+}
+
+fn rolled_back(config: &Config) -> anyhow::Error {
+    anyhow::anyhow!(
+        "--data-dir {} is an older copy of this member's data, such as a VM snapshot. The member may have forgotten votes \
+         and acknowledged writes, so it must not resume. Empty the directory and start it again: it rejoins under a new id. \
+         If no majority is left, see `pontoon recover --help`",
+        config.data_dir.display()
+    )
 }

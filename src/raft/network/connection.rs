@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{
@@ -24,7 +24,7 @@ use openraft::raft::{
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 use super::append_coalescing::{self, delay_commit_updates};
 use super::heartbeats::Heartbeats;
@@ -101,6 +101,7 @@ impl PeerConnection {
         };
         let mut client = self.client(ChannelKind::Control)?;
         let reply = with_timeout(option.hard_ttl(), client.vote(message)).await?;
+        self.peers.record_position(self.target, reply.position);
         Ok(VoteResponse {
             vote: wire_vote(reply.vote)?,
             vote_granted: reply.granted,
@@ -216,6 +217,8 @@ impl NetStreamAppend<Types> for PeerConnection {
             let replies = with_timeout(idle, client.append(requests))
                 .await
                 .map_err(|status| self.rpc_failed(status))?;
+            let (peers, id) = (self.peers.clone(), self.target);
+            let replies = replies.inspect_ok(move |reply| peers.record_position(id, reply.position));
             let replies = Box::pin(end_when_silent(replies, in_flight, idle));
             let replies = Box::pin(end_when_behind(replies, has_upto, self.peers.oldest_sent()));
             // The session ends when openraft drops the replies.
@@ -255,7 +258,10 @@ async fn send_heartbeat(
 ) -> Result<StreamAppendResult<Types>, Status> {
     let sent_at = Instant::now();
     let exchange = async { with_timeout(peers.timing.election, client?.heartbeat(message)).await };
-    let response = exchange.await.and_then(append_result);
+    let reply = exchange
+        .await
+        .inspect(|reply| peers.record_position(target, reply.position));
+    let response = reply.and_then(append_result);
     if response.is_err() {
         peers.metrics.heartbeats_failed.increment();
     }
@@ -266,7 +272,7 @@ async fn send_heartbeat(
 
 /// The replies, until the peer sends none for `idle` while requests are in flight.
 fn end_when_silent(
-    replies: Streaming<peer::AppendReply>,
+    replies: impl Stream<Item = Result<peer::AppendReply, Status>> + Unpin,
     in_flight: Arc<AtomicUsize>,
     idle: Duration,
 ) -> impl Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> {
@@ -274,7 +280,7 @@ fn end_when_silent(
         let (mut replies, in_flight) = state?;
         loop {
             let was_waiting = in_flight.load(Ordering::Relaxed) > 0;
-            return match timeout(idle, replies.message()).await {
+            return match timeout(idle, replies.try_next()).await {
                 Ok(Ok(None)) => None,
                 Ok(Ok(Some(reply))) => {
                     in_flight.fetch_sub(1, Ordering::Relaxed);

@@ -25,6 +25,7 @@ use crate::metrics::Metrics;
 use crate::pb::pontoon::peer;
 use crate::pb::pontoon::peer::peer_client::PeerClient;
 use crate::raft::identity::Identity;
+use crate::raft::rollback::PeerPositions;
 use crate::raft::{Node, Timing, Types};
 use crate::transport::peer_channel::PeerChannel;
 use crate::transport::tls::ClientTls;
@@ -54,6 +55,7 @@ pub struct Peers {
     pub(super) metrics: Arc<Metrics>,
     pub(super) health: PeerHealth,
     pub(super) vote_events: VoteEventRecorder,
+    positions: PeerPositions,
     pub(super) timing: Timing,
     tls: Option<Arc<ClientTls>>,
     /// By peer URL, the address to connect to instead.
@@ -89,6 +91,7 @@ impl Peers {
             metrics,
             health: PeerHealth::default(),
             vote_events: VoteEventRecorder::default(),
+            positions: PeerPositions::default(),
             timing,
             tls,
             dial_overrides: BTreeMap::new(),
@@ -116,6 +119,12 @@ impl Peers {
     pub fn retain_members(&self, ids: &BTreeSet<u64>) {
         self.metrics.peer_traffic.set_peers(ids);
         self.health.retain(ids);
+        self.positions.retain(ids);
+    }
+
+    /// Records how far the log of the member `id` is durable, as it reported.
+    pub fn record_position(&self, id: u64, position: Option<peer::DiskPosition>) {
+        self.positions.record(id, position);
     }
 
     /// Records whether the member `id` responded to a request.
@@ -259,7 +268,10 @@ impl Peers {
 
     /// The address of a request to `id`.
     pub fn target(&self, id: u64) -> peer::Target {
-        self.identity.target(id)
+        peer::Target {
+            seen: self.positions.get(id),
+            ..self.identity.target(id)
+        }
     }
 }
 

@@ -60,6 +60,7 @@ use super::network::{Network, Peers};
 use super::proposals::batcher::{ProposalBatcher, await_outcome};
 use super::proposals::forwarded::ForwardedProposals;
 use super::read_index::{ReadIndexBatcher, ReadIndexError};
+use super::rollback::RollbackCheck;
 use super::snapshot::SnapshotStore;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
 use crate::metrics::Metrics;
@@ -180,6 +181,7 @@ struct Inner {
     log: LogStore,
     peers: Arc<Peers>,
     identity: Arc<Identity>,
+    rollback: RollbackCheck,
     snapshots: Arc<SnapshotStore>,
     snapshot_loader: SnapshotLoader,
     reader: Reader,
@@ -266,6 +268,7 @@ impl Replica {
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
         let inner = Inner {
             raft,
+            rollback: RollbackCheck::new(wal.clone()),
             wal,
             log,
             peers,
@@ -312,6 +315,11 @@ impl Replica {
     /// This member's id, and its cluster's.
     pub fn identity(&self) -> &Arc<Identity> {
         &self.inner.identity
+    }
+
+    /// Whether this member's data is older than what it has acknowledged.
+    pub fn rollback(&self) -> &RollbackCheck {
+        &self.inner.rollback
     }
 
     /// Connections to the other members.

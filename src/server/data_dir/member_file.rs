@@ -24,6 +24,9 @@ pub(super) struct MemberFile {
     /// The cluster removed this member: it must not run again.
     #[serde(default)]
     pub removed: bool,
+    /// The directory is an older copy, so the member may have forgotten votes: it must not run again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rolled_back: bool,
     #[serde(default)]
     pub recovery: Recovery,
     /// There must be a log. Without it the member would forget its votes.
@@ -70,6 +73,7 @@ impl MemberFile {
             cluster_id: "0".to_string(),
             name: name.to_string(),
             removed: false,
+            rolled_back: false,
             recovery: Recovery::None,
             has_log: false,
             restored,

@@ -217,6 +217,18 @@ impl DataDir {
         member.write(&self.path)
     }
 
+    /// Whether this directory was found to be an older copy.
+    pub fn is_rolled_back(&self) -> bool {
+        self.member().rolled_back
+    }
+
+    /// Records that, as the members that noticed may have restarted by the next start of this one.
+    pub fn mark_rolled_back(&self) -> io::Result<()> {
+        let mut member = self.member();
+        member.rolled_back = true;
+        member.write(&self.path)
+    }
+
     /// How far this member has been made a cluster of its own.
     pub fn recovery(&self) -> Recovery {
         self.member().recovery
@@ -228,6 +240,7 @@ impl DataDir {
         member.cluster_id = format!("{cluster_id:x}");
         member.recovery = recovery;
         member.removed = false;
+        member.rolled_back = false;
         member.write(&self.path).with_context(|| cannot_write(&self.path))
     }
 

@@ -1,7 +1,8 @@
 //! Measures the round-trip time to each of the other members, and whether they answer at all.
 //!
-//! Nothing is decided by it: it is for metrics and the web page. The request asks only for the member's id, so that
-//! neither a busy disk nor a busy Raft adds to the time.
+//! The time is for metrics and the web page. The request asks only for the member's id, so that neither a busy disk nor a
+//! busy Raft adds to it. Probes also exchange log positions between followers, which otherwise do not talk to each other
+//! ([`rollback`](crate::raft::rollback)).
 
 use std::time::Duration;
 
@@ -55,10 +56,13 @@ async fn identify(replica: &Replica, peer_info: &PeerInfo, id: u64, node: &Node)
         token: peer_info.token.clone(),
         name: peer_info.name.clone(),
         cluster_id: replica.identity().cluster_id(),
+        expected: Some(replica.peers().target(id)),
         ..peer::IdentifyRequest::default()
     };
     let mut client = replica.peers().client(id, node, ChannelKind::Control)?;
-    Ok(with_timeout(RESPONSE_TIMEOUT, client.identify(request))
-        .await?
-        .member_id)
+    let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request)).await?;
+    if reply.member_id == id && reply.cluster_id == replica.identity().cluster_id() {
+        replica.peers().record_position(id, reply.position);
+    }
+    Ok(reply.member_id)
 }

@@ -65,6 +65,7 @@ use super::fs::Fs;
 use crate::threads::{Sender, Thread, channel};
 
 pub use self::index::LogState;
+pub use self::record::LogPosition;
 
 /// Called once with the outcome, on the log's thread.
 pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -292,6 +293,16 @@ impl Wal {
     /// Bytes of the entries that are in memory.
     pub fn cached_bytes(&self) -> usize {
         self.shared.lock().cached_bytes
+    }
+
+    /// The end of what is on disk. It is updated before the callbacks of a batch, and never decreases.
+    pub fn durable_end(&self) -> LogPosition {
+        self.shared.lock().durable_end
+    }
+
+    /// The end of the log as it was found at the start.
+    pub fn recovered_end(&self) -> LogPosition {
+        self.shared.lock().recovered_end
     }
 
     pub fn bytes_written(&self) -> u64 {

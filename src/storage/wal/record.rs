@@ -23,7 +23,7 @@ pub const RECORD_HEADER_LEN: usize = 9;
 const SYNC_PAYLOAD: usize = 52;
 
 /// A position in the log: segment number, and offset in its file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
     pub segment: u64,
     pub offset: u64,
