@@ -57,6 +57,12 @@ impl Persister {
                 None => batch.delete(key),
             }
         }
+        assert!(
+            packed
+                .last
+                .is_none_or(|last| last.main <= unsaved.published.revision),
+            "a batch has versions beyond its applied index"
+        );
         put_meta(&mut batch, &unsaved.published);
         self.commit(batch)?;
         self.finish_save(&packed);

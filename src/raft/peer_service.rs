@@ -229,6 +229,9 @@ impl Peer for PeerService {
             false => self.raft.vote(raft_request.clone()).await,
         }
         .map_err(stopping)?;
+        if reply.vote_granted && !request.pre_vote {
+            self.replica.log().assert_durable(&raft_request.vote);
+        }
         self.replica
             .peers()
             .record_vote_answer(&raft_request, request.pre_vote, &reply);

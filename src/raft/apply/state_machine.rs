@@ -274,7 +274,13 @@ impl RaftStateMachine<Types> for StateMachine {
             .await
             .map_err(io::Error::other)??;
         let old = self
-            .ask(move |applier| applier.replace(loaded.install(), applied_meta))
+            .ask(move |applier| {
+                assert!(
+                    applied_meta.applied >= applier.applied_meta().applied,
+                    "a snapshot would undo applied entries"
+                );
+                applier.replace(loaded.install(), applied_meta)
+            })
             .await?;
         threads::spawn_blocking(move || drop(old));
         Ok(())

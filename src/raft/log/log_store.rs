@@ -14,6 +14,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use futures::Stream;
@@ -24,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote};
 use crate::known_faults::{KnownFault, is_back};
+use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Types, Vote};
 use crate::storage::wal::Wal;
 
@@ -36,6 +38,9 @@ const READ_BYTES: usize = 1 << 20;
 pub struct LogStore {
     wal: Wal,
     appended: watch::Sender<u64>,
+    /// For assertions: the last vote that this run has synced, and the snapshots that cover what is purged.
+    durable_vote: Arc<Mutex<Option<Vote>>>,
+    snapshots: Option<Arc<SnapshotStore>>,
 }
 
 impl LogStore {
@@ -44,7 +49,27 @@ impl LogStore {
         LogStore {
             wal,
             appended: watch::Sender::new(0),
+            durable_vote: Arc::default(),
+            snapshots: None,
         }
+    }
+
+    /// Asserts from now on that the log is purged only up to the current one of these snapshots.
+    pub fn covered_by(self, snapshots: Arc<SnapshotStore>) -> Self {
+        LogStore {
+            snapshots: Some(snapshots),
+            ..self
+        }
+    }
+
+    /// Asserts that this vote or a later one is on disk, before a response relies on it.
+    pub fn assert_durable(&self, granted: &Vote) {
+        let synced = *self.durable_vote.lock().unwrap_or_else(PoisonError::into_inner);
+        let durable = synced.or_else(|| self.vote().ok().flatten());
+        assert!(
+            durable.is_some_and(|durable| durable.leader_id >= granted.leader_id),
+            "vote {granted} was granted, but {durable:?} is on disk"
+        );
     }
 
     /// The index of the last appended entry; 0 before the first append of this run.
@@ -213,8 +238,19 @@ impl RaftLogStorage<Types> for LogStore {
             return Ok(());
         }
         let (tx, rx) = oneshot::channel();
-        self.wal
-            .save_vote(encode_vote(vote), Box::new(move |result| drop(tx.send(result))));
+        let (vote, durable_vote) = (*vote, self.durable_vote.clone());
+        let saved = move |result: io::Result<()>| {
+            if result.is_ok() {
+                let mut durable = durable_vote.lock().unwrap_or_else(PoisonError::into_inner);
+                let before = durable.replace(vote);
+                assert!(
+                    before.is_none_or(|before| before.leader_id <= vote.leader_id),
+                    "vote {vote} follows the later vote {before:?}"
+                );
+            }
+            let _ = tx.send(result);
+        };
+        self.wal.save_vote(encode_vote(&vote), Box::new(saved));
         rx.await
             .map_err(|_| io::Error::other("the write-ahead log stopped"))?
     }
@@ -260,11 +296,25 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let is_removed = |committed: &LogId| last.is_none_or(|last| last.index < committed.index);
+        if let Some(committed) = self.read_committed().await?.filter(is_removed) {
+            // The log may lack it: a snapshot commits entries that replace those of the log.
+            let found = self.entries(committed.index, committed.index + 1)?;
+            let found = found.first().map(Entry::log_id);
+            assert_ne!(found, Some(committed), "a committed entry is truncated");
+        }
         self.wal.truncate_after(last.map(|log_id| log_id.index));
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        if let Some(snapshots) = &self.snapshots {
+            let covered = snapshots.current().and_then(|current| current.meta.last_log_id);
+            assert!(
+                covered >= Some(log_id),
+                "the log is purged up to {log_id}, but the durable snapshot ends at {covered:?}"
+            );
+        }
         self.wal.purge(log_id.index, encode_log_id(&log_id));
         Ok(())
     }

@@ -61,7 +61,7 @@ pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<R
 
 fn recover_state(options: &Options, wal: Wal) -> Result<Recovered, OpenError> {
     let snapshots = Arc::new(open_snapshots(options, &wal)?);
-    let log = LogStore::new(wal.clone());
+    let log = LogStore::new(wal.clone()).covered_by(snapshots.clone());
     let snapshot_at = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
     if let Some(at) = &snapshot_at {
         log.reconcile_with_snapshot(at)?;
