@@ -101,7 +101,10 @@ pub fn spawn_blocking<T: Send + 'static>(
 ) -> tokio::task::JoinHandle<T> {
     #[cfg(test)]
     if simulated::is_on() {
-        return tokio::spawn(async move { work() });
+        return tokio::spawn(async move {
+            simulated::take_disk_time().await;
+            work()
+        });
     }
     tokio::task::spawn_blocking(work)
 }
@@ -153,9 +156,14 @@ pub mod simulated {
         IS_ON.get()
     }
 
-    /// Sets how long the disk of the member takes whose turn it is: the thread of its log runs so much later.
+    /// Sets how long the disk of the member takes whose turn it is: the thread of its log, and blocking work, run so much later.
     pub fn set_disk_delay(delay: Duration) {
         DISK_DELAY.set(delay);
+    }
+
+    pub async fn take_disk_time() {
+        let mut due = None;
+        poll_fn(|cx| wait_for_disk(&mut due, cx)).await;
     }
 
     fn wait_for_disk(due: &mut Option<Pin<Box<Sleep>>>, cx: &mut Context<'_>) -> Poll<()> {

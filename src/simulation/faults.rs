@@ -36,6 +36,17 @@ impl World {
     }
 
     fn begin(&mut self, fault: &Fault) {
+        if let Fault::FailedSync(one, _)
+        | Fault::FullDisk(one, _)
+        | Fault::KillWhileWriting(one, _)
+        | Fault::PowerCutWhileWriting(one, _) = fault
+        {
+            self.may_fail[*one] = true;
+        }
+        // A kill may follow a failed sync before the member has noticed. Its files then lack what it reads from them.
+        if let Fault::DamagedData(one) | Fault::FailedSync(one, _) = fault {
+            self.may_be_damaged[*one] = true;
+        }
         match fault {
             Fault::Kill(one) => self.kill(*one),
             Fault::KillWhileWriting(one, ops) | Fault::PowerCutWhileWriting(one, ops) => {
@@ -74,6 +85,11 @@ impl World {
                 self.is_to_flip[*one] = true;
                 self.members[*one].stop();
             }
+            Fault::DamagedData(one) => {
+                let place = self.members[*one].damage_data(&mut self.rng);
+                self.record(&format!("a bit flips in {place:?}"));
+            }
+            Fault::DamagedGarbage(one) => self.members[*one].damage_garbage(&mut self.rng),
             Fault::LostDisk(one) => {
                 self.kill(*one);
                 self.members[*one].replace_disk();
@@ -104,6 +120,8 @@ impl World {
             | Fault::Restart(_)
             | Fault::FailedSync(..)
             | Fault::FlippedBit(_)
+            | Fault::DamagedData(_)
+            | Fault::DamagedGarbage(_)
             | Fault::Replace(..)
             | Fault::Defragment(_)
             | Fault::Transfer => {}

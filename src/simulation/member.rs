@@ -1,5 +1,6 @@
 //! A simulated member: the whole server, on a runtime, a clock and a disk of its own.
 
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -242,6 +243,11 @@ impl Member {
     pub fn flip_bit(&mut self, rng: &mut StdRng) -> Option<String> {
         self.disk
             .flip_bit(&self.config.data_dir.join("member/pontoon/wal"), rng)
+    }
+
+    /// A path in its data directory.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.config.data_dir.join(name)
     }
 
     pub fn name(&self) -> String {

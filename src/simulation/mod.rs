@@ -7,6 +7,7 @@
 //! | [`plan`] | what happens in a run, from its seed |
 //! | [`world`], `faults` | the run: everybody's turn, and what is broken meanwhile |
 //! | [`member`], [`network`] | a member on a disk and a clock of its own; the links between all |
+//! | `files` | damage to value files and snapshots, and checks of what is on a disk |
 //! | [`trees`] | the stand-in for sled's tree |
 //! | [`clients`], `users` | load, and whether clients saw what they were promised |
 //! | `operator` | commands that change the membership |
@@ -18,6 +19,7 @@
 
 mod clients;
 mod faults;
+mod files;
 mod ledger;
 mod member;
 mod network;

@@ -126,6 +126,10 @@ pub enum Fault {
     FullDisk(usize, u64),
     /// A bit of the log flips while the member is stopped. It must notice, and is replaced.
     FlippedBit(usize),
+    /// A bit of a value file or the snapshot flips. If that matters, the member must repair itself.
+    DamagedData(usize),
+    /// Bits flip in value files, but not in values. It must not matter.
+    DamagedGarbage(usize),
     /// It loses its disk, and starts with an empty one.
     LostDisk(usize),
     /// It is removed by command, and added again with an empty disk: first as a learner, if true.
@@ -153,6 +157,8 @@ impl Fault {
             | Fault::SlowDisk(one, _)
             | Fault::FullDisk(one, _)
             | Fault::FlippedBit(one)
+            | Fault::DamagedData(one)
+            | Fault::DamagedGarbage(one)
             | Fault::LostDisk(one)
             | Fault::Replace(one, _)
             | Fault::Defragment(one)
@@ -244,7 +250,7 @@ impl Plan {
                 // A second one could take the last copy of an entry with it.
                 if matches!(
                     fault,
-                    Fault::LostDisk(_) | Fault::FlippedBit(_) | Fault::Replace(..)
+                    Fault::LostDisk(_) | Fault::FlippedBit(_) | Fault::DamagedData(_) | Fault::Replace(..)
                 ) {
                     disks += 1;
                     if disks > 1 {
@@ -291,7 +297,7 @@ impl Plan {
 fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
     let one = rng.random_range(0..members);
     let other = (one + rng.random_range(1..members)) % members;
-    match rng.random_range(0..24) {
+    match rng.random_range(0..28) {
         0 => Fault::Kill(one),
         1 => Fault::KillWhileWriting(one, rng.random_range(0..100)),
         2 | 3 => {
@@ -312,6 +318,8 @@ fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
         19 => Fault::Defragment(one),
         20 | 21 => Fault::SlowDisk(one, rng.random_range(5..500)),
         22 => Fault::Replace(one, rng.random()),
+        23..=25 => Fault::DamagedData(one),
+        26 => Fault::DamagedGarbage(one),
         _ => Fault::Drift(one, rng.random_range(-50..=50)),
     }
 }

@@ -305,7 +305,7 @@ fn simulated_clusters_keep_their_promises() {
 }
 
 /// Each known fault, and the first seed that finds it.
-const FOUND_BY: [(KnownFault, u64); 21] = [
+const FOUND_BY: [(KnownFault, u64); 25] = [
     (KnownFault::LeaderRestore, 1),
     (KnownFault::ReadWithoutQuorum, 56),
     (KnownFault::ReadFromFollower, 1),
@@ -327,6 +327,10 @@ const FOUND_BY: [(KnownFault, u64); 21] = [
     (KnownFault::IndexAfterData, 3),
     (KnownFault::StateTrusted, 8),
     (KnownFault::IdReused, 3),
+    (KnownFault::GcTrustsRecordKeys, 1),
+    (KnownFault::GcReadsDeadRecords, 1),
+    (KnownFault::UnusedStateLeaks, 1),
+    (KnownFault::LogPurgedInTransit, 1),
 ];
 
 #[test]

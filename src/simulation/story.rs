@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::ledger::Ledger;
 use super::plan::Plan;
 use super::support::history::{Operation, Tally};
-use crate::journal::Journal;
+use crate::journal::{Journal, Record};
 
 /// Records of a journal that are read at once.
 const MAX_RECORDS: usize = 1000;
@@ -55,16 +55,17 @@ impl Story {
         }
     }
 
-    /// Tells what a member has recorded since the last time.
-    pub fn read_journal(&mut self, now: Duration, member: usize, journal: &Journal) {
+    /// Prints and returns what a member has recorded since the last time.
+    pub fn read_journal(&mut self, now: Duration, member: usize, journal: &Journal) -> Vec<Record> {
         let (run, seq) = self.read.get(&member).copied().unwrap_or_default();
         let after = if run == journal.run_id() { seq } else { 0 };
         let records = journal.records_after(after, MAX_RECORDS);
         let last = records.last().map_or(after, |record| record.seq);
         self.read.insert(member, (journal.run_id(), last));
-        for record in records {
+        for record in &records {
             self.record(now, &format!("m{member}: {}", record.says));
         }
+        records
     }
 
     /// Sums the run up. The digest is that of all that was told and answered: the same for each run of a seed.

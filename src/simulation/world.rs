@@ -8,12 +8,14 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::JoinHandle;
 
 use super::clients::{Clients, MAX_LEASE_LENGTH};
+use super::files::check_log_after_snapshot;
 use super::ledger::Ledger;
 use super::member::Member;
 use super::network::Network;
 use super::plan::{Fault, Plan, Planned};
 use super::story::Story;
-use crate::server::Removed;
+use crate::journal::Event;
+use crate::server::{Removed, Restart};
 use crate::threads;
 
 /// How long the cluster may take to serve again once the faults are over.
@@ -54,6 +56,10 @@ pub struct World {
     pub(super) is_to_flip: Vec<bool>,
     /// By member: the file in which a bit was flipped, which it must notice.
     flipped: Vec<Option<String>>,
+    /// By member: whether operations on its disk fail at some time. Otherwise the member must never fail.
+    pub(super) may_fail: Vec<bool>,
+    /// By member: whether its data is damaged at some time. Otherwise the member must never report damage.
+    pub(super) may_be_damaged: Vec<bool>,
     /// By member: whether an operator removes it at some time.
     pub(super) is_replaced: Vec<bool>,
     /// Their commands.
@@ -97,6 +103,8 @@ impl World {
             cuts_power: vec![false; plan.members],
             is_to_flip: vec![false; plan.members],
             flipped: vec![None; plan.members],
+            may_fail: vec![false; plan.members],
+            may_be_damaged: vec![false; plan.members],
             is_replaced: vec![false; plan.members],
             operators: Vec::new(),
             members,
@@ -202,9 +210,20 @@ impl World {
                 if let Some(file) = &self.flipped[number] {
                     return Err(format!("m{number} does not notice that a bit of {file} flipped"));
                 }
-                self.story
-                    .read_journal(self.now, number, &replica.metrics().journal);
-                self.ledger.check(self.now, number, replica)?;
+                for record in self
+                    .story
+                    .read_journal(self.now, number, &replica.metrics().journal)
+                {
+                    check_log_after_snapshot(replica, &record)?;
+                    if matches!(record.event, Event::Damaged { .. }) && !self.may_be_damaged[number] {
+                        return Err(format!("m{number} {}", record.says));
+                    }
+                }
+                let checked = self.ledger.check(self.now, number, replica);
+                // A damaged member cannot be read until it has repaired itself.
+                if !(self.may_be_damaged[number] && replica.reader().damage().is_some()) {
+                    checked?;
+                }
             }
         }
         let running = self.members.iter().filter(|member| !member.is_paused());
@@ -237,8 +256,10 @@ impl World {
                 } else if damaged.is_some() {
                     self.record(&format!("{name} gets an empty disk"));
                     self.members[number].replace_disk();
-                } else if format!("{error:#}").contains("corrupt") {
-                    return Err(format!("{name} takes its log for corrupt: {error:#}"));
+                } else if self.may_be_damaged[number] && is_repairable(&error) {
+                    self.members[number].restart = error.downcast().ok();
+                } else if !self.may_fail[number] || is_self_inflicted(&error) {
+                    return Err(format!("{name} fails without a cause: {error:#}"));
                 }
             }
         }
@@ -336,7 +357,7 @@ impl World {
         Ok(())
     }
 
-    /// All members come to have the same state.
+    /// All members come to have the same state, and nothing else on their disks.
     fn wait_until_equal(&mut self) -> Result<(), String> {
         let limit = self.now + RECOVERY_LIMIT;
         loop {
@@ -347,13 +368,26 @@ impl World {
                 Some((applied, reader.hash_kv(0).ok()?, records))
             });
             let states: Vec<_> = states.collect();
-            if states[0].is_some() && states.iter().all(|state| *state == states[0]) {
-                return self.look();
-            }
-            if self.now > limit {
-                return Err(format!("the members differ: {states:?}"));
+            let settled = if states[0].is_some() && states.iter().all(|state| *state == states[0]) {
+                self.members.iter().try_for_each(Member::check_files)
+            } else {
+                Err(format!("the members differ: {states:?}"))
+            };
+            if settled.is_ok() || self.now > limit {
+                return settled.and_then(|()| self.look());
             }
             self.step()?;
         }
     }
+}
+
+/// Whether a run ended because of damage that a later run can repair.
+fn is_repairable(error: &anyhow::Error) -> bool {
+    error.is::<Restart>() || format!("{error:#}").contains("no healthy copy")
+}
+
+/// Whether a run ended for a reason that no failed operation of the disk explains.
+fn is_self_inflicted(error: &anyhow::Error) -> bool {
+    let text = format!("{error:#}");
+    is_repairable(error) || text.contains("corrupt") || text.contains("older copy")
 }

@@ -31,7 +31,7 @@ pub(super) async fn run(
         metrics.running_state?;
         let current = replica.snapshots().current();
         let seen = Observation {
-            written: replica.inner.wal.bytes_written(),
+            written: replica.log_bytes_written(),
             applied: metrics.last_applied.map_or(0, |log_id| log_id.index),
             snapshot: current.as_ref().and_then(|current| current.meta.last_log_id),
             size: current.map_or(0, |current| current.snapshot.size()),

@@ -347,6 +347,11 @@ impl Replica {
         self.inner.wal.cached_bytes()
     }
 
+    /// Bytes that the log had at the start, and that were written to it since.
+    pub fn log_bytes_written(&self) -> u64 {
+        self.inner.wal.bytes_written()
+    }
+
     /// Reads the applied state.
     pub fn reader(&self) -> &Reader {
         &self.inner.reader

@@ -300,6 +300,21 @@ impl SimFs {
         path.file_name()?.to_str().map(String::from)
     }
 
+    /// Flips one bit of a file, also in what a later power cut leaves of it.
+    pub fn flip_bit_at(&self, path: &Path, offset: usize, bit: u8) {
+        let mut inner = self.lock();
+        let file = inner.disk.names[path];
+        let write = Op::Write {
+            file,
+            offset: offset as u64,
+            data: vec![inner.disk.files[&file][offset] ^ (1 << bit)].into(),
+        };
+        inner.disk.apply(&write);
+        if let Some(log) = &mut inner.log {
+            log.extend([write, Op::Sync { file }]);
+        }
+    }
+
     /// The files in a directory and its subdirectories.
     pub fn files_below(&self, dir: &Path) -> Vec<PathBuf> {
         let inner = self.lock();

@@ -1,0 +1,97 @@
+//! The value files and snapshots of a simulated member: damage to them, and checks of what is on its disk.
+
+use std::path::PathBuf;
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use super::member::Member;
+use crate::journal::{Event, Record};
+use crate::raft::replica::Replica;
+use crate::storage::fs::Fs;
+
+/// Bytes of the two lengths with which a record of a value file begins.
+const RECORD_HEADER_LEN: usize = 8;
+
+impl Member {
+    /// The files of its state and its snapshots that are not empty, with their lengths.
+    fn data_files(&self, extensions: &[&str]) -> Vec<(PathBuf, usize)> {
+        let is_wanted = |path: &PathBuf| {
+            extensions
+                .iter()
+                .any(|ending| path.extension().is_some_and(|is| is == *ending))
+        };
+        let with_length = |path: PathBuf| {
+            let length = self.disk.open(&path).ok()?.length().ok()?;
+            (length >= RECORD_HEADER_LEN as u64).then_some((path, length as usize))
+        };
+        let files = self.disk.files_below(&self.path("")).into_iter();
+        files.filter(is_wanted).filter_map(with_length).collect()
+    }
+
+    /// Flips any bit of a value file or the snapshot. Returns where.
+    pub fn damage_data(&self, rng: &mut StdRng) -> Option<String> {
+        // A snapshot of another format is refused, not repaired.
+        const FORMAT_FIELD: std::ops::Range<usize> = 8..12;
+        let files = self.data_files(&["values", "snapshot"]);
+        let (path, length) = files.choose(rng)?;
+        let offset = Some(rng.random_range(0..*length)).filter(|offset| !FORMAT_FIELD.contains(offset))?;
+        self.disk.flip_bit_at(path, offset, rng.random_range(0..8));
+        Some(format!("{} at {offset}", path.display()))
+    }
+
+    /// Flips a bit in the first record header of each value file. No value is damaged.
+    pub fn damage_garbage(&self, rng: &mut StdRng) {
+        for (path, _) in self.data_files(&["values"]) {
+            let offset = rng.random_range(0..RECORD_HEADER_LEN);
+            self.disk.flip_bit_at(&path, offset, rng.random_range(0..8));
+        }
+    }
+
+    /// Checks that the disk holds one state and one snapshot, both intact, and nothing else.
+    pub fn check_files(&self) -> Result<(), String> {
+        let name = self.name();
+        let replica = self.replica().ok_or(format!("{name} does not run"))?;
+        let states = self.disk.list_dirs(&self.path("state")).unwrap_or_default();
+        if states.len() != 1 {
+            return Err(format!("{name} has the state directories {states:?}"));
+        }
+        let damaged = |error: &dyn std::fmt::Display| format!("{name} has not repaired its damage: {error}");
+        replica
+            .reader()
+            .scrub(Default::default(), u64::MAX)
+            .map_err(|error| damaged(&error))?;
+        let mut expected = 0;
+        if let Some(current) = replica.snapshots().current() {
+            let read = current
+                .snapshot
+                .records()
+                .and_then(|mut records| records.try_for_each(|record| record.map(drop)));
+            read.map_err(|error| damaged(&error))?;
+            expected = 1 + current.snapshot.value_files().len();
+        }
+        let files = self.disk.list(&self.path("snapshots")).unwrap_or_default();
+        if files.len() != expected {
+            return Err(format!(
+                "{name} has snapshot files that it does not need: {files:?}"
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Checks that a leader still has the entries after a snapshot that it has just sent, unless its log reached its bound.
+pub fn check_log_after_snapshot(replica: &Replica, record: &Record) -> Result<(), String> {
+    let Event::SnapshotSent { upto, why: None, .. } = record.event else {
+        return Ok(());
+    };
+    let first = replica.member_status().first;
+    let may_have_been_full = replica.log_bytes_written() > replica.disk_budget().max_log_bytes(0);
+    if first > upto + 1 && !may_have_been_full {
+        return Err(format!(
+            "a snapshot up to entry {upto} arrived, but the sender's log begins at {first}"
+        ));
+    }
+    Ok(())
+}
