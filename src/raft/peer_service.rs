@@ -23,7 +23,7 @@ use crate::pb::pontoon::peer::peer_server::{Peer, PeerServer};
 use crate::raft::identity::Identity;
 use crate::raft::log::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::proposals::forward_codec::ForwardResult;
-use crate::raft::replica::Replica;
+use crate::raft::replica::{DiskSpace, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Raft, Types};
 

@@ -48,10 +48,15 @@ fn memory() -> Arc<dyn Engine> {
     Arc::new(MemoryEngine::default())
 }
 
+/// Opens engines in memory.
+fn defragmenter() -> Defragmenter {
+    Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(|| Ok(memory())))
+}
+
 fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
     StateMachineContext {
         snapshots,
-        defragmenter: Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(|| Ok(memory()))),
+        defragmenter: defragmenter(),
         options: Options::default(),
         applied: watch::channel(0).0,
         lease_sink: Arc::new(|_| {}),

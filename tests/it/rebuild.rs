@@ -3,8 +3,8 @@
 //! `tests/fixtures/data-dir-1-stuck.tar.gz` is the data directory of a member `n1` that 0.1.0 cannot start: it fails with
 //! "live bytes were not moved". It was written by the steps of `rebuild_after_compaction_starts`.
 
+use pontoon::pb::etcdserverpb::TxnRequest;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::{CompactionRequest, TxnRequest};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit};
@@ -22,15 +22,6 @@ fn value(letter: &str) -> String {
 async fn restart(cluster: &mut Cluster) {
     assert!(cluster.terminate(0).await.success());
     cluster.restart(0).await;
-}
-
-async fn compact(cluster: &Cluster, revision: i64) {
-    let request = CompactionRequest {
-        revision,
-        physical: true,
-    };
-    let compacted = cluster.client(0).call(Request::Compact(request)).await;
-    compacted.expect("compacted");
 }
 
 async fn take_snapshot(cluster: &Cluster) {
@@ -74,7 +65,7 @@ async fn rebuild_after_compaction_starts() {
     written.expect("written");
     restart(&mut cluster).await;
     let revision = cluster.client(0).put("a", &value("A")).await.expect("written");
-    compact(&cluster, revision).await;
+    cluster.client(0).compact(revision).await.expect("compacted");
     take_snapshot(&cluster).await;
     assert!(cluster.terminate(0).await.success());
     std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).expect("removed");
@@ -97,7 +88,7 @@ async fn damaged_dead_record_is_ignored() {
     cluster.client(0).put("k", &value("d")).await.expect("written");
     restart(&mut cluster).await;
     let revision = cluster.client(0).put("k", &value("l")).await.expect("written");
-    compact(&cluster, revision).await;
+    cluster.client(0).compact(revision).await.expect("compacted");
     take_snapshot(&cluster).await;
     assert!(cluster.terminate(0).await.success());
     // The first record of each file: its value's length.

@@ -65,6 +65,11 @@ impl Member {
         self.dir.join("log")
     }
 
+    /// Everything that it has logged, in all of its runs.
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(self.log_file()).unwrap_or_default()
+    }
+
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
@@ -313,6 +318,16 @@ impl Cluster {
         wait_for(PATIENCE, &what, || {
             let mut client = client.clone();
             async move { client.get("/ready").await.ok() }
+        })
+        .await;
+    }
+
+    /// Waits until a member has logged this text.
+    pub async fn await_logged(&self, member: usize, text: &str) {
+        let member = &self.members[member];
+        let what = format!("{} to log {text:?}", member.name);
+        wait_for(2 * PATIENCE, &what, || async {
+            member.log().contains(text).then_some(())
         })
         .await;
     }

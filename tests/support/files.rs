@@ -27,3 +27,13 @@ pub fn flip_bit(path: &Path, offset: u64) {
         file.write_all_at(&[byte[0] ^ 1], offset).expect("written");
     }
 }
+
+/// Flips a bit of `needle` in the first of the files that contains it, and returns that file.
+pub fn flip_bit_of(files: &[PathBuf], needle: &[u8]) -> Option<PathBuf> {
+    files.iter().find_map(|path| {
+        let bytes = std::fs::read(path).ok()?;
+        let at = bytes.windows(needle.len()).position(|window| window == needle)?;
+        flip_bit(path, at as u64);
+        Some(path.clone())
+    })
+}

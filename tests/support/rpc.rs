@@ -202,6 +202,15 @@ impl Client {
         }
     }
 
+    /// Compacts, and waits until this member has collected the garbage.
+    pub async fn compact(&mut self, revision: i64) -> Result<(), Status> {
+        let request = CompactionRequest {
+            revision,
+            physical: true,
+        };
+        self.call(Request::Compact(request)).await.map(drop)
+    }
+
     /// Puts one pair; returns the write's revision.
     pub async fn put(&mut self, key: &str, value: &str) -> Result<i64, Status> {
         let request = put_request(key.as_bytes(), value.as_bytes());

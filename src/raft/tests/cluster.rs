@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use prost::Message;
 
 use super::sim_network::{NetworkLinks, Peer, SimNetwork, VoteRequests};
-use super::{context, memory};
+use super::context;
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::pontoon::command::Command;
 use crate::pb::pontoon::command::command::Op;
@@ -108,7 +108,7 @@ impl Cluster {
         if let Some(at) = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id) {
             log.reconcile_with_snapshot(&at).expect("readable");
         }
-        let (state, applied_meta) = rebuild(memory(), &snapshots).expect("rebuilt");
+        let (state, applied_meta) = rebuild(&super::defragmenter(), &snapshots).expect("rebuilt");
         let context = context(Arc::new(snapshots));
         let forwarded_proposals = context.forwarded_proposals.clone();
         let machine = StateMachine::new(state, applied_meta, context);

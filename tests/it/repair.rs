@@ -1,0 +1,203 @@
+//! A member finds damage in its value files or its snapshot, and repairs itself.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use crate::catch_up::fill_log;
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::files::{files_below, flip_bit, flip_bit_of};
+use crate::support::process::wait_for;
+
+const NEEDLE: &str = "this is about to be damaged";
+const FLAGS: [&str; 2] = ["--snapshot-count", "20"];
+
+/// Large enough to be stored in a value file.
+fn value() -> String {
+    format!("{NEEDLE}{}", "v".repeat(2000))
+}
+
+fn value_files(cluster: &Cluster, member: usize, dir: &str) -> Vec<PathBuf> {
+    files_below(&cluster.members[member].data_dir().join(dir), "values")
+}
+
+fn snapshot_file(cluster: &Cluster, member: usize) -> PathBuf {
+    let dir = cluster.members[member].data_dir().join("snapshots");
+    files_below(&dir, "snapshot").pop().expect("a snapshot")
+}
+
+/// A cluster whose snapshots all link the value of the key `precious`.
+async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
+    let cluster = Cluster::start_with(size, &[&FLAGS, flags].concat()).await;
+    cluster
+        .client(0)
+        .put("precious", &value())
+        .await
+        .expect("written");
+    for member in 0..size {
+        wait_for(PATIENCE, "a snapshot that links the value", || async {
+            cluster.client(0).put("filler", "v").await.expect("written");
+            let holds_value = |path: PathBuf| {
+                let bytes = std::fs::read(path).unwrap_or_default();
+                String::from_utf8_lossy(&bytes).contains(NEEDLE)
+            };
+            let is_linked = value_files(&cluster, member, "snapshots")
+                .into_iter()
+                .any(holds_value);
+            let is_writing = !files_below(&cluster.members[member].data_dir(), "new").is_empty();
+            (is_linked && !is_writing).then_some(())
+        })
+        .await;
+    }
+    cluster
+}
+
+/// Damages the value in the file that the state and the snapshot share.
+fn damage_value(cluster: &Cluster, member: usize) -> PathBuf {
+    flip_bit_of(&value_files(cluster, member, "state"), NEEDLE.as_bytes()).expect("it is in a value file")
+}
+
+async fn assert_serves_value(cluster: &Cluster, member: usize) {
+    cluster.await_serving(member).await;
+    let found = cluster.client(member).get("precious").await.expect("readable");
+    assert_eq!(found, Some(value()));
+}
+
+async fn member_id(cluster: &Cluster, member: usize) -> u64 {
+    let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
+    status.header.expect("a header").member_id
+}
+
+async fn await_output(cluster: &Cluster, member: usize, subcommand: &str, expected: &str) {
+    let what = format!("{subcommand} to print {expected:?}");
+    wait_for(PATIENCE, &what, || async {
+        let mut command = Command::new(BINARY);
+        command.args([subcommand, "--endpoints", &cluster.members[member].client_url]);
+        let output = tokio::process::Command::from(command)
+            .output()
+            .await
+            .expect("it runs");
+        String::from_utf8_lossy(&output.stdout)
+            .contains(expected)
+            .then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
+    let mut cluster = start_with_snapshot(3, &[]).await;
+    let damaged = cluster.follower().await;
+    let id = member_id(&cluster, damaged).await;
+    damage_value(&cluster, damaged);
+
+    cluster
+        .await_logged(damaged, "repaired damaged data from n")
+        .await;
+    assert_serves_value(&cluster, damaged).await;
+    assert_eq!(member_id(&cluster, damaged).await, id);
+    assert_eq!(cluster.has_ended(damaged), None, "it needs no service manager");
+    let other = (damaged + 1) % 3;
+    await_output(&cluster, other, "events", "repaired damaged data from n").await;
+    let finding = format!(
+        "warn  repair    {}: repaired from n",
+        cluster.members[damaged].name
+    );
+    await_output(&cluster, other, "doctor", &finding).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
+    let mut cluster = start_with_snapshot(3, &["--scrub-bytes-per-second", "0"]).await;
+    let leader = cluster.leader().await;
+    let empty = (leader + 1) % 3;
+    cluster.kill(empty);
+    cluster.wipe(empty);
+    fill_log(&cluster, leader).await;
+    damage_value(&cluster, leader);
+
+    cluster.spawn(empty);
+    cluster.await_logged(leader, "repaired damaged data from n").await;
+    for member in 0..3 {
+        assert_serves_value(&cluster, member).await;
+    }
+}
+
+/// A repair needs no majority.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_damaged_members_repair_themselves_from_the_third() {
+    let mut cluster = start_with_snapshot(3, &[]).await;
+    let revision = cluster.client(2).put("last", "v").await.expect("written");
+    for member in [0, 1] {
+        assert!(cluster.terminate(member).await.success());
+    }
+    damage_value(&cluster, 0);
+    flip_bit(&snapshot_file(&cluster, 1), 20);
+    std::fs::remove_dir_all(cluster.members[1].data_dir().join("state")).expect("removed");
+
+    for member in [0, 1] {
+        cluster.spawn(member);
+    }
+    for member in [0, 1] {
+        cluster.await_logged(member, "repaired damaged data from n").await;
+        assert_serves_value(&cluster, member).await;
+    }
+    assert_eq!(
+        cluster.client(0).put("next", "v").await.expect("written"),
+        revision + 1
+    );
+}
+
+#[tokio::test]
+async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
+    let mut cluster = start_with_snapshot(1, &[]).await;
+    assert!(cluster.terminate(0).await.success());
+    flip_bit(&snapshot_file(&cluster, 0), 20);
+    cluster.restart(0).await;
+    cluster
+        .await_logged(0, "repaired damaged data from its own applied state")
+        .await;
+
+    // The new snapshot is enough to start from.
+    assert!(cluster.terminate(0).await.success());
+    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).expect("removed");
+    cluster.spawn(0);
+    assert_serves_value(&cluster, 0).await;
+}
+
+#[tokio::test]
+async fn damage_after_the_snapshot_is_repaired_from_the_log() {
+    let cluster = Cluster::start(1).await;
+    cluster
+        .client(0)
+        .put("precious", &value())
+        .await
+        .expect("written");
+    wait_for(PATIENCE, "the value to be persisted", || async {
+        flip_bit_of(&value_files(&cluster, 0, "state"), NEEDLE.as_bytes())
+    })
+    .await;
+    cluster
+        .await_logged(0, "repaired damaged data from its own snapshot and log")
+        .await;
+    assert_serves_value(&cluster, 0).await;
+}
+
+#[tokio::test]
+async fn member_without_a_healthy_copy_stops_and_keeps_its_files() {
+    let mut cluster = start_with_snapshot(1, &[]).await;
+    let damaged = damage_value(&cluster, 0);
+    assert!(!cluster.ends(0).await.success());
+
+    let log = cluster.members[0].log();
+    let error = log.lines().last().expect("an error");
+    let linked = value_files(&cluster, 0, "snapshots");
+    assert!(
+        linked.iter().any(|path| error.contains(&*path.to_string_lossy())),
+        "{error}"
+    );
+    assert!(
+        error.contains("no healthy copy") && error.contains("pontoon snapshot restore"),
+        "{error}"
+    );
+    assert!(damaged.exists());
+}

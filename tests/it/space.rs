@@ -1,0 +1,154 @@
+//! Small quotas and volumes work, and space comes back after they have filled up.
+
+use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon::pb::etcdserverpb::{AlarmMember, AlarmRequest, DeleteRangeRequest};
+use tonic::Code;
+
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::process::wait_for;
+use crate::support::rpc::{Request, channel};
+use crate::support::small_disk::SmallDisk;
+
+async fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
+    let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
+    let listed = maintenance.alarm(AlarmRequest::default()).await;
+    listed.expect("alarms are listed").into_inner().alarms
+}
+
+async fn disarm(cluster: &Cluster) {
+    let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
+    for AlarmMember { member_id, alarm } in alarms(cluster).await {
+        let action = AlarmAction::Deactivate as i32;
+        let request = AlarmRequest {
+            action,
+            member_id,
+            alarm,
+        };
+        maintenance.alarm(request).await.expect("disarmed");
+    }
+}
+
+/// Returns the revision of the delete.
+async fn delete(cluster: &Cluster, key: &str, range_end: &str) -> i64 {
+    let request = DeleteRangeRequest {
+        key: key.to_string().into(),
+        range_end: range_end.to_string().into(),
+        prev_kv: false,
+    };
+    let deleted = cluster.client(0).call(Request::Delete(request)).await;
+    deleted.expect("deleted").revision()
+}
+
+/// Overwrites five keys with so many MiB in all, and compacts after each MiB.
+async fn overwrite(cluster: &Cluster, mebibytes: usize) {
+    let value = "v".repeat((1 << 20) / 10);
+    let mut client = cluster.client(0);
+    for number in 1..=10 * mebibytes {
+        let put = client.put(&format!("key/{}", number % 5), &value).await;
+        let revision = put.unwrap_or_else(|error| panic!("put {number}: {error}"));
+        if number % 10 == 0 {
+            client.compact(revision).await.expect("compacted");
+        }
+    }
+    assert_eq!(alarms(cluster).await, []);
+}
+
+/// Members on volumes of their own; none if this process may not mount any. The cluster must be dropped first.
+async fn start_on_volumes(members: usize, size: &str) -> Option<(Vec<SmallDisk>, Cluster)> {
+    let mut cluster = Cluster::prepare(members, &[]).await;
+    let disks = cluster
+        .members
+        .iter()
+        .map(|member| SmallDisk::at(&member.data_dir(), size));
+    let Some(disks) = disks.collect() else {
+        println!("skipped: this process may not mount a small disk");
+        return None;
+    };
+    (0..members).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+    Some((disks, cluster))
+}
+
+#[tokio::test]
+async fn small_quota_is_not_used_up_by_garbage() {
+    for quota in [32, 8] {
+        let bytes = (quota << 20).to_string();
+        let cluster = Cluster::start_with(1, &["--quota-backend-bytes", &bytes]).await;
+        overwrite(&cluster, 2 * quota).await;
+    }
+}
+
+#[tokio::test]
+async fn small_volume_takes_more_writes_than_its_size() {
+    if let Some((_disks, cluster)) = start_on_volumes(1, "64m").await {
+        overwrite(&cluster, 100).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
+    let mut cluster = Cluster::start(3).await;
+    cluster.client(0).put("k", "v").await.expect("written");
+    for member in 0..3 {
+        cluster.kill(member);
+    }
+    cluster.set_flags(&["--disk-reserve-bytes", "9000000000000000"]);
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+
+    let refused = cluster
+        .client(0)
+        .put("k", "w")
+        .await
+        .expect_err("there is no space");
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    let revision = delete(&cluster, "k", "").await;
+    cluster.client(0).compact(revision).await.expect("compacted");
+    assert_ne!(alarms(&cluster).await, []);
+}
+
+/// Two thirds of the keys are deleted, so garbage collection has to copy the rest on disks that are nearly full.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn space_comes_back_after_all_volumes_have_filled_up() {
+    let Some((_disks, cluster)) = start_on_volumes(3, "96m").await else {
+        return;
+    };
+    let value = "v".repeat(100_000);
+    let key = |number: usize| format!("{}/{number}", ["kept", "lost", "lost"][number % 3]);
+    let mut written = 0;
+    let refused = loop {
+        match cluster.client(0).put(&key(written), &value).await {
+            Ok(_) => written += 1,
+            // The leader's disk was the first to be low, and it transfers its leadership.
+            Err(error) if error.code() == Code::Unavailable => {}
+            Err(error) => break error,
+        }
+    };
+    assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    assert!(written > 500, "only {written} values fit");
+
+    let revision = delete(&cluster, "lost/", "lost0").await;
+    cluster.client(0).compact(revision).await.expect("compacted");
+    let mut added = 0;
+    while added < written / 4 {
+        wait_for(PATIENCE, "space to come back", || async {
+            disarm(&cluster).await;
+            cluster.client(0).put(&format!("new/{added}"), &value).await.ok()
+        })
+        .await;
+        added += 1;
+    }
+    for member in 0..3 {
+        cluster.await_serving(member).await;
+        assert_eq!(
+            cluster
+                .client(member)
+                .get(&key(0))
+                .await
+                .expect("readable")
+                .as_ref(),
+            Some(&value)
+        );
+    }
+}
