@@ -1,14 +1,7 @@
 //! Runs seeds, each in a process of its own: the seed decides all randomness of that process (`entropy.c`). A run that fails
 //! is repeated with fewer faults and clients, for as long as it still fails.
 //!
-//! These variables choose what `cargo test simulation` runs:
-//!
-//! | | |
-//! |---|---|
-//! | `PONTOON_SEED=7` | this seed, with its story |
-//! | `PONTOON_SEED=7 PONTOON_SEEDS=1000` | so many from there |
-//! | `PONTOON_SEED=7 PONTOON_SIMULATION_SECONDS=600` | from there until the time is up |
-//! | `PONTOON_KNOWN_FAULT=LeaderRestore` | with this fault put back; `all`: how many seeds it takes to find each |
+//! `docs/internals/simulation.md` lists the variables that choose what is run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -37,11 +30,9 @@ const DEFAULT_SECONDS: u64 = 10;
 /// A run takes seconds. One that stands still is over after this time.
 const RUN_LIMIT: Duration = Duration::from_secs(120);
 /// Seeds in which a known fault must be found.
-const MAX_SEARCH: u64 = 2000;
+const MAX_SEARCH: u64 = 200;
 /// After so many failures no more seeds are tried.
 const MAX_FAILURES: usize = 3;
-/// In place of the name of a known fault.
-const ALL: &str = "all";
 /// Memory where the members' small files are, and sockets.
 const MEMORY: &str = "/dev/shm";
 
@@ -180,7 +171,11 @@ fn run_all(
                 passed.lock().expect("no panic").push(summary);
             } else {
                 // At once, as the others may take an hour more.
-                println!("seed {}: {}", run.seed, reason(&ended));
+                let bug = run
+                    .known_fault
+                    .map(|fault| format!(" with {fault:?}"))
+                    .unwrap_or_default();
+                println!("seed {}{bug}: {}", run.seed, reason(&ended));
                 failed.lock().expect("no panic").push((run, ended));
             }
         }
@@ -259,9 +254,7 @@ fn a_seed_gives_the_same_run_each_time() {
 fn simulated_clusters_keep_their_promises() {
     let (_dir, entropy) = entropy();
     let omitted = Omissions::parse(&std::env::var("PONTOON_OMIT").unwrap_or_default());
-    let named = std::env::var("PONTOON_KNOWN_FAULT")
-        .ok()
-        .filter(|name| name != ALL);
+    let named = std::env::var("PONTOON_KNOWN_FAULT").ok();
     let known_fault = named.map(|name| known_fault(&name));
     let run = |seed| Run {
         seed,
@@ -304,7 +297,7 @@ fn simulated_clusters_keep_their_promises() {
     }
 }
 
-/// Each known fault, and the first seed that finds it.
+/// Each injected bug, and a seed that finds it.
 const FOUND_BY: [(KnownFault, u64); 25] = [
     (KnownFault::LeaderRestore, 1),
     (KnownFault::ReadWithoutQuorum, 56),
@@ -333,6 +326,8 @@ const FOUND_BY: [(KnownFault, u64); 25] = [
     (KnownFault::LogPurgedInTransit, 1),
 ];
 
+/// Any change of the product's timing changes what a seed does. So a bug that its seed misses is searched for, and the new
+/// seed is printed. Keeping [`FOUND_BY`] current only saves that time.
 #[test]
 fn known_faults_are_found() {
     let (_dir, entropy) = entropy();
@@ -341,25 +336,15 @@ fn known_faults_are_found() {
         known_fault: Some(known_fault),
         ..Run::default()
     };
-    if std::env::var("PONTOON_KNOWN_FAULT").as_deref() != Ok(ALL) {
-        let runs = Mutex::new(FOUND_BY.map(|(fault, seed)| run(fault, seed)).into_iter());
-        let (failed, _) = run_all(&entropy, usize::MAX, || runs.lock().expect("no panic").next());
-        let found: Vec<_> = failed.iter().filter_map(|(run, _)| run.known_fault).collect();
-        let missed = FOUND_BY.iter().filter(|(fault, _)| !found.contains(fault));
-        let missed: Vec<_> = missed.collect();
-        assert!(
-            missed.is_empty(),
-            "not found any more: {missed:?}; PONTOON_KNOWN_FAULT=all looks for other seeds"
-        );
-        return;
-    }
-    for fault in KnownFault::ALL {
+    let runs = Mutex::new(FOUND_BY.map(|(fault, seed)| run(fault, seed)).into_iter());
+    let (failed, _) = run_all(&entropy, usize::MAX, || runs.lock().expect("no panic").next());
+    let is_missed = |fault: &KnownFault| failed.iter().all(|(run, _)| run.known_fault != Some(*fault));
+    for fault in KnownFault::ALL.into_iter().filter(is_missed) {
         let seed = AtomicU64::new(1);
         let next = || Some(seed.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed <= MAX_SEARCH);
         let (failed, _) = run_all(&entropy, 1, || next().map(|seed| run(fault, seed)));
-        match failed.iter().min_by_key(|(run, _)| run.seed) {
-            Some((run, ended)) => println!("{fault:?}, {}: {}", run.seed, reason(ended)),
-            None => println!("{fault:?}: not found in {MAX_SEARCH} seeds"),
-        }
+        let first = failed.iter().map(|(run, _)| run.seed).min();
+        let first = first.unwrap_or_else(|| panic!("{fault:?} is not found in {MAX_SEARCH} seeds"));
+        println!("update FOUND_BY: (KnownFault::{fault:?}, {first}),");
     }
 }
