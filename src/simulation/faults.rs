@@ -2,11 +2,16 @@
 
 use std::time::Duration;
 
+use rand::Rng;
+
 use super::member::Member;
 use super::operator;
-use super::plan::Fault;
+use super::plan::{Fault, Planned};
 use super::world::{Due, World};
 use crate::pb::etcdserverpb::{DefragmentRequest, MoveLeaderRequest};
+
+/// How long each step of loading a snapshot takes on a member that has fallen behind.
+const SNAPSHOT_STEP_MS: u64 = 300;
 
 impl World {
     pub(super) fn carry_out(&mut self, due: Due) {
@@ -67,14 +72,12 @@ impl World {
                 self.network.set_link(*other, *one, false);
             }
             Fault::Isolate(one, from_clients) => {
-                for other in (0..self.members.len()).filter(|other| other != one) {
-                    self.network.set_link(*one, other, false);
-                    self.network.set_link(other, *one, false);
-                }
+                self.isolate(*one);
                 if *from_clients {
                     self.network.set_clients(*one, false);
                 }
             }
+            Fault::FallBehind(one, _) => self.isolate(*one),
             Fault::FailedSync(one, good) => self.members[*one].disk.fail_sync_after(*good),
             Fault::SlowDisk(one, ms) => self.members[*one].disk_delay = Duration::from_millis(*ms),
             Fault::FullDisk(one, room) => {
@@ -111,6 +114,14 @@ impl World {
             Fault::Pause(one) => self.members[*one].resume(),
             Fault::CutOneWay(from, to) => self.network.set_link(*from, *to, true),
             Fault::Cut(..) | Fault::Isolate(..) => self.network.restore(),
+            Fault::FallBehind(one, kills_leader) => {
+                self.network.restore();
+                self.follow_up(Duration::ZERO, Fault::SlowDisk(*one, SNAPSHOT_STEP_MS), false);
+                if *kills_leader {
+                    let delay = self.rng.random_range(0..4 * SNAPSHOT_STEP_MS);
+                    self.follow_up(Duration::from_millis(delay), Fault::Kill(0), true);
+                }
+            }
             Fault::SlowDisk(one, _) => self.members[*one].disk_delay = self.plan.disk_delay,
             Fault::FullDisk(one, _) => self.members[*one].disk.set_capacity(None),
             Fault::Drift(one, _) => self.drift[*one] = 0,
@@ -125,6 +136,25 @@ impl World {
             | Fault::Replace(..)
             | Fault::Defragment(_)
             | Fault::Transfer => {}
+        }
+    }
+
+    /// Plans a fault that belongs to an earlier one.
+    fn follow_up(&mut self, delay: Duration, fault: Fault, hits_leader: bool) {
+        let planned = Planned {
+            number: usize::MAX,
+            at: self.now + delay,
+            lasts: Duration::from_millis(6 * SNAPSHOT_STEP_MS),
+            fault,
+            hits_leader,
+        };
+        self.schedule(delay, Due::Begin(planned));
+    }
+
+    fn isolate(&self, one: usize) {
+        for other in (0..self.members.len()).filter(|other| *other != one) {
+            self.network.set_link(one, other, false);
+            self.network.set_link(other, one, false);
         }
     }
 

@@ -118,6 +118,8 @@ pub enum Fault {
     Cut(usize, usize),
     /// Bytes between a member and all others are held back; also those of clients, if true.
     Isolate(usize, bool),
+    /// It is partitioned until it needs a snapshot, and is then slow to load it. If true, the leader is killed meanwhile.
+    FallBehind(usize, bool),
     /// So many syncs succeed, and the next fails.
     FailedSync(usize, u32),
     /// Each batch of the log takes so many milliseconds.
@@ -153,6 +155,7 @@ impl Fault {
             | Fault::Restart(one)
             | Fault::Pause(one)
             | Fault::Isolate(one, _)
+            | Fault::FallBehind(one, _)
             | Fault::FailedSync(one, _)
             | Fault::SlowDisk(one, _)
             | Fault::FullDisk(one, _)
@@ -257,6 +260,11 @@ impl Plan {
                         fault = Fault::Transfer;
                     }
                 }
+                let lasts = match fault {
+                    // The leader does not purge entries before it has given up sending them.
+                    Fault::FallBehind(..) => Duration::from_secs(4) + lasts / 3,
+                    _ => lasts,
+                };
                 Planned {
                     number,
                     at,
@@ -267,7 +275,7 @@ impl Plan {
             })
             .collect();
         faults.sort_by_key(|planned| planned.at);
-        let plan = Plan {
+        let mut plan = Plan {
             seed,
             members,
             tick: Duration::from_millis(rng.random_range(2..=5)),
@@ -283,6 +291,14 @@ impl Plan {
             length,
             faults,
         };
+        if plan
+            .faults
+            .iter()
+            .any(|planned| matches!(planned.fault, Fault::FallBehind(..)))
+        {
+            plan.snapshot_count = 10;
+            plan.kept_entries = 5;
+        }
         plan.without(omitted)
     }
 
@@ -297,7 +313,7 @@ impl Plan {
 fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
     let one = rng.random_range(0..members);
     let other = (one + rng.random_range(1..members)) % members;
-    match rng.random_range(0..28) {
+    match rng.random_range(0..30) {
         0 => Fault::Kill(one),
         1 => Fault::KillWhileWriting(one, rng.random_range(0..100)),
         2 | 3 => {
@@ -320,6 +336,7 @@ fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
         22 => Fault::Replace(one, rng.random()),
         23..=25 => Fault::DamagedData(one),
         26 => Fault::DamagedGarbage(one),
+        27 | 28 => Fault::FallBehind(one, rng.random()),
         _ => Fault::Drift(one, rng.random_range(-50..=50)),
     }
 }
