@@ -89,14 +89,14 @@ impl Member {
     /// Gives a stopped member an empty disk.
     pub fn replace_disk(&mut self) {
         assert!(self.process.is_none(), "it runs");
-        let identity = self.config.data_dir.join("member.toml");
+        let identity = self.path("member.toml");
         let known = std::fs::read_to_string(&identity);
         // It was never there, or is gone.
         let _ = std::fs::remove_dir_all(&self.config.data_dir);
         if is_back(KnownFault::IdReused)
             && let Ok(known) = known
         {
-            std::fs::create_dir(&self.config.data_dir).expect("it is gone");
+            std::fs::create_dir_all(self.path("")).expect("it is gone");
             let known = known.replace("has_log = true", "has_log = false");
             std::fs::write(identity, known).expect("written");
         }
@@ -228,7 +228,7 @@ impl Member {
             self.disk = self.disk.after_power_cut(rng);
             self.trees = self.trees.after_power_cut(rng);
             self.end_process();
-            let marker = self.config.data_dir.join("running");
+            let marker = self.path("running");
             if marker.exists() && !is_back(KnownFault::StateTrusted) {
                 std::fs::write(marker, "another run of the machine").expect("written");
             }
@@ -241,13 +241,12 @@ impl Member {
 
     /// Flips one bit of its log.
     pub fn flip_bit(&mut self, rng: &mut StdRng) -> Option<String> {
-        self.disk
-            .flip_bit(&self.config.data_dir.join("member/pontoon/wal"), rng)
+        self.disk.flip_bit(&self.path("wal"), rng)
     }
 
-    /// A path in its data directory.
+    /// A path in the directory of its own files.
     pub fn path(&self, name: &str) -> PathBuf {
-        self.config.data_dir.join(name)
+        self.config.data_dir.join("member/pontoon").join(name)
     }
 
     pub fn name(&self) -> String {

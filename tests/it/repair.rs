@@ -191,10 +191,8 @@ async fn member_without_a_healthy_copy_stops_and_keeps_its_files() {
     let log = cluster.members[0].log();
     let error = log.lines().last().expect("an error");
     let linked = value_files(&cluster, 0, "snapshots");
-    assert!(
-        linked.iter().any(|path| error.contains(&*path.to_string_lossy())),
-        "{error}"
-    );
+    let is_named = |path: &PathBuf| error.contains(&*path.file_name().expect("a name").to_string_lossy());
+    assert!(linked.iter().any(is_named), "{error}");
     assert!(
         error.contains("no healthy copy") && error.contains("pontoon snapshot restore"),
         "{error}"

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use prost::Message;
 
-use super::sim_network::{NetworkLinks, Peer, SimNetwork, VoteRequests};
 use super::context;
+use super::sim_network::{NetworkLinks, Peer, SimNetwork, VoteRequests};
 use crate::pb::etcdserverpb::RangeRequest;
 use crate::pb::pontoon::command::Command;
 use crate::pb::pontoon::command::command::Op;
