@@ -3,7 +3,8 @@
 //! It may lag behind without limit, as no quorum waits for it. All other requests are refused, and etcd's clients retry them at a voter.
 //! `kv.rs` checks whether a read is serializable.
 
-use http::Response;
+use http::{HeaderMap, Response};
+use tonic::Status;
 use tonic::body::Body;
 
 use super::status;
@@ -29,6 +30,18 @@ fn needs_voter(path: &str) -> bool {
     PACKAGES.iter().any(|package| path.starts_with(package)) && !SERVED.contains(&path)
 }
 
+/// A learner's error. etcd's Go client tries another endpoint only if the code is that of its own release: UNAVAILABLE up to
+/// 3.5, and FAILED_PRECONDITION from 3.6.
+pub(super) fn not_supported(headers: &HeaderMap) -> Status {
+    let error = Error::LearnerNotSupported;
+    let version = headers.get("client-api-version");
+    if version.is_some_and(|version| version == "3.4" || version == "3.5") {
+        Status::unavailable(error.text())
+    } else {
+        status(error)
+    }
+}
+
 /// Refuses requests that only voters serve, if this member is a learner.
 #[derive(Clone)]
 pub struct VotersOnly {
@@ -42,9 +55,9 @@ impl VotersOnly {
     }
 
     /// The error response, if this member is a learner and does not serve `path`.
-    pub fn refusal(&self, path: &str) -> Option<Response<Body>> {
+    pub fn refusal(&self, path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
         let is_refused = needs_voter(path) && self.replica.is_learner();
-        is_refused.then(|| status(Error::LearnerNotSupported).into_http())
+        is_refused.then(|| not_supported(headers).into_http())
     }
 }
 

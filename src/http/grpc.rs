@@ -85,7 +85,7 @@ where
             }
         };
         let call = self.begin(request.uri().path(), request.headers());
-        if let Some(refusal) = self.voters_only.refusal(request.uri().path()) {
+        if let Some(refusal) = self.voters_only.refusal(request.uri().path(), request.headers()) {
             return Box::pin(std::future::ready(Ok(Call::wrap_response(call, refusal))));
         }
         let is_unary = call.as_ref().is_some_and(|call| call.calls.kind == "unary");

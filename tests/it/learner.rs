@@ -1,6 +1,7 @@
 //! A learner: what it refuses, what it serves all the same, and its way to the leadership, all by the JSON gateway.
 
 use pontoon::client::Client;
+use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::{PutRequest, SnapshotRequest, WatchCreateRequest};
 use serde_json::{Value, json};
@@ -50,6 +51,7 @@ async fn a_learner_refuses_what_only_voters_answer_until_it_is_one() {
     cluster.spawn(LEARNER);
     it_has_what_the_leader_has(&cluster).await;
     every_other_method_is_refused(&cluster).await;
+    refusal_code_follows_the_client_version(&cluster).await;
     our_client_moves_to_a_voter(&cluster).await;
     it_can_be_looked_after(&cluster).await;
     it_becomes_the_leader(&mut cluster, &id).await;
@@ -86,6 +88,34 @@ async fn every_other_method_is_refused(cluster: &Cluster) {
     let range = post(&cluster.members[LEARNER].client_url, "/v3/kv/range", "{}").await;
     assert_eq!(range.status, 400);
     assert_eq!(served, ["Maintenance/Snapshot", "Maintenance/Status"]);
+}
+
+async fn refusal_code_follows_the_client_version(cluster: &Cluster) {
+    fn from<T>(version: &str, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        request
+            .metadata_mut()
+            .insert("client-api-version", version.parse().expect("ASCII"));
+        request
+    }
+    let mut client = KvClient::new(channel(&cluster.members[LEARNER].client_url));
+    for (version, code) in [
+        ("3.4", Code::Unavailable),
+        ("3.5", Code::Unavailable),
+        ("3.6", Code::FailedPrecondition),
+        ("3.10", Code::FailedPrecondition),
+        ("unknown", Code::FailedPrecondition),
+    ] {
+        let put = client.put(from(version, PutRequest::default())).await.map(drop);
+        let range = client.range(from(version, everything())).await.map(drop);
+        for refused in [put, range].map(|result| result.expect_err("refused")) {
+            assert_eq!(
+                (refused.code(), refused.message()),
+                (code, REFUSAL.1),
+                "{version}"
+            );
+        }
+    }
 }
 
 async fn our_client_moves_to_a_voter(cluster: &Cluster) {

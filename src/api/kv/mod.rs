@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 use self::bulk_response::Bulk;
 use self::deferred_ranges::{DeferredPrevKvs, DeferredRanges};
-use super::{Api, credentials, header, read_error, status, unexpected};
+use super::{Api, credentials, header, learner, read_error, status, unexpected};
 use crate::error::Error;
 use crate::pb::etcdserverpb::kv_server::Kv as Service;
 use crate::pb::etcdserverpb::{
@@ -120,11 +120,11 @@ impl Api {
         request: Request<RangeRequest>,
         run: fn(&Reader, &RangeRequest) -> Counted<T>,
     ) -> Result<T, Status> {
+        if !request.get_ref().serializable && self.server.replica().is_learner() {
+            return Err(learner::not_supported(request.metadata().as_ref()));
+        }
         let who = credentials(&request);
         let request = request.into_inner();
-        if !request.serializable && self.server.replica().is_learner() {
-            return Err(status(Error::LearnerNotSupported));
-        }
         state::check_range(&request).map_err(status)?;
         if !request.serializable {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
