@@ -418,6 +418,15 @@ impl Store {
         )
     }
 
+    /// The first key of a lease that is not less than `from`.
+    pub fn next_lease_key(&self, lease: i64, from: &[u8]) -> Option<Bytes> {
+        self.read()
+            .lease_keys
+            .keys_from(lease, from)
+            .next()
+            .map(Key::to_bytes)
+    }
+
     /// The keys of a range in the index, deleted ones included; counted up to `max`.
     pub fn count_keys(&self, range: &KeyRange, max: usize) -> usize {
         range

@@ -186,6 +186,11 @@ impl Reader {
         self.current.load().lease_keys(lease)
     }
 
+    /// The first key of a lease that is not less than `from`.
+    pub fn next_lease_key(&self, lease: i64, from: &[u8]) -> Option<Bytes> {
+        self.current.load().next_lease_key(lease, from)
+    }
+
     pub fn is_removed(&self, id: u64) -> bool {
         cluster::is_removed(&self.current.load(), id)
     }

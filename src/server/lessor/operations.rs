@@ -71,9 +71,9 @@ impl Server {
     /// Renews a lease and returns its TTL, 0 if there is no such lease. If it has expired, this waits until it is
     /// revoked.
     pub async fn keep_lease_alive(&self, credentials: &Credentials, id: i64) -> Result<i64, Error> {
-        let leased = |id| self.reader().lease_keys(id).0;
+        let leased = |id, from: &[u8]| self.reader().next_lease_key(id, from);
         self.permit(credentials, |auth, principal| {
-            auth.permit_lease(principal, id, &leased)
+            auth.permit_lease_keys(principal, id, &leased)
         })
         .await?;
         loop {

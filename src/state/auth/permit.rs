@@ -187,19 +187,6 @@ impl Auth {
         Ok(())
     }
 
-    /// Like `permit_lease_keys`, given a function that lists all keys of a lease. It is called at most once.
-    pub fn permit_lease(
-        &self,
-        principal: &Principal<'_>,
-        lease: i64,
-        all_keys: &dyn Fn(i64) -> Vec<Bytes>,
-    ) -> Result<(), Error> {
-        let keys = std::cell::LazyCell::new(|| all_keys(lease));
-        self.permit_lease_keys(principal, lease, &|_, from| {
-            keys.get(keys.partition_point(|key| &key[..] < from)).cloned()
-        })
-    }
-
     /// Whether a caller may know that a lease is there: it may read or write each of its keys.
     pub fn may_see_lease(&self, principal: &Principal<'_>, keys: &[Bytes]) -> bool {
         let may = |access, key| self.permit_keys(principal, access, key, &Bytes::new()).is_ok();
