@@ -15,6 +15,7 @@ use crate::terminal::args::{positional_text, text};
 use crate::terminal::context::{Context, LOGIN_PROOF_USER};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
+use crate::terminal::shown::shown;
 
 const HELP_LOGIN_PROOF: &str = "\
 Prints a signature that logs USER in, once and within a minute, in place of a password. So clients that know \
@@ -115,7 +116,7 @@ pub async fn list(context: &Context, user: &str) -> Result<(), CommandError> {
         let kind = SshKey::from_bytes(&key.blob).map(|key| key.algorithm().to_string());
         let kind = kind.unwrap_or_else(|_| "unknown".to_string());
         let line = format!("{} {} ({kind})", fingerprint(&key), key.comment);
-        output::line(line.replace("  ", " "))?;
+        output::line(shown(&line.replace("  ", " ")))?;
     }
     Ok(())
 }
