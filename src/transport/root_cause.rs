@@ -66,10 +66,6 @@ const MEANINGS: &[(&str, &str)] = &[
     ("without sending TLS close_notify", CLOSED),
     ("connection closed", CLOSED),
     (
-        "CaUsedAsEndEntity",
-        "the other side shows the certificate of an authority, which is not trusted here",
-    ),
-    (
         "invalid peer certificate: certificate expired",
         "the certificate has expired, or a clock is wrong",
     ),
@@ -134,7 +130,6 @@ mod tests {
             rustls::Error::General("stream closed because of a broken pipe".to_string()),
             rustls::Error::General("peer closed connection without sending TLS close_notify".to_string()),
             rustls::Error::General("connection closed".to_string()),
-            rustls::Error::General("CaUsedAsEndEntity".to_string()),
             rustls::Error::InvalidCertificate(CertificateError::ExpiredContext {
                 time,
                 not_after: time,

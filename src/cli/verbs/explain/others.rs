@@ -57,7 +57,7 @@ pub(super) const OTHERS: &[Other] = &[
             "the certificate that the other side was shown has expired",
             "the two sides have no",
             "no trusted authority has signed",
-            "shows the certificate of an authority",
+            "invalid peer certificate",
             "the certificate has expired",
             "the certificate is not valid yet",
         ],

@@ -1,4 +1,4 @@
-//! Messages of a member that takes over etcd's data or starts from a backup.
+//! Messages of a member that takes over etcd's data, starts from a backup, or cannot use its own data.
 
 use super::others::Other;
 
@@ -94,5 +94,21 @@ pub(super) const STARTUP: &[Other] = &[
         meaning: "etcd refused to start on a data directory that Pontoon uses, where it would have served stale data.",
         cause: "An upgrade, such as kubeadm upgrade, put etcd's image or binary back.",
         next: "Run Pontoon again, or follow Back to etcd in docs/operating/from-etcd.md.",
+    },
+    Other {
+        code: "data-damaged",
+        texts: &["no healthy copy was found", "times in a row: replace its disk"],
+        grpc: "none",
+        meaning: "A file of the member's state or snapshot is damaged, and the member could not repair it.",
+        cause: "The disk is failing, and no other member provided a healthy copy, or the damage keeps coming back.",
+        next: "Start another member and then this one, or restore a backup; see docs/operating/members.md.",
+    },
+    Other {
+        code: "data-rolled-back",
+        texts: &["is an older copy of this member's data"],
+        grpc: "none",
+        meaning: "The member has forgotten votes or writes that it acknowledged, so it must not resume.",
+        cause: "Its data directory was restored from a VM snapshot or a file copy.",
+        next: "Empty the data directory and start the member again. It rejoins under a new id.",
     },
 ];
