@@ -255,6 +255,8 @@ impl Contents {
             match client
                 .call(Request::Range(RangeRequest {
                     revision,
+                    // The first read was linearizable, so this member has the revision.
+                    serializable: true,
                     ..everything()
                 }))
                 .await
