@@ -380,7 +380,7 @@ async fn keys_that_are_no_use_are_named() {
             "pub-key is no key for ES256",
         ),
         ("jwt,sign-method=HS256".to_string(), "priv-key is needed"),
-        ("jwt,what=x".to_string(), "\"what=x\" is none of"),
+        ("jwt,what=x".to_string(), "unknown option \"what=x\""),
         ("jwt".to_string(), "--auth-token"),
         ("kerberos".to_string(), "--auth-token"),
     ]);

@@ -180,13 +180,14 @@ async fn a_quota_trips_alike_everywhere_and_compact_defrag_disarm_recovers() {
     cluster.restart(2).await;
     assert!(cluster.client(2).put("small", "v").await.is_err());
 
+    // Garbage collection may free most of the space before the defragmentation does.
+    let full = [0, 1, 2].map(|member| state_bytes(&cluster, member));
     compact(&cluster).await;
-    for member in 0..3 {
-        let before = state_bytes(&cluster, member);
+    for (member, before) in full.into_iter().enumerate() {
         defragment(&cluster, member).await;
         let after = state_bytes(&cluster, member);
         println!("member {member}: {before} to {after} bytes");
-        assert!(after < before / 2, "member {member}: {before} to {after} bytes");
+        assert!(after < before / 8, "member {member}: {before} to {after} bytes");
     }
     disarm(&cluster, 1).await;
     for member in 0..3 {

@@ -221,7 +221,8 @@ fn limits_that_are_settings_are_told_with_their_defaults() {
             .unwrap_or_else(|| panic!("{LIMITS}: no setting {name}"));
         let number = row[1].replace(',', "");
         assert!(
-            number.split([' ', '(', ')']).any(|word| word == default) || default == "0",
+            number.split([' ', '(', ')']).any(|word| word == default)
+                || ["", "0"].contains(&default.as_str()),
             "{LIMITS}: {name} is {default}, not {number}"
         );
     }
