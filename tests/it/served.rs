@@ -118,8 +118,8 @@ pub(super) async fn ask(
     answer.unwrap_or_else(|_| panic!("{path} did not answer"))
 }
 
-/// What needs no token: a stream of watches, each of which is checked when it is created.
-const OPEN_TO_ALL: [&str; 1] = ["Watch/Watch"];
+/// What needs no token: whether authentication is on, and a stream of watches, each of which is checked when it is created.
+const OPEN_TO_ALL: [&str; 2] = ["Auth/AuthStatus", "Watch/Watch"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn with_access_control_on_nothing_is_done_for_whoever_has_no_token() {

@@ -176,7 +176,7 @@ async fn what_cannot_be_spoken_is_named_at_the_start() {
         ),
         (
             &["--tls-min-version=TLS1.0"],
-            "--tls-min-version \"TLS1.0\": TLS1.2 or TLS1.3",
+            "--tls-min-version \"TLS1.0\" (flag): expected TLS1.2 or TLS1.3",
         ),
         (
             &[
