@@ -106,7 +106,8 @@ fn the_state_is_trusted_after_a_clean_stop_or_a_kill_but_not_after_a_reboot() {
     killed.mark_clean().expect("removed");
     drop(killed);
     assert!(last_run(&dir.path().join(layout::OWN_DIR)) == (PreviousExit::Clean, true));
-    std::fs::write(dir.path().join("running"), "another boot").expect("written");
+    let marker = dir.path().join(layout::OWN_DIR).join("running");
+    std::fs::write(marker, "another boot").expect("written");
     // A start that ends before the state is rebuilt does not hide the loss.
     for _ in 0..2 {
         assert!(!open(dir.path(), "n1").expect("opened").trust_state());
