@@ -77,7 +77,7 @@ fn hexadecimal(hash: Sha256) -> String {
 
 impl Replica {
     /// Bootstraps a cluster of these members with the state at `path`. Only the initial members
-    /// ([`Role::Founder`]) vote. Fails unless the log is empty.
+    /// ([`Role::Initial`]) vote. Fails unless the log is empty.
     pub async fn bootstrap_from_backup(
         &self,
         members: BTreeMap<u64, Node>,
@@ -102,7 +102,7 @@ impl Replica {
 }
 
 fn meta(members: BTreeMap<u64, Node>) -> io::Result<SnapshotMeta> {
-    let initial = members.iter().filter(|(_, node)| node.role == Role::Founder);
+    let initial = members.iter().filter(|(_, node)| node.role == Role::Initial);
     let voters: BTreeSet<u64> = initial.map(|(id, _)| *id).collect();
     let membership = openraft::Membership::new(vec![voters], members).map_err(io::Error::other)?;
     let log_id = new_log_id(TERM, LEADER, RESTORED_LOG_INDEX);

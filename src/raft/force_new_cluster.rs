@@ -90,7 +90,7 @@ pub fn force_single_voter(storage: &MemberStorage) -> Result<LogSummary, OpenErr
         )));
     };
     let only_me = Node {
-        role: Role::Founder,
+        role: Role::Initial,
         ..me_node.clone()
     };
     let membership = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, only_me)]));

@@ -174,7 +174,7 @@ mod tests {
     }
 
     fn three() -> Membership {
-        let nodes = (1..=3).map(|id| (id, node(Role::Founder)));
+        let nodes = (1..=3).map(|id| (id, node(Role::Initial)));
         let nodes: BTreeMap<u64, Node> = nodes.collect();
         Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).expect("valid")
     }

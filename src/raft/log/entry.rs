@@ -64,7 +64,7 @@ pub struct Node {
 pub enum Role {
     /// A voter since the cluster was bootstrapped.
     #[default]
-    Founder,
+    Initial,
     /// Added as a voter: a learner until it has caught up.
     Added,
     /// Added itself (`--join`): a learner until it has caught up.
@@ -316,7 +316,7 @@ fn decode_membership(bytes: Bytes) -> io::Result<Membership<u64, Node>> {
 
 fn to_wire_node(id: u64, node: &Node) -> peer::Node {
     let (role, replaces) = match node.role {
-        Role::Founder => (peer::Role::Founder, 0),
+        Role::Initial => (peer::Role::Founder, 0),
         Role::Added => (peer::Role::Added, 0),
         Role::Joining => (peer::Role::Joining, 0),
         Role::Replacing(old) => (peer::Role::Replacing, old),
@@ -334,7 +334,7 @@ fn to_wire_node(id: u64, node: &Node) -> peer::Node {
 fn from_wire_node(node: peer::Node) -> Node {
     Node {
         role: match node.role() {
-            peer::Role::Founder => Role::Founder,
+            peer::Role::Founder => Role::Initial,
             peer::Role::Added => Role::Added,
             peer::Role::Joining => Role::Joining,
             peer::Role::Replacing => Role::Replacing(node.replaces),
@@ -398,7 +398,7 @@ mod tests {
         round_trip(EntryPayload::Blank);
         round_trip(EntryPayload::Normal(CommandBytes(Bytes::from_static(b"command"))));
         let roles = [
-            Role::Founder,
+            Role::Initial,
             Role::Added,
             Role::Joining,
             Role::Replacing(9),

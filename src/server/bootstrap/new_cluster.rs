@@ -109,7 +109,7 @@ pub(super) async fn bootstrap_cluster(
                 Node {
                     name: name.clone(),
                     peer_urls: vec![url.clone()],
-                    role: Role::Founder,
+                    role: Role::Initial,
                 },
             )
         })
@@ -120,7 +120,7 @@ pub(super) async fn bootstrap_cluster(
     bootstrap_with(replica, config, members).await
 }
 
-/// Creates a cluster of these members. The initial members ([`Role::Founder`]) must be running.
+/// Creates a cluster of these members. The initial members ([`Role::Initial`]) must be running.
 pub(super) async fn bootstrap_with(
     replica: &Replica,
     config: &BootstrapConfig,
@@ -148,7 +148,7 @@ async fn assign_cluster_id(replica: &Replica, members: &BTreeMap<u64, Node>) -> 
     let me = replica.identity().member_id();
     for (id, node) in members
         .iter()
-        .filter(|(id, node)| **id != me && node.role == Role::Founder)
+        .filter(|(id, node)| **id != me && node.role == Role::Initial)
     {
         let request = peer::ConfirmVoteRequest {
             target: Some(replica.peers().target(*id)),

@@ -224,7 +224,7 @@ fn choose_source(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> Res
 fn new_members(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> BTreeMap<u64, Node> {
     let new_member = |(etcd_id, member): (&Hex, &EtcdMember)| {
         let (id, name, role) = match replies.get(etcd_id) {
-            Some(reply) => (reply.member_id, reply.name.clone(), Role::Founder),
+            Some(reply) => (reply.member_id, reply.name.clone(), Role::Initial),
             None if member.is_learner => (etcd_id.0, String::new(), Role::Learner),
             None => (etcd_id.0, String::new(), Role::Added),
         };
