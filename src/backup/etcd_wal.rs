@@ -208,7 +208,7 @@ impl EtcdWal {
 }
 
 /// The WAL directory, if this is the database file in an etcd data directory.
-pub fn beside(database: &Path) -> Option<PathBuf> {
+pub fn directory_for(database: &Path) -> Option<PathBuf> {
     let directory = database.parent()?;
     let is_etcds = directory.ends_with("member/snap") && database.file_name()? == "db";
     is_etcds
@@ -377,9 +377,9 @@ mod tests {
     fn only_a_data_directory_has_a_log_beside_the_database() {
         let dir = tempfile::TempDir::new().expect("a directory");
         std::fs::create_dir_all(dir.path().join("member/wal")).expect("made");
-        let log = beside(&dir.path().join("member/snap/db"));
+        let log = directory_for(&dir.path().join("member/snap/db"));
         assert_eq!(log, Some(dir.path().join("member/wal")));
-        assert_eq!(beside(&dir.path().join("backup.db")), None);
+        assert_eq!(directory_for(&dir.path().join("backup.db")), None);
     }
 
     #[test]

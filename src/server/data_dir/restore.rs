@@ -62,7 +62,7 @@ impl Restore {
     pub fn run(&self) -> anyhow::Result<RestoreSummary> {
         let file = || self.file.display().to_string();
         let backup = Backup::open(&self.file, self.skip_hash_check).with_context(file)?;
-        if let Some(wal) = etcd_wal::beside(&self.file) {
+        if let Some(wal) = etcd_wal::directory_for(&self.file) {
             EtcdWal::read(&wal, backup.consistent_index().with_context(file)?)?.check_applied()?;
         }
         let mut summary = RestoreSummary::of(&backup).with_context(file)?;
