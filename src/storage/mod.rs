@@ -120,7 +120,7 @@ pub trait Engine: Send + Sync {
     /// Bytes in files that [`Engine::export_linked`] links instead of copying.
     fn linkable_bytes(&self) -> u64;
 
-    /// The first damage that a read has met, whoever made that read.
+    /// The first corruption that any read has detected.
     fn damage(&self) -> Option<String>;
 
     /// Removes the engine's files once its last user is done.

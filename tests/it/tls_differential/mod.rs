@@ -47,7 +47,7 @@ struct Case {
     trusted: Option<usize>,
     /// The positions of the certificates that the client sends after the leaf.
     sent: Vec<usize>,
-    /// None if only etcd can tell.
+    /// `None` if the case has no fixed outcome and is only compared with etcd.
     expected: Option<Outcome>,
 }
 
