@@ -63,6 +63,11 @@ pub(super) fn is_from_learner(status: &Status) -> bool {
     status.message() == Error::LearnerNotSupported.text()
 }
 
+/// Whether the member refused a call because it has no leader: then the call had no effect.
+pub(super) fn is_without_leader(status: &Status) -> bool {
+    status.message() == Error::NoLeader.text()
+}
+
 /// Whether a call failed because no connection could be made: then nothing was sent.
 pub(super) fn is_connect_failure(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);

@@ -4,7 +4,7 @@
 //!
 //! # Retries
 //!
-//! If no connection could be made, or a learner refused the call, it had no effect and is retried at another endpoint. If the endpoint
+//! If no connection could be made, or a learner or a member without a leader refused the call, it had no effect and is retried at another endpoint. If the endpoint
 //! failed later (UNAVAILABLE), the call may have taken effect or not. Then only idempotent calls are retried:
 //!
 //! * reads;
@@ -39,7 +39,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 pub use self::error::ClientError;
-use self::error::{is_connect_failure, is_from_learner};
+use self::error::{is_connect_failure, is_from_learner, is_without_leader};
 pub use self::http::{Messages, Pages};
 pub use self::identity::Identity;
 pub use self::options::Options;
@@ -193,6 +193,7 @@ impl Client {
                 }
                 Err(status)
                     if is_from_learner(&status)
+                        || is_without_leader(&status)
                         || (retry == Retry::Idempotent && status.code() == Code::Unavailable) =>
                 {
                     self.skip_endpoint(at);

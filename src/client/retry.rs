@@ -6,8 +6,20 @@ use tonic::Code::{Cancelled, DeadlineExceeded, Internal, ResourceExhausted, Unav
 
 use super::ClientError;
 
-/// Pause before the next attempt.
-const PAUSE: Duration = Duration::from_millis(200);
+/// A failover takes milliseconds, so the first pause is short.
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
+
+/// Exponential backoff between attempts.
+#[derive(Default)]
+pub(super) struct Backoff(Duration);
+
+impl Backoff {
+    pub async fn wait(&mut self) {
+        self.0 = (4 * self.0).clamp(FIRST_PAUSE, MAX_PAUSE);
+        tokio::time::sleep(self.0).await;
+    }
+}
 
 impl ClientError {
     /// Whether the same request may succeed later. The first attempt may have taken effect, so the request must be
@@ -30,12 +42,13 @@ pub async fn retry<T, F>(report: impl Fn(&ClientError), ask: impl Fn() -> F) -> 
 where
     F: Future<Output = Result<T, ClientError>>,
 {
+    let mut backoff = Backoff::default();
     loop {
         match ask().await {
             Err(error) if error.is_retryable() => report(&error),
             answer => return answer,
         }
-        tokio::time::sleep(PAUSE).await;
+        backoff.wait().await;
     }
 }
 

@@ -13,14 +13,12 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
+use super::retry::Backoff;
 use super::{Client, ClientError, Retry};
 use crate::pb::etcdserverpb::lease_client::LeaseClient;
 use crate::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
 };
-
-/// Pause after a failed renewal.
-const RETRY: Duration = Duration::from_millis(200);
 
 impl Client {
     /// Renews a lease once. A TTL of zero means that the lease does not exist.
@@ -113,6 +111,7 @@ async fn renew_until_lost(client: &Client, lease: i64, mut renewed: Instant, mut
 
 /// Retries a renewal until it succeeds, and returns the new TTL. `timeout` is that of the first attempt.
 async fn renew(client: &Client, lease: i64, mut timeout: Duration) -> i64 {
+    let mut backoff = Backoff::default();
     loop {
         match tokio::time::timeout(timeout, client.lease_keep_alive_once(lease)).await {
             Ok(Ok(answer)) => return answer.ttl.max(0),
@@ -123,7 +122,7 @@ async fn renew(client: &Client, lease: i64, mut timeout: Duration) -> i64 {
                 timeout *= 2;
             }
         }
-        tokio::time::sleep(RETRY).await;
+        backoff.wait().await;
     }
 }
 

@@ -195,8 +195,8 @@ impl Watcher<'_> {
     /// Tries all endpoints repeatedly, until one accepts the watch or refuses it.
     async fn reopen(&mut self) -> Result<(), WatchError> {
         loop {
-            if self.failures > 0 {
-                let round = self.failures / self.client.endpoints.len();
+            // Each endpoint gets one attempt at once.
+            if let Some(round) = (self.failures / self.client.endpoints.len()).checked_sub(1) {
                 tokio::time::sleep(BACKOFF[round.min(BACKOFF.len() - 1)]).await;
             }
             match self.open().await {
