@@ -75,6 +75,7 @@ impl Values {
                 "" => None,
                 _ => Some(self.number("disk-reserve-bytes")?),
             },
+            leader_priority: self.number("leader-priority")?,
             scrub_bytes_per_second: self.number("scrub-bytes-per-second")?,
             listen_metrics_urls: self.list("listen-metrics-urls"),
             metrics_extensive: self.get("metrics") == "extensive",

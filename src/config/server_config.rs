@@ -147,6 +147,8 @@ pub struct Config {
     pub disk_reserve_bytes: Option<u64>,
     /// `--scrub-bytes-per-second`; 0: off.
     pub scrub_bytes_per_second: u64,
+    /// `--leader-priority`.
+    pub leader_priority: i32,
     /// TLS of the client port.
     pub client_tls: Tls,
     /// TLS between members.

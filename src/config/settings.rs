@@ -210,6 +210,12 @@ pub const SETTINGS: &[Setting] = &[
         "How long followers wait for a heartbeat before they elect another leader (a number is milliseconds)",
     ),
     served(
+        "leader-priority",
+        Integer(-1000, 1000),
+        "0",
+        "Among healthy voters, the one with the highest priority becomes the leader",
+    ),
+    served(
         "snapshot-count",
         COUNT,
         "0",

@@ -25,6 +25,7 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    CanServe,
 }
 
 const LIVE: &[Check] = &[Check::SerializableRead];
@@ -33,6 +34,7 @@ const READY: &[Check] = &[
     Check::SerializableRead,
     Check::LinearizableRead,
     Check::NonLearner,
+    Check::CanServe,
 ];
 
 impl Check {
@@ -42,6 +44,7 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::CanServe => "can_serve",
         }
     }
 
@@ -54,6 +57,7 @@ impl Check {
             }
             Check::SerializableRead => local_read(server),
             Check::LinearizableRead => linearizable_read(server).await,
+            Check::CanServe => server.replica().health().unavailable().map(str::to_string),
             Check::NonLearner => {
                 let is_learner = server.replica().status().is_learner;
                 is_learner.then(|| "this member is a learner".to_string())
@@ -144,9 +148,12 @@ async fn health(server: &Server, query: &Query) -> Response<Body> {
             local_read(server).map(|problem| format!("RANGE ERROR:{problem}"))
         }
         None => Some("RAFT NO LEADER".to_string()),
-        Some(_) => linearizable_read(server)
-            .await
-            .map(|problem| format!("RANGE ERROR:{problem}")),
+        Some(_) => match server.replica().health().unavailable() {
+            Some(why) => Some(format!("UNAVAILABLE: {why}")),
+            None => linearizable_read(server)
+                .await
+                .map(|problem| format!("RANGE ERROR:{problem}")),
+        },
     };
     let (status, counter) = match reason {
         None => (StatusCode::OK, &server.metrics().health_successes),

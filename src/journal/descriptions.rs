@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::event::{Event, Id, LeaderLossReason, PreviousExit, Role, SyncTarget, VoteOutcome, VoteRefusal};
+use super::event::{
+    Event, Id, LeaderLossReason, PreviousExit, Problem, ProblemKind, Role, SyncTarget, TransferReason,
+    VoteOutcome, VoteRefusal,
+};
 
 type Names = BTreeMap<u64, String>;
 
@@ -121,6 +124,8 @@ pub fn describe(event: &Event, names: &Names) -> String {
         } => {
             let what = match why {
                 LeaderLossReason::Silent => format!("has been silent for {}", format_ms(*silent_ms)),
+                LeaderLossReason::Crashed => "crashed: its connections closed".to_string(),
+                LeaderLossReason::Unfit => "is unhealthy and did not transfer leadership".to_string(),
                 LeaderLossReason::Superseded => format!(
                     "is superseded by a later term, {} after its last message",
                     format_ms(*silent_ms)
@@ -130,7 +135,17 @@ pub fn describe(event: &Event, names: &Names) -> String {
             };
             format!("{}, leader of term {term}, {what}", name(leader))
         }
-        Event::HandingOver { to } => format!("transfers the leadership to {}", name(to)),
+        Event::HandingOver { to, why } => {
+            format!(
+                "transfers the leadership to {}: {}",
+                name(to),
+                transfer_reason(*why)
+            )
+        }
+        Event::Problem(problem) => describe_problem(problem, names),
+        Event::ProblemCleared(problem) => format!("resolved: {}", describe_problem(problem, names)),
+        Event::Unavailable { why } => format!("cannot serve requests: {why}"),
+        Event::Available {} => "can serve requests again".to_string(),
         Event::Membership { voters, learners } => match learners.is_empty() {
             true => format!("voters: {}", join_names(voters, names)),
             false => format!(
@@ -198,6 +213,34 @@ pub fn describe(event: &Event, names: &Names) -> String {
                 format_ms(*took_ms)
             )
         }
+    }
+}
+
+fn transfer_reason(reason: TransferReason) -> &'static str {
+    match reason {
+        TransferReason::Shutdown => "this member is shutting down",
+        TransferReason::Requested => "a client requested it",
+        TransferReason::LowDisk => "this member's disk is nearly full",
+        TransferReason::Stalled => "this member's log or apply loop is stalled",
+        TransferReason::Connectivity => "the successor is connected to more voters",
+        TransferReason::Slow => "this member is much slower than the others",
+        TransferReason::PacketLoss => "this member loses packets",
+        TransferReason::Priority => "the successor has a higher --leader-priority",
+    }
+}
+
+/// Describes a problem in one sentence.
+pub fn describe_problem(problem: &Problem, names: &Names) -> String {
+    let member = name(problem.member, names);
+    let peers = join_names(&problem.peers, names);
+    let lag = format_ms(problem.lag_ms.unwrap_or(0));
+    match problem.problem {
+        ProblemKind::InboundBlocked => format!("{member} receives no connections from {peers} (inbound)"),
+        ProblemKind::OutboundBlocked => format!("{member} cannot connect to {peers} (outbound)"),
+        ProblemKind::Partitioned => format!("{member} is partitioned from {peers} (both directions)"),
+        ProblemKind::PacketLoss => format!("{member} loses packets on its links to {peers}"),
+        ProblemKind::SlowLog => format!("{member} has a slow or hung disk: writes to its log wait for {lag}"),
+        ProblemKind::SlowApply => format!("{member} applies committed entries {lag} late"),
     }
 }
 
@@ -314,6 +357,12 @@ pub fn explain(event: &Event) -> &'static str {
             LeaderLossReason::Silent => {
                 "A leader calls every heartbeat interval; one that is silent for an election timeout counts as dead."
             }
+            LeaderLossReason::Crashed => {
+                "The kernel closes the connections of a dead process, so the election starts without a timeout."
+            }
+            LeaderLossReason::Unfit => {
+                "Another voter is better placed, so the followers stop supporting this leader and elect a new one."
+            }
             LeaderLossReason::Superseded => {
                 "Once a member has promised its vote in a later term it follows no leader of an earlier one."
             }
@@ -325,8 +374,18 @@ pub fn explain(event: &Event) -> &'static str {
             }
         },
         Event::HandingOver { .. } => {
-            "The member with the longest log starts an election at once, so that writes pause for milliseconds only."
+            "The successor starts an election at once, so writes pause for only milliseconds."
         }
+        Event::Problem(_) => {
+            "Members exchange health reports. If the leader has a problem, leadership moves to a better-placed voter."
+        }
+        Event::ProblemCleared(_) => {
+            "Leadership stays where it is, unless --leader-priority prefers another member."
+        }
+        Event::Unavailable { .. } => {
+            "It fails /readyz and fails requests quickly, so that clients use another member."
+        }
+        Event::Available {} => "It passes /readyz and serves requests again.",
         Event::Membership { .. } => "Voters make the majority; learners only get copies.",
         Event::SnapshotTaken { .. } => "With the state on disk the log before it can go.",
         Event::SnapshotSent { why: None, .. } | Event::SnapshotReceived { why: None, .. } => {

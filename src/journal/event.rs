@@ -58,12 +58,78 @@ pub enum Role {
 pub enum LeaderLossReason {
     /// No message for an election timeout.
     Silent,
+    /// Its connections closed, and it accepts no new ones.
+    Crashed,
+    /// It is sick, and did not transfer leadership.
+    Unfit,
     /// A candidate requests votes in a later term.
     Superseded,
     /// This member is the leader, and has lost contact to the majority.
     NoMajority,
     /// This member was the leader, and has stepped down.
     SteppedDown,
+}
+
+/// Why a leader transfers leadership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum TransferReason {
+    /// It is shutting down.
+    Shutdown,
+    /// A client requested it.
+    Requested,
+    /// Its disk is nearly full.
+    LowDisk,
+    /// Its log or its apply loop makes no progress.
+    Stalled,
+    /// The successor is connected to more voters.
+    Connectivity,
+    /// Its log or its apply loop is much slower than a majority's.
+    Slow,
+    /// It loses packets.
+    PacketLoss,
+    /// The successor has a higher `--leader-priority`.
+    Priority,
+}
+
+impl TransferReason {
+    /// Whether clients of a healthy member go unserved until leadership moves.
+    pub fn is_urgent(self) -> bool {
+        matches!(self, TransferReason::Stalled | TransferReason::Connectivity)
+    }
+}
+
+/// What is wrong with a running member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum ProblemKind {
+    /// It reaches these peers, but their connections to it do not work.
+    InboundBlocked,
+    /// These peers reach it, but its connections to them do not work.
+    OutboundBlocked,
+    /// Neither direction works, although these peers are running.
+    Partitioned,
+    /// Its links to these peers lose packets.
+    PacketLoss,
+    /// Writes to its log take much longer than on a majority.
+    SlowLog,
+    /// It applies committed entries much later than a majority.
+    SlowApply,
+}
+
+/// A problem of one member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Problem {
+    /// The member.
+    pub member: Id,
+    /// The kind.
+    pub problem: ProblemKind,
+    /// The other ends of the affected links.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<Id>,
+    /// The lag of the log or of the apply loop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lag_ms: Option<u64>,
 }
 
 /// The response to a vote request.
@@ -177,7 +243,15 @@ pub enum Event {
         silent_ms: u64,
     },
     /// This leader transfers the leadership to another member.
-    HandingOver { to: Id },
+    HandingOver { to: Id, why: TransferReason },
+    /// A member, this one or another, has a lasting problem.
+    Problem(Problem),
+    /// The problem is gone.
+    ProblemCleared(Problem),
+    /// This member cannot serve writes and linearizable reads, and fails them quickly.
+    Unavailable { why: &'static str },
+    /// It can serve them again.
+    Available {},
     /// The membership changed.
     Membership { voters: Vec<Id>, learners: Vec<Id> },
     /// A snapshot was written to disk.
@@ -227,6 +301,10 @@ impl Event {
             Event::LeaderBack { .. } => "leader-back",
             Event::LeaderLost { .. } => "leader-lost",
             Event::HandingOver { .. } => "handing-over",
+            Event::Problem(_) => "problem",
+            Event::ProblemCleared(_) => "problem-cleared",
+            Event::Unavailable { .. } => "unavailable",
+            Event::Available {} => "available",
             Event::Membership { .. } => "membership",
             Event::SnapshotTaken { .. } => "snapshot-taken",
             Event::SnapshotSent { .. } => "snapshot-sent",
@@ -241,6 +319,8 @@ impl Event {
     pub fn is_warning(&self) -> bool {
         match self {
             Event::LeaderLost { .. }
+            | Event::Problem(_)
+            | Event::Unavailable { .. }
             | Event::LinkDown { .. }
             | Event::SlowSync { .. }
             | Event::Damaged { .. }

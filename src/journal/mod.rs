@@ -102,6 +102,11 @@ impl Journal {
         self.lock().names.extend(named);
     }
 
+    /// Describes a problem in one sentence, with the names of members.
+    pub fn describe_problem(&self, problem: &event::Problem) -> String {
+        descriptions::describe_problem(problem, &self.lock().names)
+    }
+
     /// Records an event, here and in the log.
     pub fn record(&self, event: Event) {
         let mut journal = self.lock();

@@ -14,7 +14,7 @@ use openraft::raft::{
 };
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::network::{MAX_MESSAGE, wire_vote};
@@ -23,7 +23,7 @@ use crate::pb::pontoon::peer::peer_server::{Peer, PeerServer};
 use crate::raft::identity::Identity;
 use crate::raft::log::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::proposals::forward_codec::ForwardResult;
-use crate::raft::replica::{DiskSpace, Replica};
+use crate::raft::replica::{DiskSpace, InboundProbes, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Raft, Types};
 
@@ -185,13 +185,13 @@ impl Peer for PeerService {
             return Err(Status::invalid_argument("append stream without a request"));
         };
         check_target(&self.replica, first.target)?;
-        self.replica.record_leader_contact();
         // A read error ends the stream, and the leader opens a new one.
         let rest = messages.scan((), |(), message| ready(message.ok()));
         let replica = self.replica.clone();
         let replies = stream::once(ready(first))
             .chain(rest)
             .map(move |request| {
+                replica.record_leader_contact(request.vote);
                 let has_room = replica.has_room_for(&request.entries);
                 let replica = replica.clone();
                 async move {
@@ -214,8 +214,8 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::AppendReply>, Status> {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
-        self.replica.record_leader_contact();
-        let result = append(&self.raft, request).await?;
+        self.replica.record_leader_contact(request.vote);
+        let result = heartbeat(&self.replica, request).await?;
         Ok(Response::new(with_position(append_reply(result), &self.replica)))
     }
 
@@ -224,14 +224,11 @@ impl Peer for PeerService {
         check_target(&self.replica, request.target)?;
         let mut raft_request = VoteRequest::new(wire_vote(request.vote)?, request.last.map(from_wire_log_id));
         raft_request.leadership_transfer = request.leadership_transfer;
-        let reply = match request.pre_vote {
-            true => self.raft.pre_vote(raft_request.clone()).await,
-            false => self.raft.vote(raft_request.clone()).await,
-        }
-        .map_err(stopping)?;
-        if reply.vote_granted && !request.pre_vote {
-            self.replica.log().assert_durable(&raft_request.vote);
-        }
+        let reply = if request.pre_vote {
+            self.replica.handle_pre_vote(&raft_request)?
+        } else {
+            self.replica.handle_vote(&raft_request).await?
+        };
         self.replica
             .peers()
             .record_vote_answer(&raft_request, request.pre_vote, &reply);
@@ -254,6 +251,22 @@ impl Peer for PeerService {
             knows_leader: self.replica.knows_leader(),
             disk_is_low: self.replica.disk_space() != DiskSpace::Enough,
         }))
+    }
+
+    type ProbeStream = Replies<peer::ProbeReply>;
+
+    async fn probe(
+        &self,
+        request: Request<Streaming<peer::ProbeRequest>>,
+    ) -> Result<Response<Self::ProbeStream>, Status> {
+        let replica = self.replica.clone();
+        let mut inbound = InboundProbes::new(replica.clone());
+        let replies = request.into_inner().map(move |probe| {
+            let probe = probe?;
+            check_target(&replica, probe.target)?;
+            Ok(inbound.answer(probe))
+        });
+        Ok(Response::new(Box::pin(replies)))
     }
 
     async fn snapshot(
@@ -434,6 +447,26 @@ pub(crate) async fn handle_append(
     let is_quiet = request.quiet;
     let result = append(&raft, request).await?;
     Ok((!is_quiet || result.is_err()).then(|| append_reply(result)))
+}
+
+/// Passes a heartbeat to Raft. openraft responds only when all earlier appends are durable, so slow disks would make
+/// a healthy leader lose its quorum. But a heartbeat confirms nothing except the vote, which is known without the disk.
+async fn heartbeat(
+    replica: &Replica,
+    request: peer::AppendRequest,
+) -> Result<StreamAppendResult<Types>, Status> {
+    let leader = wire_vote(request.vote)?.leader_id;
+    let prev = request.prev.map(from_wire_log_id);
+    let has_entries = !request.entries.is_empty();
+    let mut response = std::pin::pin!(append(replica.raft(), request));
+    if let Ok(response) = timeout(replica.timing().heartbeat / 4, &mut response).await {
+        return response;
+    }
+    match replica.vote()? {
+        Some(own) if own.leader_id == leader && !has_entries => Ok(Ok(prev)),
+        Some(own) if own.leader_id > leader => Ok(Err(StreamAppendError::HigherVote(own))),
+        _ => response.await,
+    }
 }
 
 async fn append(raft: &Raft, request: peer::AppendRequest) -> Result<StreamAppendResult<Types>, Status> {

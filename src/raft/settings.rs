@@ -5,11 +5,10 @@
 //! * `enable_leader_restore: false`. A leader may commit through its followers before its own disk has the
 //!   entry. If it then loses power and resumes leading its old term, it assigns the same log id twice, and
 //!   members diverge.
-//! * Pre-vote is on, so that a member that was cut off does not depose a healthy leader when it returns.
-//! * The quorum-loss probe is on: a leader that no longer reaches a majority pauses its heartbeats from time to
-//!   time, so that those who hear it can elect another. This breaks a deadlock of partially partitioned clusters.
+//! * openraft starts no election by itself, and its leader lease is bypassed. [`Replica`](super::replica::Replica)
+//!   runs the timer and the pre-vote, with more evidence than openraft has.
 //! * Reads do not rely on a leader lease (which has nothing to do with clients' leases). A restarted voter does
-//!   not know the lease that it granted, and would let a new leader in while the old one still trusts the lease.
+//!   not know the lease that it granted, and after a crash of the leader the voters do not wait for it to expire.
 
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use crate::known_faults::{KnownFault, is_back};
 pub struct Timing {
     /// `--heartbeat-interval`.
     pub heartbeat: Duration,
-    /// `--election-timeout`: about how long a cluster has no leader after the last one died.
+    /// `--election-timeout`: how long a leader may be silent before it is replaced.
     pub election: Duration,
 }
 
@@ -32,19 +31,22 @@ impl Timing {
         (2 * self.election).max(Duration::from_secs(2))
     }
 
-    /// openraft's settings. A follower campaigns after `lease + random(min..max)` without a leader, where
-    /// `lease = max`. With `min = 0.35 E` and `max = 0.55 E` that is 0.9 to 1.1 times the election timeout E.
+    /// How long a peer may be silent before its link counts as down.
+    pub fn link_timeout(&self) -> Duration {
+        self.election / 2
+    }
+
+    /// openraft's settings.
     pub fn config(&self) -> Result<openraft::Config, openraft::ConfigError> {
-        let election = self.election.as_millis() as u64;
-        let (min, max) = (election * 7 / 20, election * 11 / 20);
+        // With elections off, this only limits vote requests and transfers, which wait for several syncs.
+        let request_timeout = 5 * self.election.as_millis() as u64;
         openraft::Config {
             cluster_name: "pontoon".to_string(),
             heartbeat_interval: self.heartbeat.as_millis() as u64,
-            election_timeout_min: min,
-            election_timeout_max: max,
-            enable_pre_vote: Some(true),
+            enable_elect: false,
+            election_timeout_min: request_timeout,
+            election_timeout_max: request_timeout + 1,
             enable_leader_restore: Some(is_back(KnownFault::LeaderRestore)),
-            quorum_loss_probe_interval: Some(2 * max),
             // The log reader limits the bytes.
             max_payload_entries: 4096,
             max_append_entries: Some(4096),

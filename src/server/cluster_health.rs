@@ -60,9 +60,9 @@ fn running(member: &MemberSnapshot) -> Option<&Value> {
         .filter(|_| member.age_ms.is_some_and(|age| age < STALE_MS))
 }
 
-/// Whoever is cut off from the leader doesn't count for the majority.
+/// A member that is partitioned from the leader, or cannot serve, does not count towards the majority.
 fn has_leader(member: &MemberSnapshot) -> bool {
-    running(member).is_some_and(|figures| !figures["leader"].is_null())
+    running(member).is_some_and(|figures| !figures["leader"].is_null() && figures["unavailable"].is_null())
 }
 
 fn alarms(members: &[MemberSnapshot]) -> Vec<String> {

@@ -10,17 +10,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use crate::batch::gather;
 use crate::error::Error;
 use crate::known_faults::{KnownFault, is_back};
 use crate::metrics::Metrics;
-use crate::raft::replica::Replica;
+use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
 
-/// Pause between attempts, unless Raft's state changes before.
-const RETRY: Duration = Duration::from_millis(20);
 /// Reads that wait for a read index. Each belongs to a request.
 const QUEUE_CAPACITY: usize = 65_536;
 
@@ -31,7 +29,7 @@ type Waiter = oneshot::Sender<u64>;
 #[derive(Clone)]
 pub struct ReadBarrier {
     waiters: mpsc::Sender<Waiter>,
-    applied: watch::Receiver<u64>,
+    replica: Replica,
     timeout: Duration,
     metrics: Arc<Metrics>,
 }
@@ -40,11 +38,10 @@ impl ReadBarrier {
     /// Starts the task that fetches read indexes; it ends with the last clone. A read waits for `timeout` at most.
     pub fn new(replica: Replica, timeout: Duration, metrics: Arc<Metrics>) -> Self {
         let (waiters, queue) = mpsc::channel(QUEUE_CAPACITY);
-        let applied = replica.applied();
-        tokio::spawn(run_batches(replica, queue));
+        tokio::spawn(run_batches(replica.clone(), queue));
         ReadBarrier {
             waiters,
-            applied,
+            replica,
             timeout,
             metrics,
         }
@@ -63,18 +60,24 @@ impl ReadBarrier {
         let deadline = Instant::now() + self.timeout;
         let (waiter, index) = oneshot::channel();
         self.waiters.send(waiter).await.map_err(|_| Error::Stopped)?;
-        let index = timeout_at(deadline, index)
-            .await
-            .map_err(|_| Error::Timeout)?
+        let health = self.replica.health();
+        let error = |gave_up, timeout| match gave_up {
+            GaveUp::Timeout => timeout,
+            GaveUp::Unavailable => Error::NoLeader,
+        };
+        let index = health.limit(deadline, index).await;
+        let index = index
+            .map_err(|gave_up| error(gave_up, Error::Timeout))?
             .map_err(|_| Error::Stopped)?;
         if is_back(KnownFault::ReadBeforeApply) {
             return Ok(());
         }
-        let mut applied = self.applied.clone();
-        match timeout_at(deadline, applied.wait_for(|applied| *applied >= index)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(Error::Stopped),
-            Err(_) => Err(Error::TimeoutWaitAppliedIndex),
+        let mut applied = self.replica.applied();
+        let reached = async { applied.wait_for(|applied| *applied >= index).await.is_ok() };
+        match health.limit(deadline, reached).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(Error::Stopped),
+            Err(gave_up) => Err(error(gave_up, Error::TimeoutWaitAppliedIndex)),
         }
     }
 }
@@ -92,12 +95,13 @@ async fn run_batches(replica: Replica, mut queue: mpsc::Receiver<Waiter>) {
 
 /// Fetches a read index, and retries for as long as any read waits.
 async fn fetch_with_retries(replica: &Replica, waiters: &mut Vec<Waiter>) -> u64 {
+    let mut backoff = LeaderBackoff::default();
     loop {
         match fetch_read_index(replica).await {
             Some(index) => return index,
             None => {
                 replica.metrics().read_indexes_slow.increment();
-                let _ = tokio::time::timeout(RETRY, replica.wait_raft_change()).await;
+                backoff.wait(replica).await;
             }
         }
         waiters.retain(|waiter| !waiter.is_closed());
@@ -108,15 +112,19 @@ async fn fetch_with_retries(replica: &Replica, waiters: &mut Vec<Waiter>) -> u64
 }
 
 async fn fetch_read_index(replica: &Replica) -> Option<u64> {
-    if replica.is_leader() {
-        return replica.read_index().await.ok().map(|log_id| log_id.index);
-    }
-    if is_back(KnownFault::ReadFromFollower) {
-        return Some(0);
-    }
-    let (leader, node) = replica.leader()?;
-    replica
-        .request_read_index(leader, &node, replica.timing().election)
-        .await
-        .ok()
+    let (leader, node) = replica.leader_and_term()?;
+    let fetch = async {
+        if leader.node_id == replica.identity().member_id() {
+            return replica.read_index().await.ok().map(|log_id| log_id.index);
+        }
+        if is_back(KnownFault::ReadFromFollower) {
+            return Some(0);
+        }
+        let limit = replica.timing().election;
+        replica
+            .request_read_index(leader.node_id, &node, limit)
+            .await
+            .ok()
+    };
+    replica.while_leader(leader, fetch).await?
 }

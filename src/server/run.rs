@@ -24,6 +24,7 @@ use super::wiring::Member;
 use super::{Restart, Server, background, listen, service_manager, wiring};
 use crate::config::Config;
 use crate::journal::Event;
+use crate::journal::event::TransferReason;
 use crate::pb::pontoon::command::MemberRecord;
 use crate::pb::pontoon::peer::peer_server::PeerServer;
 use crate::raft::network::peer_metrics::MeteredService;
@@ -299,7 +300,7 @@ async fn enter_cluster(
 
 /// Hands over leadership, and finishes what clients have asked for.
 async fn drain(server: &Server, ports: Ports) {
-    server.replica.transfer_to_most_caught_up().await;
+    server.replica.step_down(TransferReason::Shutdown).await;
     // These have streams that would never end by themselves.
     server.lessor.close();
     server.watches.close();

@@ -183,6 +183,7 @@ fn replica_options(
         trust_state: data_dir.trust_state(),
         verify_snapshot: false,
         timing: timing(config),
+        leader_priority: config.leader_priority,
         consensus: environment.consensus.handle().clone(),
         peer_tls: certificates.to_peers.clone(),
         dial_overrides: config.dial_overrides.clone(),

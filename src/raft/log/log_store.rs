@@ -15,6 +15,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
@@ -22,7 +23,9 @@ use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 
+use super::backlog::Backlog;
 use super::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote};
 use crate::known_faults::{KnownFault, is_back};
 use crate::raft::snapshot::SnapshotStore;
@@ -33,11 +36,24 @@ use crate::storage::wal::Wal;
 /// enough that catching up is not bound by round trips.
 const READ_BYTES: usize = 1 << 20;
 
+/// The latest vote that this run has saved.
+#[derive(Debug, Clone, Copy)]
+pub struct VoteWrite {
+    /// The vote.
+    pub vote: Vote,
+    /// When it became durable, and how long that took.
+    pub synced: Option<(Instant, Duration)>,
+    /// The number of votes for candidates since the last one for an elected leader.
+    pub elections: u32,
+}
+
 /// This member's Raft log. Clones share it.
 #[derive(Clone)]
 pub struct LogStore {
     wal: Wal,
     appended: watch::Sender<u64>,
+    backlog: Backlog,
+    vote_write: watch::Sender<Option<VoteWrite>>,
     /// For assertions: the last vote that this run has synced, and the snapshots that cover what is purged.
     durable_vote: Arc<Mutex<Option<Vote>>>,
     snapshots: Option<Arc<SnapshotStore>>,
@@ -49,6 +65,8 @@ impl LogStore {
         LogStore {
             wal,
             appended: watch::Sender::new(0),
+            backlog: Backlog::default(),
+            vote_write: watch::Sender::new(None),
             durable_vote: Arc::default(),
             snapshots: None,
         }
@@ -81,6 +99,28 @@ impl LogStore {
     /// so the vote is never older than what others were promised.
     pub fn vote(&self) -> io::Result<Option<Vote>> {
         self.wal.vote().map(|vote| decode_vote(&vote)).transpose()
+    }
+
+    /// The writes that are not durable yet.
+    pub fn backlog(&self) -> &Backlog {
+        &self.backlog
+    }
+
+    /// The latest vote of this run. openraft's metrics show a vote only once it is durable.
+    pub fn vote_write(&self) -> Option<VoteWrite> {
+        *self.vote_write.borrow()
+    }
+
+    /// Notified when a vote is saved, and again when it is durable.
+    pub fn vote_writes(&self) -> watch::Receiver<Option<VoteWrite>> {
+        self.vote_write.subscribe()
+    }
+
+    /// The log id of the last entry, or of the last purged one.
+    pub fn last_log_id(&self) -> io::Result<Option<LogId>> {
+        let state = self.wal.state();
+        let last = state.last.or(state.purged.map(|(index, _)| index));
+        last.map_or(Ok(None), |index| self.log_id_at(index))
     }
 
     /// The log id of the entry at `index`, or of the last purged entry.
@@ -131,6 +171,32 @@ impl LogStore {
             next = last.index() + 1;
             entries.iter().for_each(&mut visit);
         }
+    }
+
+    /// Saves a vote, and waits until it is durable.
+    async fn sync_vote(&self, vote: Vote) -> io::Result<()> {
+        if is_back(KnownFault::VoteNotSaved) {
+            return Ok(());
+        }
+        let (tx, rx) = oneshot::channel();
+        let durable_vote = self.durable_vote.clone();
+        let backlog = self.backlog.clone();
+        backlog.push(0);
+        let saved = move |result: io::Result<()>| {
+            backlog.pop();
+            if result.is_ok() {
+                let mut durable = durable_vote.lock().unwrap_or_else(PoisonError::into_inner);
+                let before = durable.replace(vote);
+                assert!(
+                    before.is_none_or(|before| before.leader_id <= vote.leader_id),
+                    "vote {vote} follows the later vote {before:?}"
+                );
+            }
+            let _ = tx.send(result);
+        };
+        self.wal.save_vote(encode_vote(&vote), Box::new(saved));
+        rx.await
+            .map_err(|_| io::Error::other("the write-ahead log stopped"))?
     }
 
     fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
@@ -217,15 +283,10 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let state = self.wal.state();
-        let purged = state.purged.map(|(_, mark)| decode_log_id(&mark)).transpose()?;
-        let last = match state.last {
-            Some(last) => self.read(last, last + 1)?.last().map(|entry| entry.log_id()),
-            None => purged,
-        };
+        let purged = self.wal.state().purged;
         Ok(LogState {
-            last_purged_log_id: purged,
-            last_log_id: last,
+            last_purged_log_id: purged.map(|(_, mark)| decode_log_id(&mark)).transpose()?,
+            last_log_id: self.last_log_id()?,
         })
     }
 
@@ -234,25 +295,18 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        if is_back(KnownFault::VoteNotSaved) {
-            return Ok(());
-        }
-        let (tx, rx) = oneshot::channel();
-        let (vote, durable_vote) = (*vote, self.durable_vote.clone());
-        let saved = move |result: io::Result<()>| {
-            if result.is_ok() {
-                let mut durable = durable_vote.lock().unwrap_or_else(PoisonError::into_inner);
-                let before = durable.replace(vote);
-                assert!(
-                    before.is_none_or(|before| before.leader_id <= vote.leader_id),
-                    "vote {vote} follows the later vote {before:?}"
-                );
-            }
-            let _ = tx.send(result);
+        let began = Instant::now();
+        let before = self.vote_write().map_or(0, |write| write.elections);
+        let mut write = VoteWrite {
+            vote: *vote,
+            synced: None,
+            elections: if vote.committed { 0 } else { before + 1 },
         };
-        self.wal.save_vote(encode_vote(&vote), Box::new(saved));
-        rx.await
-            .map_err(|_| io::Error::other("the write-ahead log stopped"))?
+        self.vote_write.send_replace(Some(write));
+        self.sync_vote(*vote).await?;
+        write.synced = Some((Instant::now(), began.elapsed()));
+        self.vote_write.send_replace(Some(write));
+        Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
@@ -280,15 +334,19 @@ impl RaftLogStorage<Types> for LogStore {
             .map(|mut entry| (entry.index(), entry.encoded()))
             .collect();
         let last = entries.last().map(|(index, _)| *index);
-        match is_back(KnownFault::AppendBeforeDisk) {
-            true => {
-                self.wal.append(entries, Box::new(|_| {}));
-                callback.io_completed(Ok(()));
-            }
-            false => self
-                .wal
-                .append(entries, Box::new(move |result| callback.io_completed(result))),
+        let mut callback = Some(callback);
+        if let Some(callback) = callback.take_if(|_| is_back(KnownFault::AppendBeforeDisk)) {
+            callback.io_completed(Ok(()));
         }
+        let backlog = self.backlog.clone();
+        backlog.push(entries.iter().map(|(_, bytes)| bytes.len()).sum());
+        let appended = move |result| {
+            backlog.pop();
+            if let Some(callback) = callback {
+                callback.io_completed(result);
+            }
+        };
+        self.wal.append(entries, Box::new(appended));
         if let Some(last) = last {
             self.appended.send_replace(last);
         }

@@ -1,8 +1,13 @@
 //! The Raft log: its entries, and openraft's log storage over the write-ahead log of `storage/wal`.
 //!
-//! [`entry`]: entries, votes and memberships with their encodings · [`log_store`]: reading, appending,
-//! truncating, purging · `purge`: how much of it is kept behind a snapshot.
+//! | file | |
+//! |---|---|
+//! | [`entry`] | entries, votes and memberships, with their encodings |
+//! | [`log_store`] | reads, appends, truncates and purges |
+//! | [`backlog`] | the writes that are not durable yet |
+//! | [`purge`] | how much of the log is kept after a snapshot |
 
+pub mod backlog;
 pub mod entry;
 pub mod log_store;
 pub mod purge;

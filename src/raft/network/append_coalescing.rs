@@ -54,7 +54,8 @@ where
 /// its log as comes from this or a later leader, and the rest when it arrives. The request has no previous
 /// log id, so it can neither conflict with the log nor truncate it. Does not wait for the response, which
 /// would come only after the disk has synced earlier entries. If openraft's queue is full the message is
-/// dropped, as the next append has the commit index too.
+/// dropped, as the next append has the commit index too. The request does not count as contact with the leader,
+/// which may be unable to send its entries.
 pub(crate) fn advance_commit_index(raft: &Raft, committed: LogId) {
     let leader = committed.leader_id;
     let sent = raft.append_entries(AppendEntriesRequest {

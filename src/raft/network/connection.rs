@@ -69,46 +69,6 @@ impl PeerConnection {
         rpc_error(status)
     }
 
-    async fn request_vote(
-        &self,
-        request: VoteRequest<Types>,
-        option: RPCOption,
-        pre_vote: bool,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let (events, journal) = (&self.peers.vote_events, &self.peers.metrics.journal);
-        events.record_campaign(journal, &request, pre_vote);
-        let began = Instant::now();
-        let response = self.try_vote(&request, option, pre_vote).await;
-        let took = began.elapsed();
-        events.record_response(journal, self.target, &request, pre_vote, response.as_ref(), took);
-        self.peers
-            .record_response(self.target, began, response.as_ref().map(|_| ()));
-        response.map_err(|status| self.rpc_failed(status))
-    }
-
-    async fn try_vote(
-        &self,
-        request: &VoteRequest<Types>,
-        option: RPCOption,
-        pre_vote: bool,
-    ) -> Result<VoteResponse<Types>, Status> {
-        let message = peer::VoteRequest {
-            target: Some(self.target()),
-            vote: Some(to_wire_vote(&request.vote)),
-            last: request.last_log_id.as_ref().map(to_wire_log_id),
-            pre_vote,
-            leadership_transfer: request.leadership_transfer,
-        };
-        let mut client = self.client(ChannelKind::Control)?;
-        let reply = with_timeout(option.hard_ttl(), client.vote(message)).await?;
-        self.peers.record_position(self.target, reply.position);
-        Ok(VoteResponse {
-            vote: wire_vote(reply.vote)?,
-            vote_granted: reply.granted,
-            last_log_id: reply.last.map(from_wire_log_id),
-        })
-    }
-
     async fn heartbeat(
         &self,
         request: AppendEntriesRequest<Types>,
@@ -328,15 +288,10 @@ impl NetVote<Types> for PeerConnection {
         request: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(request, option, false).await
-    }
-
-    async fn pre_vote(
-        &mut self,
-        request: VoteRequest<Types>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.request_vote(request, option, true).await
+        let response = self
+            .peers
+            .request_vote(self.target, &self.node, &request, false, option.hard_ttl());
+        response.await.map_err(|status| self.rpc_failed(status))
     }
 }
 

@@ -21,10 +21,12 @@ use super::peer_health::{Link, PeerHealth};
 use super::peer_metrics;
 use super::peer_metrics::{MeteredClient, PeerMetrics};
 use super::vote_events::VoteEventRecorder;
+use super::wire_vote;
 use crate::metrics::Metrics;
 use crate::pb::pontoon::peer;
 use crate::pb::pontoon::peer::peer_client::PeerClient;
 use crate::raft::identity::Identity;
+use crate::raft::log::entry::{from_wire_log_id, to_wire_log_id, to_wire_vote};
 use crate::raft::rollback::PeerPositions;
 use crate::raft::{Node, Timing, Types};
 use crate::transport::peer_channel::PeerChannel;
@@ -129,7 +131,7 @@ impl Peers {
 
     /// Records whether the member `id` responded to a request.
     pub fn record_response(&self, id: u64, sent_at: Instant, response: Result<(), &Status>) {
-        let max_silence = self.timing.election / 2;
+        let max_silence = self.timing.link_timeout();
         self.health
             .record_response(&self.metrics.journal, id, (sent_at, max_silence), response);
     }
@@ -168,6 +170,41 @@ impl Peers {
     /// Whether the member `id` responds, and since when, if that is known.
     pub fn link(&self, id: u64) -> Option<Link> {
         self.health.link(id)
+    }
+
+    /// Sends a vote or pre-vote request to member `id`, and journals the result.
+    pub async fn request_vote(
+        &self,
+        id: u64,
+        node: &Node,
+        request: &VoteRequest<Types>,
+        pre_vote: bool,
+        limit: Duration,
+    ) -> Result<VoteResponse<Types>, Status> {
+        let journal = &self.metrics.journal;
+        self.vote_events.record_campaign(journal, request, pre_vote);
+        let began = Instant::now();
+        let message = peer::VoteRequest {
+            target: Some(self.target(id)),
+            vote: Some(to_wire_vote(&request.vote)),
+            last: request.last_log_id.as_ref().map(to_wire_log_id),
+            pre_vote,
+            leadership_transfer: request.leadership_transfer,
+        };
+        let exchange = async {
+            let mut client = self.client(id, node, ChannelKind::Control)?;
+            let reply = with_timeout(limit, client.vote(message)).await?;
+            self.record_position(id, reply.position);
+            Ok(VoteResponse::new(
+                wire_vote(reply.vote)?,
+                reply.last.map(from_wire_log_id),
+                reply.granted,
+            ))
+        };
+        let response = exchange.await;
+        self.vote_events
+            .record_response(journal, id, request, pre_vote, response.as_ref(), began.elapsed());
+        response
     }
 
     /// Records the response to a candidate.
@@ -230,6 +267,13 @@ impl Peers {
         let mut addresses = self.addresses.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(address) = addresses.get_mut(&id) {
             address.in_use = (address.in_use + 1) % address.urls.len();
+        }
+    }
+
+    /// The same, unless another call has moved on from `failed` already.
+    pub fn rotate_url_from(&self, id: u64, failed: &str) {
+        if self.url(id, &Node::default()) == failed {
+            self.rotate_url(id);
         }
     }
 

@@ -14,6 +14,7 @@ use serde::Serialize;
 
 use super::Replica;
 use super::leadership::observer;
+use crate::journal::event::Problem;
 use crate::journal::{Id, Role};
 use crate::pb::pontoon::command::Command;
 use crate::pb::pontoon::command::command::Op;
@@ -67,12 +68,29 @@ pub struct MemberStatus {
     pub tail: Vec<TailEntry>,
     /// Alarms of the cluster, as far as it has applied them: `NOSPACE`.
     pub alarms: Vec<&'static str>,
+    /// The lasting problems of all members, as far as their reports reach this one.
+    pub problems: Vec<DescribedProblem>,
+    /// Why it cannot serve writes and linearizable reads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unavailable: Option<&'static str>,
+    /// `--leader-priority`.
+    pub leader_priority: i32,
     /// The damage that was repaired when this run started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repair: Option<String>,
     /// The rest of the member.
     #[serde(flatten)]
     pub resources: Resources,
+}
+
+/// A problem of a member, with its description.
+#[derive(Debug, Serialize)]
+pub struct DescribedProblem {
+    /// The problem.
+    #[serde(flatten)]
+    pub problem: Problem,
+    /// One sentence, with the names of members.
+    pub says: String,
 }
 
 /// What the server around the replica knows of its machine and settings.
@@ -94,6 +112,10 @@ pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
 pub struct LinkStatus {
     /// Whether it responds, if that is known.
     pub up: Option<bool>,
+    /// Whether its probes arrive.
+    pub inbound: bool,
+    /// The estimated packet loss.
+    pub loss_percent: u32,
     /// Round-trip time in microseconds.
     pub rtt_us: Option<u64>,
     /// Since when it responds or doesn't, in milliseconds since 1970.
@@ -126,12 +148,19 @@ impl Replica {
         let link = |(id, exchange): (&u64, &Arc<crate::metrics::peer_traffic::PeerTraffic>)| {
             let rtt = exchange.last_round_trip();
             let link = self.peers().link(*id);
+            let report = self.health().link(*id).unwrap_or_default();
             let status = LinkStatus {
+                inbound: report.inbound,
+                loss_percent: report.loss_percent,
                 up: link.map(|link| link.is_up),
                 rtt_us: rtt.map(|rtt| rtt.as_micros() as u64),
                 since: link.map(|link| link.since),
             };
             (hex(*id), status)
+        };
+        let describe = |problem| DescribedProblem {
+            says: counters.journal.describe_problem(&problem),
+            problem,
         };
         let answered = counters
             .all_calls()
@@ -141,13 +170,14 @@ impl Replica {
         MemberStatus {
             run: counters.journal.run_id(),
             now: counters.journal.now(),
-            role: observer::role(metrics.state),
+            role: match observer::role(metrics.state) {
+                // It is deposed, but its disk has not saved that yet.
+                Role::Leader if !self.is_leader() => Role::Follower,
+                role => role,
+            },
             term: metrics.current_term,
             voted_for: Id(metrics.vote.leader_id.node_id),
-            leader: metrics
-                .current_leader
-                .filter(|_| self.has_quorum_contact())
-                .map(Id),
+            leader: status.leader.filter(|_| self.has_quorum_contact()).map(Id),
             silence_ms: self
                 .since_last_contact()
                 .map(|silence| silence.as_millis() as u64),
@@ -173,6 +203,9 @@ impl Replica {
                 .iter()
                 .map(|alarm| alarm.alarm().as_str_name())
                 .collect(),
+            problems: self.health().problems().into_iter().map(describe).collect(),
+            unavailable: self.health().unavailable(),
+            leader_priority: self.health().priority(),
             repair: counters.repair.get().cloned(),
             resources: (self.inner.resources)(),
         }

@@ -8,7 +8,8 @@
 //! |---|---|
 //! | [`open`] | recovers the log and the applied state from disk |
 //! | `scrub`, [`repair`] | find damage on disk, and replace a damaged snapshot |
-//! | `leadership` | who leads, whether the leader is still there, leadership transfer |
+//! | `leadership` | the current leader, elections, leadership transfers |
+//! | `health` | health reports of all members |
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
 //! | `disk_space` | whether this member, and the others, have room for more |
@@ -18,6 +19,7 @@
 
 mod checksum;
 mod disk_space;
+mod health;
 mod housekeeping;
 mod leadership;
 pub mod member_status;
@@ -38,10 +40,13 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, oneshot, watch};
-use tokio::time::Instant;
 
 pub use self::checksum::Checksum;
 pub use self::disk_space::DiskSpace;
+pub(in crate::raft) use self::health::InboundProbes;
+pub use self::health::{GaveUp, Health};
+pub use self::leadership::LeaderBackoff;
+use self::leadership::Leadership;
 use self::member_status::ResourceReport;
 use self::open::{Recovered, recover};
 pub use self::peer_rpc::MAX_JOURNAL_RECORDS;
@@ -94,6 +99,8 @@ pub struct Options {
     pub verify_snapshot: bool,
     /// Heartbeat interval and election timeout.
     pub timing: Timing,
+    /// `--leader-priority`.
+    pub leader_priority: i32,
     /// Votes, heartbeats and replication run here, and nothing that a client's request can hold up.
     pub consensus: Handle,
     /// For peer URLs with `https://`.
@@ -200,10 +207,8 @@ struct Inner {
     disk_budget: DiskBudget,
     /// See [`Replica::reclaim_disk_space`].
     reclaim: Notify,
-    /// When a leader last sent a request.
-    last_leader_contact: std::sync::Mutex<Option<Instant>>,
-    /// See [`Replica::wait_leader_lost`].
-    leader_lost: watch::Sender<bool>,
+    leadership: Leadership,
+    health: Health,
     state_closed: Mutex<Option<oneshot::Receiver<()>>>,
     resources: ResourceReport,
 }
@@ -290,8 +295,8 @@ impl Replica {
             disk_space: AtomicU8::default(),
             disk_budget: options.engines.budget,
             reclaim: Notify::new(),
-            last_leader_contact: std::sync::Mutex::default(),
-            leader_lost: watch::Sender::new(false),
+            leadership: Leadership::new(),
+            health: Health::new(options.timing, options.leader_priority),
             state_closed: Mutex::new(Some(closed)),
         };
         let replica = Replica {
@@ -302,9 +307,26 @@ impl Replica {
             options.snapshot_count,
             options.purge_limits,
         ));
-        tokio::spawn(self::leadership::observer::run(replica.clone()));
-        tokio::spawn(self::leadership::startup_election::run(replica.clone()));
+        options.consensus.spawn(replica.clone().supervise_leader());
         Ok(replica)
+    }
+
+    /// Runs the health monitor and elections until Raft stops.
+    async fn supervise_leader(self) {
+        let mut metrics = self.raft().server_metrics();
+        tokio::select! {
+            biased;
+            () = async { while metrics.changed().await.is_ok() {} } => {}
+            // The observer comes first, so that the journal shows the loss of a leader before the election.
+            () = leadership::observer::run(self.clone()) => {}
+            () = health::monitor::run(self.clone()) => {}
+            () = leadership::election::run(self.clone()) => {}
+        }
+    }
+
+    /// The health of this member and of the others.
+    pub fn health(&self) -> &Health {
+        &self.inner.health
     }
 
     /// openraft's handle.
@@ -387,9 +409,25 @@ impl Replica {
 
     /// Proposes an encoded command and waits until it is applied here. Only the leader can.
     pub async fn propose(&self, command: Bytes) -> Result<Reply, ProposeError> {
+        self.admit_proposals().await?;
         // Forwarded commands name the leader too. openraft only batches commands that name the same one.
         let leader = self.leader_id();
         await_outcome(self.inner.batcher.propose(leader, command).await).await
+    }
+
+    /// Waits until the log has room. A leader that has lost its quorum refuses proposals, so that they can be
+    /// retried safely.
+    async fn admit_proposals(&self) -> Result<(), ProposeError> {
+        self.log().backlog().wait_for_room().await;
+        if self
+            .last_quorum_ack()
+            .is_some_and(|at| at.elapsed() >= self.timing().election)
+        {
+            return Err(ProposeError::NotProposed(
+                "the leader has lost its quorum".to_string(),
+            ));
+        }
+        Ok(())
     }
 
     /// The index that must be applied before a linearizable read that begins now. Only the leader can tell.
@@ -446,7 +484,7 @@ impl Replica {
         let me = self.inner.identity.member_id();
         let is_voter = membership.voter_ids().any(|id| id == me);
         ReplicaStatus {
-            leader: metrics.current_leader,
+            leader: self.leader_id().map(|leader| leader.node_id),
             term: metrics.current_term,
             last_index: metrics.last_log_index.unwrap_or(0),
             committed: metrics

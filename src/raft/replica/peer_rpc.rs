@@ -29,6 +29,10 @@ impl Replica {
         term: u64,
         commands: Vec<Bytes>,
     ) -> (Vec<ForwardResult>, Option<LogId>) {
+        if let Err(refused) = self.admit_proposals().await {
+            let refusals = commands.iter().map(|_| ForwardResult(Err(refused.clone())));
+            return (refusals.collect(), None);
+        }
         let leader = (term > 0).then(|| leader_id(term, self.inner.identity.member_id()));
         let mut proposed = Vec::with_capacity(commands.len());
         for command in commands {

@@ -114,6 +114,11 @@ impl Cluster {
         let machine = StateMachine::new(state, applied_meta, context);
         let reader = machine.reader();
         let mut config = self.timing.config().expect("valid");
+        // There is no `Replica` here, so openraft's own timer starts elections.
+        let election = self.timing.election.as_millis() as u64;
+        config.election_timeout_min = election * 7 / 20;
+        config.election_timeout_max = election * 11 / 20;
+        config.enable_pre_vote = Some(true);
         config.enable_leader_restore = Some(self.leader_restore);
         config.max_in_snapshot_log_to_keep = 3;
         let links = || NetworkLinks {

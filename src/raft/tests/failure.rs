@@ -45,6 +45,7 @@ async fn single_member(dir: &Path) -> Replica {
             heartbeat: Duration::from_millis(50),
             election: Duration::from_millis(500),
         },
+        leader_priority: 0,
         peer_tls: None,
         dial_overrides: BTreeMap::new(),
         consensus: tokio::runtime::Handle::current(),

@@ -145,6 +145,7 @@ async fn member_without_cluster(
         trust_state: true,
         verify_snapshot: false,
         timing,
+        leader_priority: 0,
         peer_tls: None,
         dial_overrides: BTreeMap::new(),
         consensus: tokio::runtime::Handle::current(),

@@ -12,6 +12,7 @@
 pub mod clock;
 mod operations;
 pub mod primary;
+mod serving_time;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use self::primary::PrimaryLessor;
 use crate::error::Error;
 use crate::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
 use crate::raft::peer_service::LeaseClock;
-use crate::raft::replica::Replica;
+use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
 
 /// Queries in one batch.
 const BATCH_MAX: usize = 4096;
@@ -31,8 +32,6 @@ const BATCH_MAX: usize = 4096;
 const MAX_IN_FLIGHT_BATCHES: usize = 8;
 /// Queries that wait for a batch. Each belongs to a request.
 const QUEUE_CAPACITY: usize = 65_536;
-/// After a refusal, the query is repeated when Raft's state changes, or after this long.
-const RETRY: Duration = Duration::from_millis(20);
 
 /// A query for the leader's lease clock, and where its response goes.
 enum LeaseQuery {
@@ -92,8 +91,9 @@ impl Lessor {
         let (response_tx, response) = oneshot::channel();
         let sent = self.queries.send(new_query(response_tx)).await;
         sent.map_err(|_| Error::Stopped)?;
-        match timeout_at(deadline, response).await {
+        match self.replica.health().limit(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Stopped),
+            Err(GaveUp::Unavailable) => Err(Error::NoLeader),
             Err(_) if self.replica.leader().is_none() => Err(Error::NoLeader),
             Err(_) => Err(Error::Timeout),
         }
@@ -132,6 +132,7 @@ async fn run_query_batches(
 
 /// Repeats the batch until the leader answers, for as long as anyone waits.
 async fn query_with_retries(replica: &Replica, primary: &PrimaryLessor, mut batch: Vec<LeaseQuery>) {
+    let mut backoff = LeaderBackoff::default();
     loop {
         batch.retain(|query| !query.is_cancelled());
         if batch.is_empty() {
@@ -141,7 +142,7 @@ async fn query_with_retries(replica: &Replica, primary: &PrimaryLessor, mut batc
             Ok(reply) => return send_responses(batch, reply),
             Err(why) => {
                 tracing::debug!(%why, "no response from the lease clock");
-                let _ = tokio::time::timeout(RETRY, replica.wait_raft_change()).await;
+                backoff.wait(replica).await;
             }
         }
     }
@@ -152,17 +153,25 @@ async fn query_leader(
     primary: &PrimaryLessor,
     request: LeaseClockRequest,
 ) -> Result<LeaseClockReply, String> {
-    let reply = if replica.is_leader() {
-        primary.answer(request).await
-    } else {
-        let (id, node) = replica.leader().ok_or("no leader is known")?;
+    let (leader, node) = replica.leader_and_term().ok_or("no leader is known")?;
+    let query = async {
+        if leader.node_id == replica.identity().member_id() {
+            return Ok(primary.answer(request).await);
+        }
         let limit = 2 * replica.timing().election;
-        let reply = replica.request_lease_clock(id, &node, request, limit).await;
-        reply.map_err(|status| status.to_string())?
+        let reply = replica
+            .request_lease_clock(leader.node_id, &node, request, limit)
+            .await;
+        reply.map_err(|status| status.to_string())
     };
-    match reply.refused.is_empty() {
-        true => Ok(reply),
-        false => Err(reply.refused),
+    let reply = replica
+        .while_leader(leader, query)
+        .await
+        .ok_or("the leader changed")??;
+    if reply.refused.is_empty() {
+        Ok(reply)
+    } else {
+        Err(reply.refused)
     }
 }
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::clock::{Clock, Renewal, Settings};
+use super::serving_time::ServingTime;
 use crate::pb::pontoon::command::command::Op;
 use crate::pb::pontoon::command::{LeaseCheckpoint, LeaseRemaining};
 use crate::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest, LeaseTimes};
@@ -41,7 +42,7 @@ pub const LEASE_EXPIRED: i64 = -1;
 /// The lease clock while this member leads; empty otherwise.
 #[derive(Default)]
 pub struct LeaseClockHandle {
-    clock: Mutex<Option<Clock>>,
+    clock: Mutex<Option<(Clock, ServingTime)>>,
 }
 
 impl LeaseClockHandle {
@@ -49,14 +50,14 @@ impl LeaseClockHandle {
     pub fn sink(self: &Arc<Self>) -> LeaseSink {
         let shared = self.clone();
         Arc::new(move |changes| {
-            if let Some(clock) = &mut *shared.lock() {
-                let now = Instant::now();
+            if let Some((clock, time)) = &mut *shared.lock() {
+                let now = time.now();
                 changes.iter().for_each(|change| clock.apply(change, now));
             }
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Clock>> {
+    fn lock(&self) -> MutexGuard<'_, Option<(Clock, ServingTime)>> {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -103,7 +104,7 @@ impl PrimaryLessor {
     /// Runs `act` on the clock of this term, which is created if need be.
     fn with_clock<T>(&self, term: u64, act: impl FnOnce(&mut Clock, Instant) -> T) -> Result<T, Refused> {
         let mut clock = self.shared.lock();
-        if clock.as_ref().is_none_or(|clock| clock.term() != term) {
+        if clock.as_ref().is_none_or(|(clock, _)| clock.term() != term) {
             // Read under the lock, so that no change is missed. A change that is seen twice does nothing.
             let leases = self.replica.reader().leases().map_err(|error| {
                 let reason = format!("cannot read the leases: {error}");
@@ -111,10 +112,11 @@ impl PrimaryLessor {
                 Refused(reason)
             })?;
             tracing::info!(term, leases = leases.len(), "the lease clock starts");
-            *clock = Some(Clock::new(term, self.settings, leases, Instant::now()));
+            let time = ServingTime::new(self.replica.timing().link_timeout() + TICK);
+            *clock = Some((Clock::new(term, self.settings, leases, time.now()), time));
         }
-        let clock = clock.as_mut().expect("set just now");
-        Ok(act(clock, Instant::now()))
+        let (clock, time) = clock.as_mut().expect("set just now");
+        Ok(act(clock, time.now()))
     }
 
     async fn try_answer(&self, request: &LeaseClockRequest) -> Result<LeaseClockReply, Refused> {
@@ -162,13 +164,31 @@ impl PrimaryLessor {
 
     /// Checks the clock at an interval. Runs until it is aborted.
     pub async fn run(self: Arc<Self>) {
+        // A revocation may wait for the disk, and time must go on meanwhile.
+        tokio::join!(self.keep_time(), self.expire_due_leases());
+    }
+
+    async fn keep_time(&self) {
+        loop {
+            if let Some(served_at) = self.replica.last_served_at()
+                && let Some((_, time)) = &mut *self.shared.lock()
+            {
+                time.record_service(served_at);
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
+    async fn expire_due_leases(&self) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
             if !self.replica.is_leader() {
                 *self.shared.lock() = None;
-            } else if self.is_due()
+                continue;
+            }
+            if self.is_due()
                 && let Err(Refused(why)) = self.expire_leases().await
             {
                 tracing::debug!(%why, "the lease clock waits");
@@ -181,7 +201,7 @@ impl PrimaryLessor {
         let (clock, term) = (self.shared.lock(), self.replica.term());
         clock
             .as_ref()
-            .is_none_or(|clock| clock.term() != term || clock.is_due(Instant::now()))
+            .is_none_or(|(clock, time)| clock.term() != term || clock.is_due(time.now()))
     }
 
     async fn expire_leases(&self) -> Result<(), Refused> {

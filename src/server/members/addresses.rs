@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use super::{RESPONSE_TIMEOUT, rtt_probe};
+use super::RESPONSE_TIMEOUT;
 use crate::pb::pontoon::peer;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::peer_service::PeerInfo;
@@ -32,7 +32,6 @@ pub async fn track_peers(replica: &Replica, own_addresses: &AdvertisedPeers) {
     tokio::select! {
         () = track_member_records(replica) => {}
         () = rediscover_peers(replica, own_addresses) => {}
-        () = rtt_probe::run_rtt_probe(replica, &own_addresses.peer_info) => {}
     }
 }
 

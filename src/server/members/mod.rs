@@ -21,13 +21,12 @@
 //! ([`addresses`]). That is how members find each other after one or all have moved, and how one learns that it was
 //! removed while it was down.
 //!
-//! [`checks`] has the checks of a change as pure functions, [`rtt_probe`] measures round trips between members.
+//! [`checks`] has the checks of a change as pure functions.
 
 pub mod addresses;
 mod catch_up;
 mod checks;
 pub mod manager;
-mod rtt_probe;
 
 use std::time::Duration;
 
@@ -35,6 +34,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::Error;
+use crate::journal::event::TransferReason;
 use crate::pb::etcdserverpb::Member;
 use crate::pb::pontoon::command::MemberRecord;
 use crate::pb::pontoon::peer;
@@ -129,7 +129,11 @@ impl Members {
         // The leader rejects writes during a transfer, so don't begin one to a member that can't take over.
         let limit = self.replica.timing().stream_idle();
         let is_active = status.since_last_contact.get(&to).is_some_and(|ago| *ago < limit);
-        let leads = is_active && self.replica.transfer_leader(to, self.timeout).await;
+        let leads = is_active
+            && self
+                .replica
+                .transfer_leader(to, TransferReason::Requested, self.timeout)
+                .await;
         match leads && self.replica.leader().is_some_and(|(leader, _)| leader == to) {
             true => Ok(()),
             false => Err(Error::TimeoutLeaderTransfer),

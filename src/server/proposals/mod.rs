@@ -3,7 +3,8 @@
 //! **Retries.** A proposal that was certainly not made is made again until the request times out. That happens
 //! without a leader, when the leader changes before it was sent, and when a later leader's log goes on without it. So
 //! clients see an election as a slow write, not as an error. A proposal whose outcome is unknown is never repeated,
-//! as it may have been applied.
+//! as it may have been applied. A member that cannot serve at all fails requests early
+//! ([`Health::limit`](crate::raft::replica::Health::limit)).
 //!
 //! **Forwarding.** A follower batches its commands on their way to the leader ([`forwarder`]). It learns a command's
 //! outcome from its own log ([`crate::raft::proposals::forwarded`]). So a client that wrote through a follower reads
@@ -27,12 +28,9 @@ use crate::pb::pontoon::command::command::Op;
 use crate::pb::pontoon::command::reply::Response;
 use crate::pb::pontoon::command::{Command, Header};
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
-use crate::raft::replica::{ProposeError, Replica};
+use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
 use crate::state;
 use crate::state::auth::Principal;
-
-/// After a refusal, a command is proposed again when Raft's state changes, or after this long.
-const RETRY: Duration = Duration::from_millis(20);
 
 /// How deep transactions may be nested. The protobuf decoder refuses messages nested deeper than a hundred, and a
 /// command in the log that can't be decoded would stop all members for good.
@@ -151,20 +149,28 @@ impl Proposer {
             id: header.id,
             command: self.encode(op, header)?,
         };
-        let deadline = Instant::now() + self.limits.timeout;
-        loop {
-            match tokio::time::timeout_at(deadline, self.propose_once(proposal.clone())).await {
-                Ok(Ok(reply)) => return reply.0,
-                Ok(Err(ProposeError::Unknown(why))) => {
-                    tracing::debug!(%why, "a proposal's outcome is unknown");
-                    return Err(Error::TimeoutConnectionLost);
+        // Whether an attempt is in flight, so that the outcome is unknown if the request ends now.
+        let mut is_in_flight = false;
+        let attempts = async {
+            let mut backoff = LeaderBackoff::default();
+            loop {
+                is_in_flight = true;
+                match self.propose_once(proposal.clone()).await {
+                    Ok(reply) => return reply.0,
+                    Err(ProposeError::Unknown(why)) => {
+                        tracing::debug!(%why, "a proposal's outcome is unknown");
+                        return Err(Error::TimeoutConnectionLost);
+                    }
+                    Err(ProposeError::NotProposed(_)) => is_in_flight = false,
                 }
-                Ok(Err(ProposeError::NotProposed(_))) if Instant::now() + RETRY < deadline => {
-                    self.wait_leader_change().await
-                }
-                Ok(Err(ProposeError::NotProposed(_))) => return Err(Error::NoLeader),
-                Err(_) => return Err(Error::Timeout),
+                backoff.wait(&self.replica).await;
             }
+        };
+        let deadline = Instant::now() + self.limits.timeout;
+        match self.replica.health().limit(deadline, attempts).await {
+            Ok(response) => response,
+            Err(_) if is_in_flight => Err(Error::Timeout),
+            Err(_) => Err(Error::NoLeader),
         }
     }
 
@@ -188,6 +194,9 @@ impl Proposer {
     }
 
     async fn propose_once(&self, proposal: Proposal) -> ProposalOutcome {
+        if let Some(why) = self.replica.health().unavailable() {
+            return Err(ProposeError::NotProposed(why.to_string()));
+        }
         if self.replica.is_leader() {
             return self.replica.propose(proposal.command).await;
         }
@@ -206,11 +215,6 @@ impl Proposer {
         let outcome = outcome.await;
         request.resolved = outcome.is_ok();
         outcome.map_err(|_| ProposeError::Unknown("this member is stopping".to_string()))?
-    }
-
-    async fn wait_leader_change(&self) {
-        // Either way, the next attempt looks up the leader again.
-        let _ = tokio::time::timeout(RETRY, self.replica.wait_raft_change()).await;
     }
 }
 

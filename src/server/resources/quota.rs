@@ -34,6 +34,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::error::Error;
+use crate::journal::event::TransferReason;
 use crate::pb::etcdserverpb::alarm_request::AlarmAction;
 use crate::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use crate::pb::pontoon::command::command::Op;
@@ -278,9 +279,7 @@ impl QuotaGuard {
         let _one_at_a_time = self.inner.raising.lock().await;
         let replica = &self.inner.replica;
         if self.quota_fits(cost) && replica.others_have_disk_space().await {
-            if replica.is_leader() {
-                replica.transfer_to_most_caught_up().await;
-            }
+            replica.step_down(TransferReason::LowDisk).await;
             return false;
         }
         let alarm = AlarmMember {

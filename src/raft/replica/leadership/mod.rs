@@ -1,34 +1,76 @@
-//! Who leads.
+//! The current leader, elections, and leadership transfers.
 //!
-//! openraft names the leader by this member's vote, also when that leader is long gone, or from before a
+//! openraft derives the leader from this member's vote, even if that leader is long gone or from before a
 //! restart. So "is there a leader?" has three answers here:
 //!
 //! | | |
 //! |---|---|
-//! | [`Replica::leader`] | the leader by the vote: whom to send a request to |
-//! | [`Replica::knows_leader`] | this member leads, or follows a leader that contacted it within an election timeout |
-//! | [`Replica::has_quorum_contact`] | the same, but a leader must have heard from a majority too |
+//! | [`Replica::leader`] | the leader by the vote: where to send a request |
+//! | [`Replica::knows_leader`] | this member is the leader, or the leader contacted it within an election timeout |
+//! | [`Replica::has_quorum_contact`] | the same, but a leader also needs responses from a majority |
 //!
-//! [`observer`] watches the last of them: for the journal, and for streams that end when there is no leader for long.
-//! [`startup_election`] makes the first election of a cluster that starts a quick one.
+//! | file | |
+//! |---|---|
+//! | [`support`] | when this member gives up on its leader; answers vote requests |
+//! | [`election`] | the pre-vote, and the choice of the candidate |
+//! | [`placement`] | moves leadership away from a sick leader, or to a preferred member |
+//! | [`observer`] | journals changes, and ends streams when there is no leader for long |
+//! | [`retry`] | backoff for requests that need the leader |
 
+pub(super) mod election;
 pub(super) mod observer;
-pub(super) mod startup_election;
+pub(super) mod placement;
+mod retry;
+mod support;
 
-use std::sync::PoisonError;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
+use openraft::type_config::alias::InstantOf;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::placement::SickLeader;
+pub use self::retry::LeaderBackoff;
 use super::{Replica, next_change};
+use crate::journal::event::TransferReason;
 use crate::journal::{Event, Id};
-use crate::raft::log::entry::{LeaderId, leader_id};
-use crate::raft::{Node, Vote};
+use crate::pb::pontoon::peer;
+use crate::raft::log::entry::{LeaderId, from_wire_vote, leader_id};
+use crate::raft::{Node, Types};
 
 /// How long a stopping leader waits for its successor.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(2);
+
+/// What this member has observed of its leader.
+pub(super) struct Leadership {
+    started_at: Instant,
+    /// The same moment in openraft's type, which has no conversion.
+    raft_started_at: InstantOf<Types>,
+    /// The leader that last sent a request, and when.
+    last_contact: Mutex<Option<(LeaderId, Instant)>>,
+    sick_leader: watch::Sender<Option<SickLeader>>,
+    /// See [`Replica::wait_leader_lost`].
+    leader_lost: watch::Sender<bool>,
+}
+
+impl Leadership {
+    pub fn new() -> Leadership {
+        Leadership {
+            started_at: Instant::now(),
+            raft_started_at: InstantOf::<Types>::now(),
+            last_contact: Mutex::default(),
+            sick_leader: watch::Sender::new(None),
+            leader_lost: watch::Sender::new(false),
+        }
+    }
+
+    fn last_contact(&self) -> MutexGuard<'_, Option<(LeaderId, Instant)>> {
+        self.last_contact.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 impl Replica {
     /// The leader and its node.
@@ -39,36 +81,52 @@ impl Replica {
 
     /// The leader, its term and its node.
     pub fn leader_and_term(&self) -> Option<(LeaderId, Node)> {
+        let leader = self.leader_id()?;
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
-        metrics
-            .membership_config
-            .membership()
-            .get_node(&leader)
-            .map(|node| (leader_id(metrics.vote.leader_id.term, leader), node.clone()))
+        let node = metrics.membership_config.membership().get_node(&leader.node_id)?;
+        Some((leader, node.clone()))
     }
 
     /// The leader and its term.
     pub(super) fn leader_id(&self) -> Option<LeaderId> {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
-        Some(leader_id(metrics.vote.leader_id.term, leader))
+        let leader = {
+            let metrics = self.inner.raft.server_metrics();
+            let metrics = metrics.borrow_watched();
+            leader_id(metrics.vote.leader_id.term, metrics.current_leader?)
+        };
+        // The metrics are stale while a later vote waits for the disk, which may hang.
+        (!self.is_superseded(leader)).then_some(leader)
+    }
+
+    fn is_superseded(&self, leader: LeaderId) -> bool {
+        self.log()
+            .vote_write()
+            .is_some_and(|write| write.vote.leader_id > leader)
     }
 
     /// Waits until this member has voted for a later leader or candidate than `leader`.
     pub async fn wait_superseded(&self, leader: LeaderId) {
-        let later = |vote: &Vote| vote.leader_id > leader;
-        let mut metrics = self.inner.raft.server_metrics();
-        // An error means that Raft has stopped.
-        while !later(&metrics.borrow_and_update().vote) && metrics.changed().await.is_ok() {}
+        let mut votes = self.log().vote_writes();
+        // The log holds the sender, so this cannot fail.
+        let _ = votes
+            .wait_for(|write| write.is_some_and(|write| write.vote.leader_id > leader))
+            .await;
     }
 
-    /// Whether this member leads, as far as it knows.
+    /// Awaits a request to `leader`. Returns `None` as soon as that leader is superseded.
+    pub async fn while_leader<T>(&self, leader: LeaderId, request: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            response = request => Some(response),
+            () = self.wait_superseded(leader) => None,
+        }
+    }
+
+    /// Whether this member considers itself the leader.
     pub fn is_leader(&self) -> bool {
-        let metrics = self.inner.raft.server_metrics();
-        metrics.borrow_watched().current_leader == Some(self.inner.identity.member_id())
+        self.leader_id()
+            .is_some_and(|leader| leader.node_id == self.inner.identity.member_id())
     }
 
     /// The current term.
@@ -87,27 +145,58 @@ impl Replica {
         next_change(self.inner.raft.server_metrics()).await;
     }
 
-    /// A leader sent a request.
-    pub fn record_leader_contact(&self) {
-        *self
-            .inner
-            .last_leader_contact
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    /// Records a request of the leader with this vote. Requests of a deposed leader do not count.
+    pub(in crate::raft) fn record_leader_contact(&self, vote: Option<peer::Vote>) {
+        let Some(leader) = vote.map(|vote| from_wire_vote(vote).leader_id) else {
+            return;
+        };
+        let mut last_contact = self.inner.leadership.last_contact();
+        if last_contact.is_none_or(|(last, _)| last <= leader) && !self.is_superseded(leader) {
+            *last_contact = Some((leader, Instant::now()));
+        }
+    }
+
+    /// When `leader` last sent a request.
+    fn last_contact_from(&self, leader: LeaderId) -> Option<Instant> {
+        let (last, at) = (*self.inner.leadership.last_contact())?;
+        (last == leader).then_some(at)
     }
 
     /// How long ago a leader last sent a request.
     fn since_leader_contact(&self) -> Option<Duration> {
-        let last_leader_contact = self
-            .inner
-            .last_leader_contact
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        last_leader_contact.map(|at| at.elapsed())
+        self.inner.leadership.last_contact().map(|(_, at)| at.elapsed())
     }
 
-    /// Whether this member leads, be it cut off, or a leader contacted it within an election timeout and it has
-    /// voted for no candidate since. Cheap, as other members ask at every read.
+    /// When this leader sent the last request that a majority has acknowledged.
+    pub(super) fn last_quorum_ack(&self) -> Option<Instant> {
+        let metrics = self.inner.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let me = self.inner.identity.member_id();
+        if metrics.current_leader != Some(me) {
+            return None;
+        }
+        let voters = metrics.membership_config.membership().get_joint_config();
+        if voters.iter().flatten().all(|id| *id == me) {
+            return Some(Instant::now());
+        }
+        let leadership = &self.inner.leadership;
+        let acked = metrics.last_quorum_acked?.into_inner();
+        Some(leadership.started_at + acked.saturating_duration_since(leadership.raft_started_at))
+    }
+
+    fn sick_leader(&self) -> Option<SickLeader> {
+        *self.inner.leadership.sick_leader.borrow()
+    }
+
+    /// The last moment at which this leader could certainly serve the clients of all healthy members.
+    pub fn last_served_at(&self) -> Option<Instant> {
+        let leader = self.leader_id()?;
+        let is_sick = self.sick_leader().is_some_and(|sick| sick.leader == leader);
+        self.last_quorum_ack().filter(|_| !is_sick)
+    }
+
+    /// Whether this member is the leader, even a partitioned one, or a leader contacted it within an election
+    /// timeout and it has voted for no candidate since. Cheap, as other members request it at every read.
     pub fn knows_leader(&self) -> bool {
         let is_recent = |ago| ago < self.inner.timing.election;
         self.leader_id().is_some_and(|leader| {
@@ -116,8 +205,8 @@ impl Replica {
         })
     }
 
-    /// Whether this member heard from its leader within an election timeout, or leads and heard from a
-    /// majority.
+    /// Whether this member had contact with its leader within an election timeout, or with a majority if it is the
+    /// leader.
     pub fn has_quorum_contact(&self) -> bool {
         self.since_last_contact()
             .is_some_and(|silence| silence < self.inner.timing.election)
@@ -126,7 +215,7 @@ impl Replica {
     /// Returns when this member has had no leader for so long that streams are ended. Later than
     /// [`Replica::has_quorum_contact`] says so: an ordinary election must not end all watches of a cluster.
     pub fn wait_leader_lost(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut lost = self.inner.leader_lost.subscribe();
+        let mut lost = self.inner.leadership.leader_lost.subscribe();
         async move {
             // An error means that the member is stopping, which ends streams by itself.
             if lost.wait_for(|lost| *lost).await.is_err() {
@@ -135,41 +224,50 @@ impl Replica {
         }
     }
 
-    /// How long ago this member heard from its leader, or from a majority if it leads. None: never.
+    /// The time since the last contact with the leader, or with a majority if this member is the leader.
     pub fn since_last_contact(&self) -> Option<Duration> {
-        let metrics = self.inner.raft.metrics().borrow_watched().clone();
-        let me = self.inner.identity.member_id();
-        match metrics.current_leader == Some(me) {
-            true if metrics.membership_config.membership().voter_ids().eq([me]) => Some(Duration::ZERO),
-            true => metrics.last_quorum_acked.map(|at| at.elapsed()),
-            false => self.since_leader_contact(),
+        if self.is_leader() {
+            self.last_quorum_ack().map(|at| at.elapsed())
+        } else {
+            self.since_leader_contact()
         }
     }
 
-    /// If this member leads, transfers leadership to the voter whose log is most caught up.
-    pub async fn transfer_to_most_caught_up(&self) {
+    /// If this member is the leader, transfers leadership to the best-placed other voter.
+    pub async fn step_down(&self, why: TransferReason) {
         if !self.is_leader() {
             return;
         }
         let me = self.inner.identity.member_id();
         let membership = self.membership_status();
+        let cluster = self.cluster_health();
         let others = membership
             .matched
             .iter()
             .filter(|(id, _)| **id != me && membership.voters.contains(id));
-        let Some((successor, _)) = others.max_by_key(|(_, matched)| **matched) else {
+        let is_reachable = |id| cluster.link(me, id).is_some_and(|link| link.outbound);
+        let best = others.max_by_key(|(id, matched)| {
+            (
+                self.health().crashed_at(**id).is_none() && is_reachable(**id),
+                cluster.rank(**id),
+                **matched,
+            )
+        });
+        let Some((successor, _)) = best else {
             return;
         };
-        if !self.transfer_leader(*successor, TRANSFER_LIMIT).await {
+        if !self.transfer_leader(*successor, why, TRANSFER_LIMIT).await {
             tracing::warn!("no member took over leadership in time");
         }
     }
 
-    /// Asks a member to become the leader. Returns whether it, or a third member, does so within `limit`.
-    pub async fn transfer_leader(&self, to: u64, limit: Duration) -> bool {
+    /// Transfers leadership to a voter. Returns whether it, or a third member, became the leader within `limit`.
+    pub async fn transfer_leader(&self, to: u64, why: TransferReason, limit: Duration) -> bool {
         let raft = &self.inner.raft;
         let me = self.inner.identity.member_id();
-        self.metrics().journal.record(Event::HandingOver { to: Id(to) });
+        self.metrics()
+            .journal
+            .record(Event::HandingOver { to: Id(to), why });
         if raft.trigger().transfer_leader(to).await.is_err() {
             return false;
         }

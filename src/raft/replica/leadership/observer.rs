@@ -1,10 +1,9 @@
-//! Observes who leads: journals changes of role, term, leader and members, and tells when the leader is lost for good
+//! Journals changes of role, term, leader and members, and reports when there has been no leader for long
 //! ([`Replica::wait_leader_lost`]).
 //!
 //! openraft names a leader that is long gone, or from before a restart. The journal has a leader only while
-//! this member hears from it, or leads and hears from a majority ([`Replica::has_quorum_contact`]). It is
-//! lost when that has not been the case for an election timeout, or when this member voted in a later term.
-//! So `leader-lost`, with the silence before it, marks the moment at which clients begin to wait.
+//! this member has contact with it ([`Replica::has_quorum_contact`]) and [supports](super::support) it. So
+//! `leader-lost`, with the silence before it, marks the moment at which clients begin to wait.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +15,8 @@ use tokio::time::Instant;
 
 use crate::journal::event::{LeaderLossReason, Role};
 use crate::journal::{Event, Id};
-use crate::raft::replica::Replica;
+use crate::raft::log::entry::{LeaderId, leader_id};
+use crate::raft::replica::{Replica, next_change};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Election timeouts until a leader is lost for good, in addition to the one after which contact counts as lost.
@@ -57,25 +57,40 @@ pub fn role(state: ServerState) -> Role {
     }
 }
 
-/// Runs until Raft stops.
+/// Runs until it is dropped.
 pub async fn run(replica: Replica) {
     let mut reported = LastReported::default();
-    let mut changes = replica.raft().server_metrics();
-    let mut last_contact = Instant::now();
+    let mut votes = replica.log().vote_writes();
+    let mut links = replica.health().links_changed();
+    let mut without_leader = Duration::ZERO;
+    let mut observed_at = Instant::now();
     loop {
         let current = observe(&replica);
+        // Time in which the process was paused does not count: the cluster may have had a leader all along.
+        let elapsed = std::mem::replace(&mut observed_at, Instant::now()).elapsed();
+        without_leader += elapsed.min(2 * POLL_INTERVAL);
         if current.has_contact {
-            last_contact = Instant::now();
+            without_leader = Duration::ZERO;
         }
         reported.journal_changes(&replica, current);
-        let is_lost = last_contact.elapsed() >= EXTRA_TIMEOUTS * replica.timing().election;
-        let lost = &replica.inner.leader_lost;
+        let is_lost = without_leader >= EXTRA_TIMEOUTS * replica.timing().election;
+        let lost = &replica.inner.leadership.leader_lost;
         lost.send_if_modified(|lost| std::mem::replace(lost, is_lost) != is_lost);
+        let mut wake_at = Instant::now() + POLL_INTERVAL;
+        if reported.leader.is_some() {
+            wake_at = wake_at.min(
+                replica
+                    .support()
+                    .until
+                    .max(observed_at + Duration::from_millis(1)),
+            );
+        }
         tokio::select! {
-            changed = changes.changed() => if changed.is_err() {
-                return;
-            },
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            biased;
+            () = next_change(replica.raft().server_metrics()) => {}
+            _ = votes.changed() => {}
+            _ = links.changed() => {}
+            () = tokio::time::sleep_until(wake_at) => {}
         }
     }
 }
@@ -94,10 +109,10 @@ fn observe(replica: &Replica) -> Observation {
     Observation {
         role: role(metrics.state),
         term,
-        leader: metrics
-            .current_leader
-            .filter(|_| has_contact)
-            .map(|leader| (leader, term)),
+        leader: replica
+            .leader_id()
+            .filter(|_| has_contact && !replica.support().has_ended())
+            .map(|leader| (leader.node_id, leader.term)),
         members: (voters, learners),
         names: membership
             .nodes()
@@ -111,7 +126,6 @@ fn observe(replica: &Replica) -> Observation {
 impl LastReported {
     fn journal_changes(&mut self, replica: &Replica, current: Observation) {
         let journal = &replica.metrics().journal;
-        let me = replica.identity().member_id();
         if self.members != current.members {
             journal.set_member_names(current.names.clone());
             let ids = |ids: &BTreeSet<u64>| ids.iter().copied().map(Id).collect();
@@ -127,7 +141,7 @@ impl LastReported {
             journal.record(Event::LeaderLost {
                 leader: Id(leader),
                 term,
-                why: loss_reason(leader == me, (term, self.role), &current),
+                why: loss_reason(replica, leader_id(term, leader), &current),
                 silent_ms: current.since_last_contact.unwrap_or_default().as_millis() as u64,
             });
             self.lost = self.leader;
@@ -163,11 +177,18 @@ impl LastReported {
     }
 }
 
-fn loss_reason(was_me: bool, (term, role): (u64, Option<Role>), current: &Observation) -> LeaderLossReason {
-    match (was_me, current.term > term) {
-        (true, false) if role == Some(current.role) => LeaderLossReason::NoMajority,
-        (true, _) => LeaderLossReason::SteppedDown,
-        (false, true) => LeaderLossReason::Superseded,
-        (false, false) => LeaderLossReason::Silent,
+fn loss_reason(replica: &Replica, leader: LeaderId, current: &Observation) -> LeaderLossReason {
+    if leader.node_id == replica.identity().member_id() {
+        return if replica.is_leader() && !current.has_contact {
+            LeaderLossReason::NoMajority
+        } else {
+            LeaderLossReason::SteppedDown
+        };
+    }
+    let now = Instant::now();
+    match replica.support_for_leader(leader, now) {
+        (_, LeaderLossReason::Silent) if current.has_contact => LeaderLossReason::Superseded,
+        (until, reason) if until <= now => reason,
+        _ => LeaderLossReason::Superseded,
     }
 }

@@ -1,0 +1,410 @@
+//! The health of the whole cluster, as pure functions of the members' reports: which member has which problem,
+//! and whether another voter is better placed than the leader.
+//!
+//! Slowness is relative. A member is slow only if a majority is several times faster, so nothing happens when all
+//! members are equally slow.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::journal::Id;
+use crate::journal::event::{Problem, ProblemKind, TransferReason};
+use crate::pb::pontoon::peer::{HealthReport, LinkReport};
+use crate::raft::Timing;
+use crate::raft::read_index::is_quorum;
+
+/// A slow member lags at least this many times as much as a majority does.
+const SLOW_FACTOR: u64 = 4;
+/// A link with this much packet loss is lossy.
+const LOSSY_PERCENT: u32 = 9;
+/// A link with at most this much is clean. The gap between the two is hysteresis.
+const CLEAN_PERCENT: u32 = 3;
+
+/// The current reports of this member and of all members that it has contact with.
+#[derive(Debug, Clone)]
+pub struct ClusterHealth {
+    pub timing: Timing,
+    /// One set, or two during a membership change.
+    pub voters: Vec<BTreeSet<u64>>,
+    pub reports: BTreeMap<u64, HealthReport>,
+}
+
+/// A voter that is better placed than the leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Successor {
+    pub id: u64,
+    pub reason: TransferReason,
+}
+
+fn is_up(link: &LinkReport) -> bool {
+    link.outbound && link.inbound
+}
+
+fn lag_ms(report: &HealthReport) -> u64 {
+    report.log_lag_ms.max(report.apply_lag_ms)
+}
+
+impl ClusterHealth {
+    /// The best successor for `leader`, if any voter is clearly better placed. A voter for which `is_resting`
+    /// returns true is considered only for an urgent reason.
+    pub fn better_placed(&self, leader: u64, is_resting: impl Fn(u64) -> bool) -> Option<Successor> {
+        let voters = self
+            .reports
+            .keys()
+            .copied()
+            .filter(|id| *id != leader && self.can_lead(*id));
+        let successors = voters.filter_map(|id| {
+            let reason = self.advantage(id, leader)?;
+            (reason.is_urgent() || !is_resting(id)).then_some(Successor { id, reason })
+        });
+        successors.max_by_key(|successor| {
+            (
+                successor.reason.is_urgent(),
+                self.rank(successor.id),
+                successor.id,
+            )
+        })
+    }
+
+    /// Orders members by how well they would lead, best last.
+    pub fn rank(&self, id: u64) -> impl Ord + use<> {
+        let report = self.reports.get(&id);
+        (
+            self.can_lead(id),
+            self.reach(id, is_up).len(),
+            !self.is_slow(id),
+            self.has_quorum(id, |link| self.loss_percent(id, link) < LOSSY_PERCENT),
+            report.map_or(0, |report| report.priority),
+        )
+    }
+
+    /// Whether `id` and the voters that it is connected to form a quorum.
+    pub fn is_connected(&self, id: u64) -> bool {
+        self.has_quorum(id, |_| true)
+    }
+
+    /// Whether this lag is far above that of a majority.
+    pub fn is_outlier(&self, lag: u64) -> bool {
+        let voters = self
+            .reports
+            .iter()
+            .filter(|(_, report)| SLOW_FACTOR * lag_ms(report) <= lag);
+        is_quorum(&self.voters, &voters.map(|(id, _)| *id).collect())
+    }
+
+    fn can_lead(&self, id: u64) -> bool {
+        let keeps_up = |report: &HealthReport| {
+            !report.disk_is_low && Duration::from_millis(lag_ms(report)) < self.stall_limit()
+        };
+        self.voters.iter().all(|set| set.contains(&id))
+            && self.reports.get(&id).is_some_and(keeps_up)
+            && self.is_connected(id)
+    }
+
+    /// Why `id` is better placed than `leader`. The criteria are in order of importance, and the first one that
+    /// differs decides. So no two members are each better than the other.
+    fn advantage(&self, id: u64, leader: u64) -> Option<TransferReason> {
+        let theirs = self.reports.get(&leader)?;
+        let ours = self.reports.get(&id)?;
+        if !self.is_connected(leader) {
+            return Some(TransferReason::Connectivity);
+        }
+        // The leader must be able to send its log, and the transfer request.
+        if !self.link(leader, id).is_some_and(|link| link.outbound) {
+            return None;
+        }
+        if self.lags(leader, self.stall_limit()) {
+            return Some(TransferReason::Stalled);
+        }
+        // After a partition heals, the links return one by one. So a link is an advantage only once it is stable.
+        let leader_reach = self.reach(leader, is_up).len();
+        if self.reach(id, |link| is_up(link) && link.is_stable).len() > leader_reach {
+            return Some(TransferReason::Connectivity);
+        }
+        if self.reach(id, is_up).len() < leader_reach {
+            return None;
+        }
+        match self.is_slow(leader).cmp(&self.is_slow(id)) {
+            Ordering::Greater => return Some(TransferReason::Slow),
+            Ordering::Less => return None,
+            Ordering::Equal => {}
+        }
+        if !self.has_quorum(id, |link| self.loss_percent(id, link) <= CLEAN_PERCENT) {
+            return None;
+        }
+        if !self.has_quorum(leader, |link| self.loss_percent(leader, link) < LOSSY_PERCENT) {
+            return Some(TransferReason::PacketLoss);
+        }
+        (ours.priority > theirs.priority).then_some(TransferReason::Priority)
+    }
+
+    /// The problems of all members.
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        for (id, report) in &self.reports {
+            let problem = |problem, peers, lag_ms| Problem {
+                member: Id(*id),
+                problem,
+                peers,
+                lag_ms,
+            };
+            let impaired = self.impaired_links(*id);
+            let mut by_kind: BTreeMap<ProblemKind, Vec<Id>> = BTreeMap::new();
+            // A bad link has two ends. The end with more bad links is the likely cause.
+            for (peer, kind) in &impaired {
+                if self.impaired_links(*peer).len() <= impaired.len() {
+                    by_kind.entry(*kind).or_default().push(Id(*peer));
+                }
+            }
+            problems.extend(
+                by_kind
+                    .into_iter()
+                    .map(|(kind, peers)| problem(kind, peers, None)),
+            );
+            if !self.is_slow(*id) {
+                continue;
+            }
+            // Apply waits for the log and for the network, so it is named only without another cause.
+            if Duration::from_millis(report.log_lag_ms) >= self.slow_limit() {
+                problems.push(problem(ProblemKind::SlowLog, Vec::new(), Some(report.log_lag_ms)));
+            } else if impaired.is_empty() {
+                problems.push(problem(
+                    ProblemKind::SlowApply,
+                    Vec::new(),
+                    Some(report.apply_lag_ms),
+                ));
+            }
+        }
+        problems
+    }
+
+    /// The bad links of `id` to members that are running.
+    fn impaired_links(&self, id: u64) -> Vec<(u64, ProblemKind)> {
+        let is_running = |peer: u64| {
+            let mut links = self.reports.values().flat_map(|report| &report.links);
+            self.reports.contains_key(&peer) || links.any(|link| link.peer == peer && is_up(link))
+        };
+        let impairment = |link: &LinkReport| {
+            let kind = match (link.outbound, link.inbound) {
+                (true, true) if self.loss_percent(id, link) >= LOSSY_PERCENT => ProblemKind::PacketLoss,
+                (true, false) => ProblemKind::InboundBlocked,
+                (false, true) => ProblemKind::OutboundBlocked,
+                (false, false) if is_running(link.peer) => ProblemKind::Partitioned,
+                _ => return None,
+            };
+            Some((link.peer, kind))
+        };
+        self.links(id).iter().filter_map(impairment).collect()
+    }
+
+    fn slow_limit(&self) -> Duration {
+        self.timing.election / 4
+    }
+
+    fn stall_limit(&self) -> Duration {
+        self.timing.election * 3 / 2
+    }
+
+    fn is_slow(&self, id: u64) -> bool {
+        self.lags(id, self.slow_limit())
+    }
+
+    fn lags(&self, id: u64, limit: Duration) -> bool {
+        let lag = self.reports.get(&id).map_or(0, lag_ms);
+        Duration::from_millis(lag) >= limit && self.is_outlier(lag)
+    }
+
+    fn links(&self, id: u64) -> &[LinkReport] {
+        self.reports.get(&id).map_or(&[], |report| &report.links)
+    }
+
+    pub fn link(&self, from: u64, to: u64) -> Option<&LinkReport> {
+        self.links(from).iter().find(|link| link.peer == to)
+    }
+
+    /// The higher of the estimates at the two ends.
+    fn loss_percent(&self, id: u64, link: &LinkReport) -> u32 {
+        let reverse = self.link(link.peer, id).map_or(0, |reverse| reverse.loss_percent);
+        link.loss_percent.max(reverse)
+    }
+
+    /// The voters among `id` and the peers of those of its links that match.
+    fn reach(&self, id: u64, matches: impl Fn(&LinkReport) -> bool) -> BTreeSet<u64> {
+        let peers = self.links(id).iter().filter(|link| matches(link));
+        let is_voter = |id: &u64| self.voters.iter().any(|set| set.contains(id));
+        peers.map(|link| link.peer).chain([id]).filter(is_voter).collect()
+    }
+
+    fn has_quorum(&self, id: u64, matches: impl Fn(&LinkReport) -> bool) -> bool {
+        is_quorum(&self.voters, &self.reach(id, |link| is_up(link) && matches(link)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    /// Members 1 to `count`, all healthy.
+    fn healthy(count: u64) -> ClusterHealth {
+        let link = |peer| LinkReport {
+            peer,
+            outbound: true,
+            inbound: true,
+            is_stable: true,
+            loss_percent: 0,
+        };
+        let report = |id| HealthReport {
+            links: (1..=count).filter(|peer| *peer != id).map(link).collect(),
+            ..HealthReport::default()
+        };
+        ClusterHealth {
+            timing: Timing {
+                heartbeat: Duration::from_millis(100),
+                election: Duration::from_secs(1),
+            },
+            voters: vec![(1..=count).collect()],
+            reports: (1..=count).map(|id| (id, report(id))).collect(),
+        }
+    }
+
+    impl ClusterHealth {
+        fn report(&mut self, id: u64) -> &mut HealthReport {
+            self.reports.get_mut(&id).expect("a member")
+        }
+
+        fn link_mut(&mut self, from: u64, to: u64) -> &mut LinkReport {
+            let mut links = self.report(from).links.iter_mut();
+            links.find(|link| link.peer == to).expect("a link")
+        }
+
+        fn block(&mut self, from: u64, to: u64) {
+            self.link_mut(from, to).outbound = false;
+            self.link_mut(to, from).inbound = false;
+        }
+
+        /// The successor of member 1.
+        fn verdict(&self) -> Option<(u64, TransferReason)> {
+            let successor = self.better_placed(1, |_| false);
+            successor.map(|successor| (successor.id, successor.reason))
+        }
+
+        fn diagnosis(&self) -> Vec<(u64, ProblemKind)> {
+            let problems = self.problems().into_iter();
+            problems.map(|found| (found.member.0, found.problem)).collect()
+        }
+    }
+
+    #[test]
+    fn healthy_cluster_keeps_its_leader() {
+        assert_eq!(healthy(3).verdict(), None);
+        assert_eq!(healthy(3).diagnosis(), []);
+    }
+
+    #[test]
+    fn firewall_is_attributed_to_its_member_with_the_direction() {
+        let mut inbound = healthy(3);
+        let mut outbound = healthy(3);
+        for peer in [2, 3] {
+            inbound.block(peer, 1);
+            outbound.block(1, peer);
+        }
+        assert_eq!(inbound.diagnosis(), [(1, ProblemKind::InboundBlocked)]);
+        assert_eq!(outbound.diagnosis(), [(1, ProblemKind::OutboundBlocked)]);
+        assert_eq!(inbound.verdict(), Some((3, TransferReason::Connectivity)));
+        assert_eq!(outbound.verdict(), Some((3, TransferReason::Connectivity)));
+    }
+
+    #[test]
+    fn partial_partition_moves_leadership_to_the_member_that_reaches_all() {
+        let mut cluster = healthy(3);
+        cluster.block(1, 3);
+        cluster.block(3, 1);
+        assert_eq!(cluster.verdict(), Some((2, TransferReason::Connectivity)));
+        let partitioned = ProblemKind::Partitioned;
+        assert_eq!(cluster.diagnosis(), [(1, partitioned), (3, partitioned)]);
+        cluster.link_mut(2, 3).is_stable = false;
+        assert_eq!(cluster.verdict(), None, "member 3 may be reconnecting");
+    }
+
+    #[test]
+    fn dead_member_is_not_a_problem_of_the_others() {
+        let mut cluster = healthy(3);
+        for peer in [1, 2] {
+            cluster.block(peer, 3);
+            cluster.block(3, peer);
+        }
+        cluster.reports.remove(&3);
+        assert_eq!(cluster.verdict(), None);
+        assert_eq!(cluster.diagnosis(), []);
+    }
+
+    #[test]
+    fn slowness_is_relative_to_the_majority() {
+        let mut cluster = healthy(3);
+        cluster.report(1).log_lag_ms = 800;
+        assert_eq!(cluster.verdict(), Some((3, TransferReason::Slow)));
+        assert_eq!(cluster.diagnosis(), [(1, ProblemKind::SlowLog)]);
+        cluster.report(2).log_lag_ms = 400;
+        cluster.report(3).log_lag_ms = 400;
+        assert_eq!(cluster.verdict(), None);
+        assert_eq!(cluster.diagnosis(), []);
+        cluster.report(1).apply_lag_ms = 2000;
+        assert_eq!(cluster.verdict(), Some((3, TransferReason::Stalled)));
+    }
+
+    #[test]
+    fn packet_loss_moves_leadership_only_to_a_clean_member() {
+        let mut cluster = healthy(3);
+        cluster.link_mut(2, 1).loss_percent = 20;
+        assert_eq!(cluster.verdict(), None, "members 1 and 3 commit without loss");
+        cluster.link_mut(1, 3).loss_percent = 20;
+        assert_eq!(cluster.verdict(), Some((3, TransferReason::PacketLoss)));
+        assert_eq!(cluster.diagnosis(), [(1, ProblemKind::PacketLoss)]);
+        cluster.link_mut(2, 3).loss_percent = 6;
+        assert_eq!(cluster.verdict(), None);
+    }
+
+    #[test]
+    fn priority_breaks_ties_among_healthy_members_only() {
+        let mut cluster = healthy(3);
+        cluster.report(2).priority = 1;
+        assert_eq!(cluster.verdict(), Some((2, TransferReason::Priority)));
+        assert_eq!(cluster.better_placed(1, |id| id == 2), None, "it is resting");
+        cluster.report(2).disk_is_low = true;
+        assert_eq!(cluster.verdict(), None);
+        cluster.report(2).disk_is_low = false;
+        cluster.report(2).log_lag_ms = 300;
+        assert_eq!(cluster.verdict(), None);
+    }
+
+    #[test]
+    fn transfers_reach_a_stable_leader_under_any_fixed_faults() {
+        for seed in 0..2000 {
+            let rng = &mut StdRng::seed_from_u64(seed);
+            let count = if rng.random() { 3 } else { 5 };
+            let mut cluster = healthy(count);
+            for _ in 0..rng.random_range(1..8) {
+                let one = rng.random_range(1..=count);
+                let other = 1 + (one - 1 + rng.random_range(1..count)) % count;
+                match rng.random_range(0..4) {
+                    0 => cluster.block(one, other),
+                    1 => cluster.link_mut(one, other).loss_percent = rng.random_range(0..20),
+                    2 => cluster.report(one).log_lag_ms = rng.random_range(0..3000),
+                    _ => cluster.report(one).priority = rng.random_range(-2..=2),
+                }
+            }
+            let mut leaders = vec![1];
+            while let Some(next) = cluster.better_placed(leaders[leaders.len() - 1], |_| false) {
+                assert!(
+                    !leaders.contains(&next.id),
+                    "seed {seed}: {leaders:?}, then {next:?}"
+                );
+                leaders.push(next.id);
+            }
+        }
+    }
+}

@@ -1,0 +1,162 @@
+//! Moves leadership to the best-placed voter.
+//!
+//! Every member evaluates the same [reports](crate::raft::replica::health). If another voter stays clearly better
+//! placed for long enough, the leader transfers leadership to it. If the reason is urgent and the leader is still
+//! in office one election timeout later, its followers stop supporting it and hold an election.
+//!
+//! | reason | must last, in election timeouts | urgent |
+//! |---|---|---|
+//! | the leader's log or apply loop is stalled | 0.5 | yes |
+//! | the voter is connected to more voters | 1 | yes |
+//! | the leader is slow, or loses packets | 2 | no |
+//! | the voter has a higher `--leader-priority` | 10 | no |
+//!
+//! Leadership itself can make a member look slow, and a preferred member may crash whenever it leads. So a member
+//! that has lost leadership *rests*: it gets leadership back only for an urgent reason. The rest gets longer
+//! each time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::journal::event::TransferReason;
+use crate::raft::log::entry::LeaderId;
+use crate::raft::replica::Replica;
+use crate::raft::replica::health::ClusterHealth;
+
+/// The length of successive rests, in election timeouts.
+const RESTS: [u32; 5] = [10, 60, 120, 300, 900];
+/// After this many election timeouts without a loss of leadership, the next rest is the shortest again.
+const FORGET_AFTER: u32 = 1800;
+
+/// A leader that urgently needs to be replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SickLeader {
+    pub leader: LeaderId,
+    /// When its followers stop waiting for a transfer.
+    pub deposed_at: Instant,
+}
+
+/// The state between two evaluations.
+pub struct Placement {
+    replica: Replica,
+    leader: Option<LeaderId>,
+    /// Why another voter is better placed than that leader, and since when.
+    reason: Option<(TransferReason, Instant)>,
+    rests: Rests,
+    transfer: tokio::task::JoinSet<bool>,
+}
+
+impl Placement {
+    pub fn new(replica: Replica) -> Placement {
+        Placement {
+            rests: Rests::new(replica.timing().election),
+            replica,
+            leader: None,
+            reason: None,
+            transfer: tokio::task::JoinSet::new(),
+        }
+    }
+
+    pub fn restart_observation(&mut self) {
+        self.reason = None;
+    }
+
+    pub fn update(&mut self, now: Instant, cluster: &ClusterHealth) {
+        let Some(leader) = self.replica.leader_id() else {
+            return;
+        };
+        if let Some(previous) = self.leader.replace(leader).filter(|previous| *previous != leader) {
+            self.reason = None;
+            if previous.node_id != leader.node_id {
+                self.rests.begin(now, previous.node_id);
+            }
+        }
+        let successor = cluster.better_placed(leader.node_id, |id| self.rests.is_resting(now, id));
+        self.reason = successor.map(|successor| {
+            let lasting = self.reason.filter(|(reason, _)| *reason == successor.reason);
+            lasting.unwrap_or((successor.reason, now))
+        });
+        let election = cluster.timing.election;
+        let due = self
+            .reason
+            .map(|(reason, since)| (reason, since + hold(reason, election)));
+        let sick = due
+            .filter(|(reason, _)| reason.is_urgent())
+            .map(|(_, due)| SickLeader {
+                leader,
+                deposed_at: due + election,
+            });
+        let published = &self.replica.inner.leadership.sick_leader;
+        published.send_if_modified(|known| std::mem::replace(known, sick) != sick);
+
+        while self.transfer.try_join_next().is_some() {}
+        if let Some((successor, (reason, due))) = successor.zip(due)
+            && now >= due
+            && self.replica.is_leader()
+            && self.transfer.is_empty()
+        {
+            let replica = self.replica.clone();
+            let transfer = async move { replica.transfer_leader(successor.id, reason, 5 * election).await };
+            self.transfer.spawn(transfer);
+        }
+    }
+}
+
+/// How long a reason must last before the leader acts on it.
+fn hold(reason: TransferReason, election: Duration) -> Duration {
+    match reason {
+        TransferReason::Stalled => election / 2,
+        TransferReason::Slow | TransferReason::PacketLoss => 2 * election,
+        TransferReason::Priority => 10 * election,
+        _ => election,
+    }
+}
+
+/// The members that have lost leadership recently.
+struct Rests {
+    election: Duration,
+    /// When each rest began, and its index in [`RESTS`].
+    members: BTreeMap<u64, (Instant, usize)>,
+}
+
+impl Rests {
+    fn new(election: Duration) -> Rests {
+        Rests {
+            election,
+            members: BTreeMap::new(),
+        }
+    }
+
+    fn begin(&mut self, now: Instant, id: u64) {
+        self.members
+            .retain(|_, (began, _)| now - *began < FORGET_AFTER * self.election);
+        let step = self.members.get(&id).map_or(0, |(_, step)| step + 1);
+        self.members.insert(id, (now, step.min(RESTS.len() - 1)));
+    }
+
+    fn is_resting(&self, now: Instant, id: u64) -> bool {
+        let rest = self.members.get(&id);
+        rest.is_some_and(|(began, step)| now - *began < RESTS[*step] * self.election)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rests_grow_with_each_loss_and_are_forgotten() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut rests = Rests::new(Duration::from_secs(1));
+        rests.begin(at(0), 1);
+        assert!(rests.is_resting(at(9), 1) && !rests.is_resting(at(10), 1));
+        assert!(!rests.is_resting(at(0), 2));
+        rests.begin(at(20), 1);
+        assert!(rests.is_resting(at(79), 1) && !rests.is_resting(at(80), 1));
+        rests.begin(at(2000), 1);
+        assert!(!rests.is_resting(at(2010), 1));
+    }
+}
