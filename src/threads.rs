@@ -137,7 +137,7 @@ pub mod simulated {
     use std::task::{Context, Poll, Waker};
     use std::time::Duration;
 
-    use tokio::time::Sleep;
+    use tokio::time::{Instant, Sleep, sleep};
 
     thread_local! {
         static IS_ON: Cell<bool> = const { Cell::new(false) };
@@ -166,13 +166,23 @@ pub mod simulated {
         poll_fn(|cx| wait_for_disk(&mut due, cx)).await;
     }
 
-    fn wait_for_disk(due: &mut Option<Pin<Box<Sleep>>>, cx: &mut Context<'_>) -> Poll<()> {
+    /// When a wait for the disk began, and its timer.
+    type DiskWait = Option<(Instant, Pin<Box<Sleep>>)>;
+
+    fn wait_for_disk(wait: &mut DiskWait, cx: &mut Context<'_>) -> Poll<()> {
         let delay = DISK_DELAY.get();
         if !delay.is_zero() {
-            let sleep = due.get_or_insert_with(|| Box::pin(tokio::time::sleep(delay)));
-            std::task::ready!(sleep.as_mut().poll(cx));
-            *due = None;
+            let (began, timer) =
+                wait.get_or_insert_with(|| (Instant::now(), Box::pin(sleep(Duration::ZERO))));
+            while began.elapsed() < delay {
+                // A hung disk may heal, so the delay is read again from time to time.
+                timer
+                    .as_mut()
+                    .reset((*began + delay).min(Instant::now() + Duration::from_millis(500)));
+                std::task::ready!(timer.as_mut().poll(cx));
+            }
         }
+        *wait = None;
         Poll::Ready(())
     }
 

@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    fn kill(&mut self, number: usize) {
+    pub(super) fn kill(&mut self, number: usize) {
         self.members[number].kill();
         self.forget(number);
     }
@@ -208,6 +208,7 @@ impl World {
     }
 
     pub(super) fn end_all_faults(&mut self) {
+        self.lossy = None;
         self.network.restore();
         for number in 0..self.members.len() {
             self.drift[number] = 0;

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`plan`] | what happens in a run, from its seed |
 //! | [`world`], `faults` | the run: everybody's turn, and what is broken meanwhile |
+//! | [`sickness`] | a lasting fault, during which the healthy members must serve |
 //! | [`member`], [`network`] | a member on a disk and a clock of its own; the links between all |
 //! | `files` | damage to value files and snapshots, and checks of what is on a disk |
 //! | [`trees`] | the stand-in for sled's tree |
@@ -26,6 +27,7 @@ mod network;
 mod operator;
 mod plan;
 mod runner;
+mod sickness;
 mod story;
 #[allow(dead_code, reason = "the tests of real processes use more of it")]
 mod support;

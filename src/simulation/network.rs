@@ -71,7 +71,13 @@ impl Network {
         self.set(&self.inbound, (From::Member(to), from), is_up);
     }
 
-    /// The same between all clients and a member.
+    /// Holds back the bytes in both directions of the connections that `from` makes to `to`, as a firewall does.
+    pub fn block_connections(&self, from: usize, to: usize) {
+        self.set(&self.outbound, (From::Member(from), to), false);
+        self.set(&self.inbound, (From::Member(from), to), false);
+    }
+
+    /// Lets bytes between all clients and a member pass, or holds them back.
     pub fn set_clients(&self, member: usize, is_up: bool) {
         self.set(&self.outbound, (From::Clients, member), is_up);
         self.set(&self.inbound, (From::Clients, member), is_up);

@@ -7,6 +7,8 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::sickness::Sickness;
+
 /// What is taken out of a run, to see whether it fails without.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Omissions {
@@ -235,6 +237,8 @@ pub struct Plan {
     /// When the last fault has ended.
     pub length: Duration,
     pub faults: Vec<Planned>,
+    /// A lasting fault, after the cluster has recovered from the others.
+    pub sickness: Option<Sickness>,
 }
 
 impl Plan {
@@ -290,6 +294,7 @@ impl Plan {
             outdated: (0..members).filter(|_| rng.random_ratio(1, 4)).collect(),
             length,
             faults,
+            sickness: Sickness::of_seed(seed),
         };
         if plan
             .faults

@@ -87,7 +87,9 @@ impl Story {
         for operation in operations {
             self.digest.write(format!("{operation:?}").as_bytes());
         }
-        let faults: Vec<String> = plan.faults.iter().map(|planned| planned.fault.kind()).collect();
+        let sickness = plan.sickness.map(|sickness| format!("Lasting{sickness:?}"));
+        let faults = plan.faults.iter().map(|planned| planned.fault.kind());
+        let faults: Vec<String> = faults.chain(sickness).collect();
         self.print(&format!(
             "{entries} entries, {revisions} revisions, {leases} leases; {permitted} uses permitted, {denied} denied; {writes} writes, {reads} reads, {refused} refused, \
              {unknown} unknown"

@@ -64,6 +64,8 @@ pub struct World {
     pub(super) is_replaced: Vec<bool>,
     /// Their commands.
     pub(super) operators: Vec<JoinHandle<()>>,
+    /// The member that loses packets.
+    pub(super) lossy: Option<usize>,
 }
 
 impl World {
@@ -73,6 +75,11 @@ impl World {
         let mut world = World::new(plan);
         world.live_through_faults()?;
         world.recover()?;
+        if let Some(sickness) = world.plan.sickness {
+            world.wait_until_settled()?;
+            world.check_progress_during(sickness)?;
+            world.recover()?;
+        }
         world.check_clients()
     }
 
@@ -107,6 +114,7 @@ impl World {
             may_be_damaged: vec![false; plan.members],
             is_replaced: vec![false; plan.members],
             operators: Vec::new(),
+            lossy: None,
             members,
             network,
             clients,
@@ -153,7 +161,7 @@ impl World {
     }
 
     /// Lets everybody's clock go on by a tick.
-    fn step(&mut self) -> Result<(), String> {
+    pub(super) fn step(&mut self) -> Result<(), String> {
         let tick = self.plan.tick;
         self.now += tick;
         for number in 0..self.members.len() {
@@ -168,6 +176,9 @@ impl World {
         while self.agenda.first().is_some_and(|(at, _)| *at <= self.now) {
             let (_, due) = self.agenda.remove(0);
             self.carry_out(due);
+        }
+        if let Some(lossy) = self.lossy.filter(|_| self.is_time(self.plan.election / 5)) {
+            self.lose_packets(lossy);
         }
         if self.is_time(LOOK_INTERVAL) {
             self.look()?;
@@ -318,8 +329,37 @@ impl World {
         Ok(())
     }
 
+    /// Waits until every member is a voter that has repaired its data and has stable links to the others.
+    fn wait_until_settled(&mut self) -> Result<(), String> {
+        let limit = self.now + RECOVERY_LIMIT;
+        let members = self.plan.members;
+        let is_settled = |member: &Member| {
+            member.replica().is_some_and(|replica| {
+                let membership = replica.membership_status();
+                let me = replica.identity().member_id();
+                let is_stable =
+                    |id: &u64| *id == me || replica.health().link(*id).is_some_and(|link| link.is_stable);
+                membership.voters.len() == members
+                    && !membership.is_joint
+                    && membership.voters.iter().all(is_stable)
+            })
+        };
+        while !(self.agenda.is_empty()
+            && self.members.iter().all(is_settled)
+            && self.members.iter().all(|member| member.check_files().is_ok()))
+        {
+            if self.now > limit {
+                return Err(format!(
+                    "the cluster has not settled {RECOVERY_LIMIT:?} after the last fault"
+                ));
+            }
+            self.step()?;
+        }
+        Ok(())
+    }
+
     /// Waits for a task; none if it takes longer.
-    fn wait<T>(&mut self, limit: Duration, task: &mut JoinHandle<T>) -> Result<Option<T>, String> {
+    pub(super) fn wait<T>(&mut self, limit: Duration, task: &mut JoinHandle<T>) -> Result<Option<T>, String> {
         while self.now < limit {
             if task.is_finished() {
                 return Ok(Some(self.outside.block_on(task).expect("no panic")));
