@@ -1,7 +1,11 @@
-//! Three members outlive one: killed, stopped politely, paused, cut off, wiped.
+//! A cluster survives the loss of a member: killed, shut down gracefully, paused, partitioned or wiped.
+
+mod crash_detection;
+mod sick_leader;
 
 use std::time::{Duration, Instant};
 
+use pontoon::pb::etcdserverpb::LeaseGrantRequest;
 use tokio::task::JoinHandle;
 
 use crate::support::cluster::{Cluster, PATIENCE};
@@ -30,6 +34,46 @@ async fn put_somewhere(cluster: &Cluster, key: &str, value: &str) -> Duration {
     })
     .await;
     start.elapsed()
+}
+
+async fn term(cluster: &Cluster, member: usize) -> u64 {
+    wait_for(PATIENCE, "a status", || cluster.status(member))
+        .await
+        .raft_term
+}
+
+/// Waits until a member's own status, as the web page gets it, meets a condition.
+async fn await_status(
+    cluster: &Cluster,
+    member: usize,
+    what: &str,
+    is_met: impl Fn(&serde_json::Value) -> bool,
+) {
+    wait_for(PATIENCE, what, || async {
+        let state = http::get(&cluster.members[member].client_url, "/ui/state")
+            .await
+            .json();
+        let own = state["members"]
+            .as_array()?
+            .iter()
+            .find(|member| member["here"] == true)?;
+        is_met(&own["figures"]).then_some(())
+    })
+    .await;
+}
+
+async fn grant_lease(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
+    let request = LeaseGrantRequest { ttl, id: 0 };
+    library_client(cluster, member)
+        .lease_grant(request)
+        .await
+        .expect("a lease")
+        .id
+}
+
+fn library_client(cluster: &Cluster, member: usize) -> pontoon::client::Client {
+    let endpoint = [cluster.members[member].client_url.clone()];
+    pontoon::client::Client::new(&endpoint, PATIENCE, PATIENCE).expect("a client")
 }
 
 /// A serializable get: what this member holds by itself.

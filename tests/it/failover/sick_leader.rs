@@ -1,0 +1,157 @@
+//! Leadership moves away from a leader that runs but cannot serve, and to a preferred member.
+
+use std::time::Duration;
+
+use pontoon::client::Client;
+use pontoon::pb::etcdserverpb::watch_client::WatchClient;
+use pontoon::pb::etcdserverpb::watch_request::RequestUnion;
+use pontoon::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use tokio_stream::StreamExt;
+use tonic::Code;
+
+use super::{await_status, grant_lease, library_client, put_through_each};
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::http;
+use crate::support::process::wait_for;
+use crate::support::proxy::Link;
+use crate::support::rpc::{channel, put_request};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests() {
+    for link in [Link::Hold, Link::Cut] {
+        let cluster = Cluster::start(3).await;
+        put_through_each(&cluster).await;
+        let sick = cluster.leader().await;
+        let url = &cluster.members[sick].client_url;
+        cluster.set_link(sick, link);
+        for healthy in [(sick + 1) % 3, (sick + 2) % 3] {
+            cluster.client(healthy).put("key", "value").await.expect("a put");
+            cluster.client(healthy).get("key").await.expect("a get");
+        }
+        cluster
+            .await_logged(sick, "the successor is connected to more voters")
+            .await;
+        let problem = format!("{} receives no connections from", cluster.members[sick].name);
+        cluster.await_logged((sick + 1) % 3, &problem).await;
+
+        await_status(&cluster, sick, "unavailable", |status| {
+            status["unavailable"].is_string()
+        })
+        .await;
+        let ready = http::get(url, "/readyz").await;
+        assert_eq!(ready.status, 503);
+        assert!(
+            ready.text().contains("[-]can_serve failed: it is not connected"),
+            "{}",
+            ready.text()
+        );
+        // Not "request timed out", which would come after seven seconds.
+        let put = cluster
+            .client(sick)
+            .put("key", "other")
+            .await
+            .expect_err("no put");
+        let get = cluster.client(sick).get("key").await.expect_err("no get");
+        for refusal in [put, get] {
+            assert_eq!(
+                (refusal.code(), refusal.message()),
+                (Code::Unavailable, "etcdserver: no leader")
+            );
+        }
+        let endpoints = [url.clone(), cluster.members[(sick + 1) % 3].client_url.clone()];
+        let client = Client::new(&endpoints, PATIENCE, PATIENCE).expect("a client");
+        client
+            .put(put_request(b"key", b"other"))
+            .await
+            .expect("the client moves on");
+
+        let leader = cluster.leader().await;
+        cluster.set_link(sick, Link::Up);
+        cluster.await_logged(sick, "can serve requests again").await;
+        cluster.await_serving(sick).await;
+        assert_eq!(cluster.leader().await, leader, "leadership does not move back");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_moves_to_the_highest_priority_and_returns_after_a_crash() {
+    let timers = ["--election-timeout=500", "--heartbeat-interval=50"];
+    let mut cluster = Cluster::start_with(3, &timers).await;
+    let preferred = cluster.follower().await;
+    cluster.set_flags(&[timers[0], timers[1], "--leader-priority=1"]);
+    let await_preferred = async |cluster: &Cluster| {
+        wait_for(PATIENCE, "the preferred member to be the leader", || async {
+            (cluster.leader_now().await == Some(preferred)).then_some(())
+        })
+        .await;
+    };
+    for _ in 0..2 {
+        cluster.kill(preferred);
+        cluster.restart(preferred).await;
+        await_preferred(&cluster).await;
+    }
+    let logs: String = cluster.members.iter().map(|member| member.log()).collect();
+    assert!(
+        logs.contains("the successor has a higher --leader-priority"),
+        "{logs}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outage_of_the_quorum_does_not_count_against_a_lease() {
+    let cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let client = library_client(&cluster, leader);
+    let lease = grant_lease(&cluster, leader, 4).await;
+    followers.iter().for_each(|member| cluster.pause(*member));
+    // The length of the fault: longer than the TTL.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    followers.iter().for_each(|member| cluster.resume(*member));
+    let renewal = wait_for(PATIENCE, "a renewal", || async {
+        client.lease_keep_alive_once(lease).await.ok()
+    });
+    assert_eq!(renewal.await.ttl, 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
+    let cluster = Cluster::start(3).await;
+    let paused = cluster.leader().await;
+    let create = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
+            key: "key".into(),
+            ..WatchCreateRequest::default()
+        })),
+    };
+    let mut request = tonic::Request::new(tokio_stream::once(create).chain(tokio_stream::pending()));
+    request
+        .metadata_mut()
+        .insert("hasleader", "true".parse().expect("text"));
+    let mut client = WatchClient::new(channel(&cluster.members[paused].client_url));
+    let mut responses = client.watch(request).await.expect("a stream").into_inner();
+    assert!(
+        responses
+            .message()
+            .await
+            .expect("a response")
+            .expect("open")
+            .created
+    );
+
+    cluster.pause(paused);
+    // The length of the fault: streams end after three seconds without a leader.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    cluster
+        .client((paused + 1) % 3)
+        .put("key", "value")
+        .await
+        .expect("a put");
+    cluster.resume(paused);
+    let response = responses
+        .message()
+        .await
+        .expect("the watch goes on")
+        .expect("open");
+    assert_eq!(response.events.len(), 1);
+}
