@@ -1,16 +1,16 @@
 //! A queue whose capacity stays close to its length.
 //!
-//! The queues of log entries and versions have hundreds of thousands of elements, and are appended to all the time. A
-//! `VecDeque` doubles its capacity when it is full, and never shrinks by itself.
+//! The queues of log entries and versions hold hundreds of thousands of elements and are appended to
+//! constantly. A plain `VecDeque` doubles its capacity when it is full and never shrinks automatically.
 
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
-/// It grows by this fraction of its length, and by at least `MIN_GROWTH` elements.
+/// The queue grows by `1 / GROWTH_DIVISOR` of its length, and by at least `MIN_GROWTH` elements.
 const GROWTH_DIVISOR: usize = 8;
 const MIN_GROWTH: usize = 64;
 
-/// A `VecDeque` with another growth policy.
+/// A `VecDeque` that grows in small steps and shrinks when it is mostly empty.
 #[derive(Debug)]
 pub struct CompactDeque<T>(VecDeque<T>);
 
@@ -26,7 +26,7 @@ impl<T> CompactDeque<T> {
         self.0.push_back(item);
     }
 
-    /// Makes room for so many more at once, instead of copying all of them again and again.
+    /// Reserves capacity for `count` more elements in one step, to avoid repeated reallocation.
     pub fn reserve(&mut self, count: usize) {
         if self.0.len() + count > self.0.capacity() {
             let growth = (self.0.len() / GROWTH_DIVISOR).max(MIN_GROWTH);
@@ -37,7 +37,7 @@ impl<T> CompactDeque<T> {
     pub fn pop_front(&mut self) -> Option<T> {
         let first = self.0.pop_front();
         if self.0.len() + MIN_GROWTH < self.0.capacity() / 4 {
-            // Half is kept, so that it does not shrink and grow in turns.
+            // Keep half of the capacity, to avoid alternating between shrinking and growing.
             self.0.shrink_to(self.0.capacity() / 2);
         }
         first

@@ -1,32 +1,33 @@
-//! How much of its volume a member spends on overhead: the log, garbage and free space.
+//! Limits on the disk space that a member uses for overhead: the log, garbage and reserved free space.
 //!
-//! All sizes are multiples of the log's segment size, which is 16 MiB on a volume of 2 GiB or more, and 1/128 of a smaller
-//! one. So a small volume has the same share left for data as one of 2 GiB.
+//! All sizes are multiples of the log's segment size, which is 16 MiB on a volume of 2 GiB or more, and 1/128
+//! of the volume otherwise. A small volume therefore has the same fraction available for data as a 2 GiB
+//! volume.
 //!
 //! ```text
 //!   free space, in segments
 //!   16   the reserve: writes that add data are refused
 //!    3   garbage collection pauses until a snapshot has released what it freed
-//!    2   the floor: the log accepts nothing
+//!     2   the floor: the log rejects all entries
 //!    1   no snapshot is taken
 //! ```
 
 const MIN_SEGMENT_BYTES: u64 = 1 << 20;
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 const SEGMENTS_PER_VOLUME: u64 = 128;
-/// The newest value file is never collected, so it must be a small part of the quota.
+/// The newest value file is never garbage-collected, so it must be a small fraction of the quota.
 const VALUE_FILES_PER_QUOTA: u64 = 16;
 const MIN_VALUE_FILE_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskBudget {
-    /// Size of a segment of the log.
+    /// Size of a log segment.
     pub segment_bytes: u64,
     /// Size of a full value file.
     pub value_file_bytes: u64,
 }
 
-/// For a large volume and no quota.
+/// The budget for a large volume without a quota.
 impl Default for DiskBudget {
     fn default() -> Self {
         DiskBudget::new(u64::MAX, None)
@@ -34,7 +35,7 @@ impl Default for DiskBudget {
 }
 
 impl DiskBudget {
-    /// `quota`: the limit on the size of the applied state, if there is one.
+    /// Computes the budget. `quota` is the optional limit on the size of the applied state.
     pub fn new(volume_bytes: u64, quota: Option<u64>) -> DiskBudget {
         let segment_bytes = (volume_bytes / SEGMENTS_PER_VOLUME).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES);
         let by_quota = quota.unwrap_or(u64::MAX) / VALUE_FILES_PER_QUOTA;
@@ -49,23 +50,25 @@ impl DiskBudget {
         16 * self.segment_bytes
     }
 
-    /// Free space that garbage collection needs, as it copies live values before their file is removed.
+    /// Free space that garbage collection needs, because it copies live values before removing their file.
     pub fn gc_floor(&self) -> u64 {
         3 * self.segment_bytes
     }
 
-    /// Free space that the log needs to accept entries: its next segment, and room for a snapshot that lets it be purged.
+    /// Free space that the log needs to accept entries: room for its next segment, and for a snapshot that
+    /// allows it to be purged.
     pub fn log_floor(&self) -> u64 {
         2 * self.segment_bytes
     }
 
-    /// Growth of the log that is worth a snapshot of a small state. As much is kept after a snapshot.
+    /// Bytes of log growth that trigger a snapshot when the state is small. The same amount of log is
+    /// retained after a snapshot.
     pub fn snapshot_interval(&self) -> u64 {
         4 * self.segment_bytes
     }
 
-    /// Size of the log up to which it is kept for members that are catching up. It grows with the state, as sending a
-    /// snapshot takes that much longer.
+    /// Maximum size of the log that is retained for members that are catching up. The limit grows with the
+    /// state, because a larger snapshot takes longer to send.
     pub fn max_log_bytes(&self, state_bytes: u64) -> u64 {
         12 * self.segment_bytes + 2 * state_bytes
     }

@@ -1,27 +1,27 @@
-//! The key spaces of the engine's tree: the whole disk layout of the applied state.
+//! The key spaces of the engine's tree, which together define the on-disk layout of the applied state.
 //!
 //! | prefix | key | value | example key |
 //! |---|---|---|---|
 //! | `a` | kind u8, member id, big-endian | `etcdserverpb.AlarmMember` | `a 01 00000000000000a7` |
 //! | `b` | main u64, sub u32 of the block's first version, big-endian | a block of versions (`mvcc/versions/block.rs`) | `b 0000000000000002 00000000` |
-//! | `A` | nothing | `pontoon.command.AuthStatus` | `A` |
-//! | `K` | user name, zero, public key | when its last login was signed, i64 | `K alice 00 …` |
+//! | `A` | empty | `pontoon.command.AuthStatus` | `A` |
+//! | `K` | user name, zero byte, public key | signing time of the key's last login, i64 | `K alice 00 …` |
 //! | `R` | role name | `authpb.Role` | `R admin` |
 //! | `U` | user name | `authpb.User` | `U alice` |
-//! | `f` | nothing | the feature level, u32, big-endian | `f` |
+//! | `f` | empty | the feature level, u32, big-endian | `f` |
 //! | `l` | lease id, big-endian | `pontoon.command.LeaseRecord` | `l 000000000000002a` |
 //! | `m` | member id, big-endian | `pontoon.command.MemberRecord` | `m 00000000000000a7` |
-//! | `r` | id of a removed member, big-endian | nothing | `r 00000000000000a7` |
-//! | `s` | nothing | the store's metadata: revision, compacted revision | `s` |
-//! | `z` | nothing | Raft's metadata: applied log id and membership | `z` |
+//! | `r` | id of a removed member, big-endian | empty | `r 00000000000000a7` |
+//! | `s` | empty | the store's metadata: revision, compacted revision | `s` |
+//! | `z` | empty | Raft's metadata: applied log id and membership | `z` |
 //!
-//! Numbers are big-endian so that byte order is number order.
+//! Numbers are big-endian so that byte order matches numeric order.
 
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Names of users and roles: the longest key of a backup, as bbolt limits it.
+/// Maximum length of a user or role name. Names are keys in a backup, and this is bbolt's limit on key size.
 pub const MAX_NAME_BYTES: usize = 32_768;
 
 const ALARM: u8 = b'a';
@@ -37,13 +37,13 @@ const REMOVED: u8 = b'r';
 
 /// The store's metadata.
 pub const STORE_META: &[u8] = b"s";
-/// Raft's metadata of the last persisted state.
+/// Raft's metadata for the last persisted state.
 pub const RAFT_META: &[u8] = b"z";
 
-/// After every key.
+/// A key that sorts after all other keys.
 pub const END: Bytes = Bytes::from_static(b"\xff");
 
-/// The block whose first version is at `main`, `sub`.
+/// The key of the block whose first version is at `main`, `sub`.
 pub fn block(main: i64, sub: u32) -> Bytes {
     let mut key = BytesMut::with_capacity(13);
     key.put_u8(BLOCK);
@@ -64,9 +64,9 @@ pub fn blocks() -> Range<Bytes> {
     prefix_range(BLOCK)
 }
 
-/// The blocks whose first version is at `main`, `sub` or before.
+/// The key range of the blocks whose first version is at or before `main`, `sub`.
 pub fn blocks_until(main: i64, sub: u32) -> Range<Bytes> {
-    // No key lies between a key and the same one with a zero appended.
+    // Appending a zero byte gives the immediate successor of a key.
     let end = [&block(main, sub)[..], &[0]].concat();
     blocks().start..end.into()
 }
@@ -103,7 +103,7 @@ pub fn users() -> Range<Bytes> {
     prefix_range(USER)
 }
 
-/// The last login by a public key.
+/// The key of the record of a public key's last login.
 pub fn key_login(name: &str, blob: &[u8]) -> Bytes {
     [&name_key(KEY_LOGIN, name)[..], &[0], blob].concat().into()
 }
@@ -131,7 +131,7 @@ pub fn leases() -> Range<Bytes> {
     prefix_range(LEASE)
 }
 
-/// Marks a removed member, whose id is never used again.
+/// The key that marks a member as removed. Its id is never reused.
 pub fn removed(id: u64) -> Bytes {
     id_key(REMOVED, id)
 }
@@ -140,7 +140,7 @@ pub fn removed_members() -> Range<Bytes> {
     prefix_range(REMOVED)
 }
 
-/// An alarm of a kind (etcd's number) of a member.
+/// The key of a member's alarm. `kind` is etcd's number for the alarm type.
 pub fn alarm(kind: u8, member: u64) -> Bytes {
     let mut key = BytesMut::with_capacity(10);
     key.put_u8(ALARM);
@@ -157,8 +157,8 @@ pub fn alarms() -> Range<Bytes> {
     prefix_range(ALARM)
 }
 
-/// The key spaces of unversioned records: small, and kept in memory as a whole. A new one must be added here, or it is
-/// not read at open.
+/// The key spaces of unversioned records, which are small and kept entirely in memory. A new key space must
+/// be added here, or it is not loaded when the store is opened.
 pub fn records() -> [Range<Bytes>; 9] {
     [
         alarms(),
@@ -180,7 +180,7 @@ fn id_key(prefix: u8, number: u64) -> Bytes {
     key.freeze()
 }
 
-/// The next key in byte order: `key..after(key)` contains `key` alone.
+/// Returns the next key in byte order, so that `key..after(key)` contains only `key`.
 pub fn after(key: &Bytes) -> Bytes {
     let mut next = BytesMut::from(&key[..]);
     next.put_u8(0);
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_decoded_and_sort_by_number() {
+    fn keys_round_trip_and_sort_numerically() {
         assert_eq!(parse_block(&block(2, 7)), Some((2, 7)));
         assert_eq!(parse_block(b"b123"), None);
         let ordered = [block(1, 9), block(2, 0), block(2, 1), block(256, 0)];
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_of_the_table() {
+    fn keys_match_the_documented_examples() {
         assert_eq!(&block(2, 0)[..], b"b\0\0\0\0\0\0\0\x02\0\0\0\0");
         assert_eq!(&lease(0x2a)[..], b"l\0\0\0\0\0\0\0\x2a");
         assert_eq!(&member(0xa7)[..], b"m\0\0\0\0\0\0\0\xa7");

@@ -1,17 +1,17 @@
 //! Storage: the write-ahead log, and an ordered key-value engine for the applied state.
 //!
-//! The log ([`wal`], on [`fs`]) and the snapshot files are durable. An [`Engine`] holds the applied state and may lag
-//! behind the log or be rebuilt from a snapshot: it changes by atomic [`Batch`]es only, so a crash leaves one
-//! consistent state, from which the log is replayed.
+//! The log ([`wal`], on [`fs`]) and the snapshot files are durable. An [`Engine`] holds the applied state,
+//! and may lag behind the log or be rebuilt from a snapshot. It changes only through atomic [`Batch`]es, so a
+//! crash leaves a consistent state on which the log is replayed.
 //!
 //! | module | content |
 //! |---|---|
 //! | [`wal`] | the write-ahead log |
-//! | [`engine`] | the engines: on disk, and in memory |
-//! | [`keys`] | every key of the engine |
-//! | [`fs`] | file operations, and the simulated disk of the tests |
+//! | [`engine`] | the on-disk and in-memory engines |
+//! | [`keys`] | the engine's key layout |
+//! | [`fs`] | file operations, and a simulated disk for tests |
 //! | `disk_budget` | sizes of files and reserves, scaled to the volume and the quota |
-//! | `compact_deque` | a queue with tight capacity |
+//! | `compact_deque` | a queue whose capacity stays close to its length |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod compact_deque;
@@ -35,18 +35,20 @@ pub use self::engine::sled::sled_trees;
 pub use self::engine::tree::OpenTree;
 pub use self::engine::value_pointer::ValuePointer;
 
-/// A local failure: of the disk, or of what was read from it. It is never a response to a request: the member stops.
+/// A local failure: a disk error or unusable data. It stops the member and is never returned as the response
+/// to a request.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     #[error("storage engine: {0}")]
     Engine(String),
-    /// What was read is not what was written.
+    /// The data read differs from the data written.
     #[error("corrupt state: {0}")]
     Corrupt(String),
-    /// It was written by a newer version.
+    /// The data was written by a newer version.
     #[error("{0}")]
     Newer(String),
-    /// The one exception, which only those meet who gave a read a budget: it is spent.
+    /// A read exhausted its budget. This is the only error that does not stop the member, and only callers
+    /// that set a read budget receive it.
     #[error("a read is over its budget")]
     OverBudget,
 }
@@ -61,19 +63,19 @@ pub type Result<T> = std::result::Result<T, Error>;
 
 pub type Pair = (Bytes, Bytes);
 
-/// A value of [`Engine::export_linked`].
+/// A value returned by [`Engine::export_linked`].
 #[derive(Debug, Clone)]
 pub enum ExportedValue {
     /// A small value.
     Inline(Bytes),
-    /// A large one: where it is, in a file that was linked.
+    /// The position of a large value in a linked file.
     Linked(ValuePointer),
 }
 
-/// Where [`Engine::export_linked`] links files to.
+/// The destination of the hard links that [`Engine::export_linked`] creates.
 pub struct LinkTargets<'a> {
     pub fs: &'a dyn fs::Fs,
-    /// The path for a file, by its number.
+    /// Maps a file number to the path of its link.
     pub of: &'a dyn Fn(u32) -> PathBuf,
 }
 
@@ -81,35 +83,37 @@ pub struct LinkTargets<'a> {
 pub trait Engine: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// The last pair at or before `key` whose key is not before `from`.
+    /// Returns the last key-value pair in `from..=key`.
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>>;
 
-    /// The pairs of a range, in order. Values may share a buffer with others: copy those that are kept for long.
+    /// Iterates over the key-value pairs of a range, in order. Values may share a buffer, so copy any value
+    /// that is kept for a long time.
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_>;
 
-    /// The pairs of a range, in order, without copying large values: the files that contain them are hard-linked to
-    /// `targets`, and remain until those links are removed. The contents are on disk when this returns; the links may not
-    /// be.
+    /// Returns the key-value pairs of a range, in order, without copying large values. The files that contain
+    /// those values are hard-linked to `targets`, and exist until the links are removed. The file contents
+    /// are durable when this returns, but the links may not be.
     fn export_linked(
         &self,
         range: Range<Bytes>,
         targets: &LinkTargets<'_>,
     ) -> Result<Vec<(Bytes, ExportedValue)>>;
 
-    /// Hard-links files with values that [`Engine::export_linked`] has linked, and returns their numbers here. None if that
-    /// is impossible: then the values must be copied.
+    /// Hard-links value files exported by [`Engine::export_linked`] into this engine, and returns their new
+    /// numbers. Returns `None` if that is not possible, in which case the caller must copy the values.
     fn adopt_files(&self, files: &[PathBuf]) -> Result<Option<Vec<u32>>>;
 
-    /// Adds all pairs whose values are in adopted files. No garbage may be collected before that.
+    /// Adds all key-value pairs whose values are in adopted files. Garbage collection must not run between
+    /// adopting the files and this call.
     fn adopt_values(&self, pairs: Vec<(Bytes, ValuePointer)>) -> Result<()>;
 
-    /// Applies the whole batch or, if the process is killed, nothing of it.
+    /// Applies a batch atomically: if the process is killed, either all or none of the batch is applied.
     fn commit(&self, batch: Batch) -> Result<()>;
 
     /// Bytes that [`Engine::collect_garbage`] will free.
     fn garbage_bytes(&self) -> u64;
 
-    /// Frees some of the space that changes have left behind; true if there may be more.
+    /// Reclaims some of the space held by dead values. Returns `true` if there may be more to reclaim.
     fn collect_garbage(&self) -> Result<bool>;
 
     /// Makes all commits durable.
@@ -123,11 +127,11 @@ pub trait Engine: Send + Sync {
     /// The first corruption that any read has detected.
     fn damage(&self) -> Option<String>;
 
-    /// Removes the engine's files once its last user is done.
+    /// Removes the engine's files when the last reference to it is dropped.
     fn discard(&self);
 }
 
-/// Changes that are applied together. A later change of a key wins.
+/// Changes that are applied atomically. If a key is changed more than once, the last change wins.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
     changes: Vec<(Bytes, Option<Bytes>)>,
@@ -142,7 +146,7 @@ impl Batch {
         self.changes.push((key, None));
     }
 
-    /// The same batch without the changes of some keys.
+    /// Returns a copy of the batch without the keys that match `excluded`.
     pub fn excluding(&self, excluded: impl Fn(&[u8]) -> bool) -> Batch {
         let rest = self.changes.iter().filter(|(key, _)| !excluded(key));
         Batch {
@@ -155,7 +159,7 @@ impl Batch {
     }
 }
 
-/// Opens the engine in `dir`, or creates it, with `cache` bytes of cache.
+/// Opens the engine in `dir` with a cache of `cache` bytes, creating it if it does not exist.
 pub fn open_engine(dir: &Path, cache: u64) -> Result<Arc<dyn Engine>> {
     // Small in tests, so that there are many files.
     let value_file_bytes = if cfg!(test) {
@@ -174,7 +178,7 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
-    /// sled against a map, through random batches and restarts.
+    /// Compares sled with a map across random batches and restarts.
     #[test]
     fn sled_matches_an_ordered_map() {
         let seed = 7;
@@ -221,9 +225,9 @@ mod tests {
         assert!(!dir.path().exists());
     }
 
-    /// Two of twenty values change all the time, so that files with live values are collected while these are read.
+    /// Two of twenty values change constantly, so files are collected while their live values are being read.
     #[test]
-    fn values_are_read_during_garbage_collection() {
+    fn reads_succeed_during_garbage_collection() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let engine = open_engine(dir.path(), 1 << 20).expect("opened");
         let keys: Vec<Bytes> = (0..20).map(|number| Bytes::from(vec![b'k', number])).collect();
@@ -258,7 +262,7 @@ mod tests {
         assert!(files < 8, "{files} files are left of 20 and more");
     }
 
-    /// As hard links, or as copies on a disk that can't link.
+    /// Covers both hard links and the copies made on a disk that cannot link.
     #[test]
     fn exported_values_survive_later_changes() {
         let dir = tempfile::tempdir().expect("a temporary directory");
@@ -303,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_adopts_exported_values_and_keeps_them() {
+    fn adopted_values_survive_restart_and_garbage_collection() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let links = dir.path().join("beside");
         std::fs::create_dir(&links).expect("made");

@@ -1,5 +1,5 @@
-//! The engines of one member. There is more than one while a snapshot is loaded or the state is defragmented: each has a
-//! number, and the newest complete one counts.
+//! The engine directories of a member. More than one engine exists while a snapshot is being loaded or the
+//! state is being defragmented. Engines are numbered, and the newest complete engine is the current one.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ pub struct EngineDirs {
 }
 
 impl EngineDirs {
-    /// On sled and this machine's disk, with small files.
+    /// Creates engine directories that use sled, the real file system and small value files.
     #[cfg(test)]
     pub fn on_sled(dir: PathBuf) -> EngineDirs {
         EngineDirs {
@@ -38,7 +38,7 @@ impl EngineDirs {
         self.dir.join(number.to_string())
     }
 
-    /// The numbers of the engines, in ascending order.
+    /// Returns the engine numbers in ascending order.
     pub fn numbers(&self) -> io::Result<Vec<u64>> {
         self.fs.create_dir_all(&self.dir)?;
         let names = self.fs.list_dirs(&self.dir)?;
@@ -47,7 +47,7 @@ impl EngineDirs {
         Ok(numbers)
     }
 
-    /// Opens an engine, or creates it.
+    /// Opens an engine, creating it if it does not exist.
     pub fn open(&self, number: u64) -> Result<Arc<dyn Engine>> {
         let dir = self.path(number);
         let engine = DiskEngine::open(

@@ -1,4 +1,4 @@
-//! An engine in memory: for tests, and as the model that sled is compared with.
+//! An in-memory engine, used in tests and as the reference model for the sled engine.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::storage::{Batch, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer};
 
-/// The number of the file that it exports.
+/// The number of the file that `export_linked` writes.
 const EXPORT_FILE: u32 = 1;
 
 #[derive(Debug, Default)]
@@ -67,7 +67,7 @@ impl Engine for MemoryEngine {
         Ok(())
     }
 
-    /// It has no files, so it writes one.
+    /// This engine has no files to link, so it writes the values to a new file.
     fn export_linked(
         &self,
         range: Range<Bytes>,

@@ -1,14 +1,14 @@
-//! The engines behind [`Engine`](super::Engine).
+//! Implementations of [`Engine`](super::Engine).
 //!
 //! | file | content |
 //! |---|---|
-//! | `disk` | the engine of a member: a tree, with large values in a value log |
+//! | `disk` | the on-disk engine: a tree, with large values in a value log |
 //! | `tree`, `sled` | the tree's interface, and its implementation on sled |
 //! | `value_log` | append-only files of large values |
 //! | `value_pointer` | the position of a value in the value log |
 //! | `readahead` | sequential reads of the value log |
-//! | `memory` | a map in memory, for tests |
-//! | `dirs` | where the engines of a member are |
+//! | `memory` | an in-memory map, for tests |
+//! | `dirs` | the engine directories of a member |
 
 pub mod dirs;
 pub mod disk;

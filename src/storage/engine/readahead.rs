@@ -1,8 +1,8 @@
 //! Readahead for sequential reads of the value log.
 //!
-//! Values that were written together are adjacent in their file. A start reads all of them, and a system call and an
-//! allocation per value would take longer than the copying. So a value that follows the last read is read with twice as
-//! many bytes as that one, up to a limit. A read elsewhere starts again, with one value:
+//! Values that were written together are adjacent in their file. Startup reads all of them, and one system
+//! call and one allocation per value would cost more than the copying. So each sequential read fetches twice
+//! as many bytes as the previous read, up to a limit. A non-sequential read resets the window to one value:
 //!
 //! ```text
 //! requested    a    b    c    d    e    f        x    y
@@ -16,10 +16,10 @@ use bytes::Bytes;
 use super::value_pointer::ValuePointer;
 use crate::storage::fs::File;
 
-/// Upper bound of bytes read ahead; a larger value is still read as a whole.
+/// Maximum size of the readahead window. A larger value is still read in full.
 const MAX_READ: usize = if cfg!(test) { 1 << 10 } else { 256 << 10 };
 
-/// The last bytes read from a file. Files are append-only, so they never become stale.
+/// The bytes most recently read from a file. Files are append-only, so the buffer never becomes stale.
 #[derive(Default)]
 pub(crate) struct ReadAhead {
     file: u32,
@@ -28,7 +28,7 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// The value, if it was read ahead.
+    /// Returns the value if it is in the buffer.
     pub(crate) fn get(&self, pointer: &ValuePointer) -> Option<io::Result<Bytes>> {
         let start = usize::try_from(pointer.start().checked_sub(self.from)?).ok()?;
         let end = start + pointer.length() as usize;
@@ -36,7 +36,7 @@ impl ReadAhead {
             .then(|| pointer.verify(self.bytes.slice(start..end)))
     }
 
-    /// Reads a value, with what follows if the read is sequential. The file has `length` bytes.
+    /// Reads a value, and reads ahead if the access is sequential. `length` is the length of the file.
     pub(crate) fn read(&mut self, pointer: &ValuePointer, file: &dyn File, length: u64) -> io::Result<Bytes> {
         let wanted = match self.is_sequential(pointer) {
             true => MAX_READ.min(2 * self.bytes.len()),
@@ -52,7 +52,7 @@ impl ReadAhead {
         pointer.verify(self.bytes.slice(..pointer.length() as usize))
     }
 
-    /// Whether a value starts within the last read, or closely after it.
+    /// Whether a value starts within the previous read or shortly after it.
     fn is_sequential(&self, pointer: &ValuePointer) -> bool {
         let end = self.from + 2 * self.bytes.len() as u64;
         pointer.file() == self.file && (self.from..end).contains(&pointer.start())

@@ -1,8 +1,9 @@
 //! A [`Tree`] on sled. This is the only file that uses sled, so that it can be replaced.
 //!
-//! Batches are atomic per tree, so there is one tree. sled's own `flush` does not fsync (it calls `sync_file_range`), so
-//! [`Tree::sync`] syncs sled's files itself: after a clean shutdown the next start continues from this state. In between
-//! nothing relies on it, as the state is rebuilt after a power loss.
+//! Batches are atomic per sled tree, so only one tree is used. sled's own `flush` does not fsync (it calls
+//! `sync_file_range`), so [`Tree::sync`] syncs sled's files itself. This lets a member resume from the tree
+//! after a clean shutdown. While the member is running, nothing relies on the tree being durable, because the
+//! state is rebuilt after a power loss.
 
 use std::fs::File;
 use std::io;
@@ -16,16 +17,16 @@ use bytes::Bytes;
 use super::tree::{OpenTree, Tree};
 use crate::storage::{Batch, Error, Pair, Result};
 
-/// The tree. Its name stands for the format of the values: a tree of another format has another name.
+/// The name of the sled tree. It identifies the format of the values: each format uses a different name.
 const TREE: &str = "small values, places of large";
 /// The name of sled's main file.
 const SLED_FILE: &str = "db";
 
-/// How often, and after what pause, opening a locked database is retried: for a second in all.
+/// Retry count and delay for opening a locked database, one second in total.
 const LOCK_TRIES: u32 = 100;
 const LOCK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Opens trees on sled, each with `cache` bytes of cache.
+/// Returns a function that opens sled trees, each with a cache of `cache` bytes.
 pub fn sled_trees(cache: u64) -> OpenTree {
     Arc::new(move |dir| Ok(Box::new(SledTree::open(dir, cache)?)))
 }
@@ -33,8 +34,8 @@ pub fn sled_trees(cache: u64) -> OpenTree {
 struct SledTree {
     tree: sled::Tree,
     db: sled::Db,
-    /// sled's main file, open since before anything was written: a descriptor that is opened after a failed write may not
-    /// report the failure.
+    /// sled's main file, opened before the first write. A descriptor that is opened after a failed write may
+    /// not report the failure.
     file: File,
     dir: PathBuf,
 }
@@ -101,8 +102,8 @@ impl Tree for SledTree {
     }
 }
 
-/// sled releases its files a moment after its last handle is dropped, on a thread of its own: a database that was just
-/// closed may still be locked.
+/// Opens the database, retrying while it is locked. sled releases its files on a background thread shortly
+/// after the last handle is dropped, so a database that was just closed may still be locked.
 fn open_with_retry(config: &sled::Config) -> sled::Result<sled::Db> {
     for _ in 0..LOCK_TRIES {
         match config.open() {
@@ -115,7 +116,7 @@ fn open_with_retry(config: &sled::Config) -> sled::Result<sled::Db> {
     config.open()
 }
 
-/// Syncs every file below a directory, and the directories.
+/// Syncs a directory and all files and directories below it.
 fn sync_recursively(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();

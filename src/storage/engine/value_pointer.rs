@@ -36,7 +36,7 @@ impl ValuePointer {
         self.file
     }
 
-    /// The same position in another file, a copy or link of the first.
+    /// Returns the same position in another file, which is a copy or hard link of the original.
     pub fn in_file(&self, file: u32) -> ValuePointer {
         ValuePointer { file, ..*self }
     }
@@ -58,7 +58,7 @@ impl ValuePointer {
         self.verify(file.read_at(self.start(), self.length as usize)?)
     }
 
-    /// Checks a value that was read against the checksum.
+    /// Verifies a value against the pointer's checksum.
     pub(crate) fn verify(&self, value: Bytes) -> io::Result<Bytes> {
         if crc32c::crc32c(&value) != self.crc {
             let text = format!("checksum mismatch in the value at offset {}", self.offset);

@@ -1,7 +1,9 @@
-//! File operations of the log, the snapshots and the value files, behind a trait, so that tests can simulate the disk.
+//! File operations for the log, snapshots and value files, behind a trait so that tests can simulate the
+//! disk.
 //!
-//! A disk guarantees little: data is durable once [`File::sync_data`] has returned, a file name once [`Fs::sync_dir`]
-//! of its directory has. Of everything else a crash may keep or lose any part. `SimFs` (tests only) behaves like that.
+//! A disk gives few guarantees. Data is durable once [`File::sync_data`] has returned, and a file name is
+//! durable once [`Fs::sync_dir`] has returned for its directory. A crash may keep or lose any part of
+//! everything else. `SimFs` (tests only) models this.
 
 mod read_only;
 #[cfg(test)]
@@ -45,7 +47,7 @@ pub trait Fs: Send + Sync {
     /// Removes a directory and everything in it.
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()>;
 
-    /// Bytes that removing this name would free: none if the file has another hard link.
+    /// Returns the bytes that removing this path would free: zero if the file has another hard link.
     fn exclusive_bytes(&self, path: &Path) -> io::Result<u64>;
 
     /// Makes creations, renames and removals in a directory durable.
@@ -58,12 +60,13 @@ pub trait Fs: Send + Sync {
 pub trait File: Send + Sync {
     fn length(&self) -> io::Result<u64>;
 
-    /// Reads exactly this many bytes.
+    /// Reads exactly `length` bytes at `offset`.
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes>;
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 
-    /// Returns once everything written is on disk. After an error the state is unknown, and a retry proves nothing.
+    /// Returns once all written data is on disk. After an error the state of the file is unknown, even if a
+    /// retry succeeds.
     fn sync_data(&self) -> io::Result<()>;
 }
 
@@ -79,7 +82,7 @@ pub fn volume_bytes(path: &Path) -> Option<u64> {
     Some(stat.f_blocks.saturating_mul(stat.f_frsize)).filter(|bytes| *bytes > 0)
 }
 
-/// The sorted names of the directory entries of one type.
+/// Returns the sorted names of the directory entries whose type matches `is_wanted`.
 fn list_entries(dir: &Path, is_wanted: fn(&FileType) -> bool) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -92,7 +95,7 @@ fn list_entries(dir: &Path, is_wanted: fn(&FileType) -> bool) -> io::Result<Vec<
     Ok(names)
 }
 
-/// The disk of this machine.
+/// The real file system.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealFs;
 
@@ -167,7 +170,7 @@ impl File for RealFile {
     }
 
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes> {
-        // Not zeroed first, as it is overwritten.
+        // The buffer is not zeroed, because the read overwrites it.
         let mut buffer = Vec::with_capacity(length);
         while buffer.len() < length {
             let at = offset + buffer.len() as u64;

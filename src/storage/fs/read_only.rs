@@ -1,4 +1,5 @@
-//! A read-only view of the disk: for tools that inspect a data directory with code that also writes.
+//! A read-only view of the file system, so that tools can inspect a data directory using code that normally
+//! writes to it.
 
 use std::io;
 use std::path::Path;
@@ -8,7 +9,8 @@ use bytes::Bytes;
 
 use super::{File, Fs, RealFile, RealFs};
 
-/// This machine's disk, read-only. Writes are ignored; new files are in memory until they are closed.
+/// The real file system, read-only. Writes are ignored, and new files exist only in memory until they are
+/// closed.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ReadOnlyFs;
 

@@ -1,7 +1,8 @@
-//! A simulated disk that records every operation, and computes what a crash at any point may leave.
+//! A simulated disk that records every operation and computes the states that a crash at any point can leave.
 //!
-//! Between two syncs a disk may keep any part of what was written, in any order, and a write may be torn at sector
-//! boundaries. Creations, renames and removals are durable once their directory was synced, and may be so before.
+//! Between two syncs a disk may persist any subset of the writes, in any order, and a write may be torn at
+//! sector boundaries. Creations, renames and removals are durable once their directory has been synced, and
+//! may become durable earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,13 +21,13 @@ use crate::known_faults::{KnownFault, is_back};
 pub const SECTOR: usize = 512;
 /// Polling interval of a sync on a stalled disk.
 const STALL_CHECK: Duration = Duration::from_millis(1);
-/// Random selections of sectors for a torn write.
+/// Number of random sector subsets to try for a torn write.
 const TORN_CHOICES: u64 = 4;
 
 #[allow(missing_docs, reason = "they are the methods of `Fs` and `File`")]
 #[derive(Debug, Clone)]
 pub enum Op {
-    /// A new name for a file, which may exist already.
+    /// Adds a name for a file, which is either new or already has another name.
     Create {
         file: usize,
         path: PathBuf,
@@ -39,7 +40,8 @@ pub enum Op {
     Sync {
         file: usize,
     },
-    /// A failed sync: writes since the last one remain in the page cache, and no later sync writes them.
+    /// A failed sync: the writes since the previous sync remain in the page cache, and no later sync persists
+    /// them.
     FailedSync {
         file: usize,
     },
@@ -53,7 +55,7 @@ pub enum Op {
     SyncDir {
         dir: PathBuf,
     },
-    /// Marker of a test: everything before it was acknowledged.
+    /// A marker set by a test: everything before it was acknowledged.
     Mark {
         mark: u64,
     },
@@ -109,37 +111,37 @@ struct Inner {
     syncs_until_failure: Option<u32>,
     /// Bytes that can be written until the disk is full.
     room: Option<u64>,
-    /// Bytes that the disk's files may have together.
+    /// Limit on the total size of all files.
     capacity: Option<u64>,
-    /// Operations until the power fails, or the process is killed.
+    /// Number of operations until the power fails or the process is killed.
     ops_until_end: Option<u64>,
-    /// Syncs block.
+    /// Whether syncs block.
     stalled: bool,
     /// After a power loss every operation fails.
     dead: bool,
 }
 
 impl Inner {
-    /// Whether a file is in a directory of this name.
+    /// Whether a file is in a directory named `dir`.
     fn is_in(&self, file: usize, dir: &str) -> bool {
         let mut paths = self.disk.names.iter().filter(|(_, number)| **number == file);
         paths.any(|(path, _)| path.parent().is_some_and(|parent| parent.ends_with(dir)))
     }
 
-    /// Whether a sync of this file does nothing.
+    /// Whether an injected bug turns a sync of this file into a no-op.
     fn loses_sync(&self, file: usize) -> bool {
         (is_back(KnownFault::LogNotSynced) && self.is_in(file, "wal"))
             || (is_back(KnownFault::SnapshotNotSynced) && self.is_in(file, "snapshots"))
     }
 
-    /// Bytes of all files that have a name.
+    /// Total size of all files that have a name.
     fn used(&self) -> u64 {
         let named: BTreeSet<&usize> = self.disk.names.values().collect();
         let length = |file: &usize| self.disk.files.get(file).map_or(0, |bytes| bytes.len() as u64);
         named.into_iter().map(length).sum()
     }
 
-    /// Whether the disk has room for a file of this length.
+    /// Whether the disk has room for `file` to grow to `length`.
     fn has_room(&self, file: usize, length: u64) -> bool {
         let now = self.disk.files.get(&file).map_or(0, |bytes| bytes.len() as u64);
         length <= now
@@ -181,7 +183,7 @@ impl SimFs {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts to record operations.
+    /// Starts recording operations.
     pub fn record(&self) {
         let mut inner = self.lock();
         inner.from = inner.disk.clone();
@@ -218,34 +220,34 @@ impl SimFs {
         self.lock().room = Some(bytes);
     }
 
-    /// Sets how many bytes the files may have together; none: any number.
+    /// Limits the total size of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.lock().capacity = bytes;
     }
 
-    /// Takes back what was set to go wrong.
+    /// Clears the scheduled sync failure, the scheduled crash and the capacity limit.
     pub fn heal(&self) {
         let mut inner = self.lock();
         (inner.syncs_until_failure, inner.ops_until_end, inner.capacity) = (None, None, None);
     }
 
-    /// Bytes of all files.
+    /// Total size of all files.
     pub fn used(&self) -> u64 {
         self.lock().used()
     }
 
-    /// Lets so many more operations succeed. Then the process that uses the disk is at its end.
+    /// Lets `ops` more operations succeed, then simulates a crash of the process that uses the disk.
     pub fn end_after(&self, ops: u64) {
         self.lock().ops_until_end = Some(ops);
     }
 
-    /// Whether that has happened.
+    /// Whether the simulated crash has happened.
     pub fn has_ended(&self) -> bool {
         self.lock().dead
     }
 
-    /// Simulates that the process was killed: everything that it wrote is there, durable or not. This disk fails from now
-    /// on; the returned one goes on.
+    /// Simulates killing the process: all of its writes remain, whether or not they are durable. All further
+    /// operations on this disk fail; use the returned disk instead.
     pub fn after_kill(&self) -> SimFs {
         let mut inner = self.lock();
         inner.dead = true;
@@ -262,7 +264,8 @@ impl SimFs {
         }
     }
 
-    /// Simulates a power loss that leaves any part of what was not synced: of writes perhaps some sectors.
+    /// Simulates a power loss that keeps a random subset of the unsynced operations. Writes may be torn at
+    /// sector boundaries.
     pub fn after_power_cut(&self, rng: &mut StdRng) -> SimFs {
         let mut inner = self.lock();
         inner.dead = true;
@@ -283,7 +286,7 @@ impl SimFs {
         left
     }
 
-    /// Flips one bit in a file of `dir`, where something was written. Returns the file's name.
+    /// Flips one bit in a non-zero byte of a random file in `dir`. Returns the file's name.
     pub fn flip_bit(&self, dir: &Path, rng: &mut StdRng) -> Option<String> {
         let mut inner = self.lock();
         let inside = inner
@@ -300,7 +303,7 @@ impl SimFs {
         path.file_name()?.to_str().map(String::from)
     }
 
-    /// Flips one bit of a file, also in what a later power cut leaves of it.
+    /// Flips one bit of a file. The change survives a later power loss.
     pub fn flip_bit_at(&self, path: &Path, offset: usize, bit: u8) {
         let mut inner = self.lock();
         let file = inner.disk.names[path];
@@ -322,14 +325,14 @@ impl SimFs {
         below.cloned().collect()
     }
 
-    /// Makes syncs block, or continue.
+    /// Blocks or unblocks syncs.
     pub fn stall(&self, stalled: bool) {
         self.lock().stalled = stalled;
     }
 
-    /// Simulates a power loss: what was synced remains, and of the rest what `keeps` selects. This disk fails from now
-    /// on; the returned one has the remaining contents. It records operations as well, which requires that this one has
-    /// recorded from the start.
+    /// Simulates a power loss that keeps the synced operations and the unsynced ones that `keeps` selects.
+    /// All further operations on this disk fail. The returned disk has the surviving contents and also
+    /// records operations. This disk must have been recording from the start.
     pub fn lose_power(&self, keeps: impl FnMut(&Op) -> bool) -> SimFs {
         let mut inner = self.lock();
         inner.dead = true;
@@ -548,9 +551,9 @@ impl File for SimFile {
     }
 }
 
-/// Calls `check` with every disk that a crash may leave: after each operation, with everything synced by then, with
-/// each subset of the last few operations that were not, and with the last write torn. `check` also gets the last
-/// marker. Returns the number of disks.
+/// Calls `check` with every disk state that a crash may leave. For a crash after each operation, the states
+/// contain everything synced so far, combined with each subset of the last `choices` unsynced operations, or
+/// with the last write torn. `check` also receives the last marker. Returns the number of states.
 pub fn crash_states(ops: &[Op], from: &Disk, choices: usize, mut check: impl FnMut(Disk, u64)) -> u64 {
     let mut durable = from.clone();
     let mut pending: Vec<Op> = Vec::new();
@@ -568,7 +571,7 @@ pub fn crash_states(ops: &[Op], from: &Disk, choices: usize, mut check: impl FnM
     count
 }
 
-/// Everything that was synced, and of the rest what `keeps` selects.
+/// Returns the disk with all synced operations and the unsynced ones that `keeps` selects.
 fn after_power_loss(ops: &[Op], from: &Disk, mut keeps: impl FnMut(&Op) -> bool) -> Disk {
     let (mut disk, pending) = durable_and_pending(ops, from);
     pending
@@ -578,7 +581,7 @@ fn after_power_loss(ops: &[Op], from: &Disk, mut keeps: impl FnMut(&Op) -> bool)
     disk
 }
 
-/// What is on the disk for certain, and the operations that may be or not.
+/// Returns the durable state of the disk, and the operations that may or may not be durable.
 fn durable_and_pending(ops: &[Op], from: &Disk) -> (Disk, Vec<Op>) {
     let mut durable = from.clone();
     let mut pending: Vec<Op> = Vec::new();
@@ -616,7 +619,8 @@ fn apply_synced(durable: &mut Disk, pending: &mut Vec<Op>, is_synced: impl Fn(&O
     });
 }
 
-/// Every subset of the last few pending operations; of earlier ones all or none.
+/// Checks every subset of the last `choices` pending operations, combined with all or none of the earlier
+/// ones.
 fn pending_subsets(durable: &Disk, pending: &[Op], choices: usize, check: &mut impl FnMut(Disk)) -> u64 {
     let (early, late) = pending.split_at(pending.len().saturating_sub(choices));
     let mut count = 0;
@@ -641,7 +645,8 @@ fn pending_subsets(durable: &Disk, pending: &[Op], choices: usize, check: &mut i
     count + torn(durable, pending, check)
 }
 
-/// The last write, cut at a sector from either end, and with random subsets of its sectors.
+/// Checks torn versions of the last write: sector-aligned prefixes and suffixes, and random subsets of its
+/// sectors.
 fn torn(durable: &Disk, pending: &[Op], check: &mut impl FnMut(Disk)) -> u64 {
     let Some((Op::Write { file, offset, data }, before)) = pending.split_last() else {
         return 0;

@@ -1,11 +1,10 @@
-//! State that each new segment repeats, so that older ones can be removed.
+//! State that is carried over into each new segment, so that older segments can be removed.
 
 use bytes::Bytes;
 
 use super::record::Record;
 
-/// The newest vote, purge and committed log id on disk. They are repeated in each new segment, so that older ones can
-/// be removed.
+/// The latest durable vote, purge and committed log id. They are written again at every segment rotation.
 #[derive(Default)]
 pub(super) struct CarriedState {
     pub vote: Option<Bytes>,

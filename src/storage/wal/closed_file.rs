@@ -1,17 +1,17 @@
-//! The marker of a clean shutdown: where the log ends. With it, recovery detects any change of the log; without it, the
-//! end may be torn.
+//! The clean-shutdown marker, which records where the log ends. With the marker, recovery detects any change
+//! to the log. Without it, the tail of the log may be torn.
 //!
 //! ```text
-//! closed = magic "\xf0closed\x01" | log u64 | segment u64 | offset u64 | chain u32 | crc u32              (little-endian)
+//! closed = magic "\xf0closed\x01" | log u64 | segment u64 | offset u64 | chain u32 | crc u32    (little-endian)
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::record::LogPosition;
 
-/// The file that a clean shutdown leaves.
+/// The name of the marker file.
 pub(super) const CLOSED_FILE: &str = "closed";
-/// The same file while it is written.
+/// The temporary name of the marker file while it is being written.
 pub(super) const CLOSING_FILE: &str = "closing";
 const CLOSED_MAGIC: &[u8; 8] = b"\xf0closed\x01";
 

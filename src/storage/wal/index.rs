@@ -1,5 +1,5 @@
-//! The log in memory: the location of each entry on disk, the newest entries themselves, and the last vote and
-//! committed log id.
+//! The in-memory index of the log: the on-disk location of each entry, a cache of the newest entries, and the
+//! last vote and committed log id.
 //!
 //! ```text
 //! first                     cached_from         next
@@ -23,9 +23,9 @@ pub struct LogState {
     pub vote: Option<Bytes>,
     /// The last committed log id saved.
     pub committed: Option<Bytes>,
-    /// Up to which index entries were purged, and the log id there.
+    /// The index and log id of the last purged entry.
     pub purged: Option<(u64, Bytes)>,
-    /// Index of the first entry; of the next one if there is none.
+    /// Index of the first entry, or of the next entry if the log is empty.
     pub first: u64,
     pub last: Option<u64>,
 }
@@ -33,22 +33,22 @@ pub struct LogState {
 /// An entry in the index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EntrySlot {
-    /// Number of the append: after a truncation another entry may have the same index.
+    /// Sequence number of the append. After a truncation, a different entry may have the same log index.
     pub(super) append: u64,
     pub(super) location: Option<RecordLocation>,
 }
 
-/// Where an entry's record is on disk.
+/// The on-disk location of an entry's record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RecordLocation {
     pub(super) segment: u64,
     pub(super) offset: u64,
     pub(super) length: u32,
-    /// The checksum chain before the record, needed to check it alone.
+    /// The checksum chain before the record, which is needed to verify the record in isolation.
     pub(super) chain: u32,
 }
 
-/// The log in memory.
+/// The in-memory state of the log.
 #[derive(Default)]
 pub(super) struct Index {
     pub(super) vote: Option<Bytes>,
@@ -57,16 +57,17 @@ pub(super) struct Index {
     pub(super) first: u64,
     pub(super) slots: CompactDeque<EntrySlot>,
     pub(super) appends: u64,
-    /// A committed log id that is not on disk, and the last append before it.
+    /// A committed log id that is not on disk yet, and the sequence number of the last append before it.
     pub(super) unsaved_committed: Option<(Bytes, u64)>,
-    /// The newest entries: far more entries have a location than are cached.
+    /// The newest entries. They are stored apart from `slots`, because only a small fraction of the entries
+    /// is cached.
     pub(super) cached: CompactDeque<Bytes>,
     pub(super) cached_bytes: usize,
     pub(super) files: BTreeMap<u64, Arc<dyn File>>,
     pub(super) bytes_written: u64,
     pub(super) durable_end: LogPosition,
     pub(super) recovered_end: LogPosition,
-    /// Bytes of the entries that have a location.
+    /// Total size of the entries that have a location.
     entry_bytes: u64,
 }
 
@@ -79,7 +80,7 @@ impl Index {
         self.entry_bytes
     }
 
-    /// Sets the location of an entry, unless it was truncated meanwhile.
+    /// Sets the location of an entry, unless the entry has been truncated in the meantime.
     pub(super) fn set_location(&mut self, index: u64, append: u64, location: RecordLocation) {
         if let Some(slot) = self.slot(index).filter(|slot| slot.append == append) {
             slot.location = Some(location);
@@ -92,7 +93,8 @@ impl Index {
         self.entry_bytes -= location.map_or(0, |location| u64::from(location.length));
     }
 
-    /// The newest entries, at most so many and of so many bytes: the index of the first, and their bytes.
+    /// Finds the longest suffix of the log within `max_entries` and `max_bytes`. Returns its first index and
+    /// its size in bytes.
     pub(super) fn newest(&self, max_entries: u64, max_bytes: u64) -> (u64, u64) {
         let (mut from, mut bytes) = (self.next(), 0);
         for slot in self.slots.iter().rev().take(max_entries as usize) {
@@ -106,7 +108,7 @@ impl Index {
         (from, bytes)
     }
 
-    /// The first cached entry.
+    /// The index of the first cached entry.
     pub(super) fn cached_from(&self) -> u64 {
         self.next() - self.cached.len() as u64
     }
@@ -126,7 +128,7 @@ impl Index {
         self.appends
     }
 
-    /// The committed log id that is not on disk, if it was saved before any append after `appended`.
+    /// Takes the unsaved committed log id, unless it was set after an append later than `appended`.
     pub(super) fn take_committed(&mut self, appended: u64) -> Option<Bytes> {
         let (log_id, _) = self.unsaved_committed.take_if(|(_, after)| *after <= appended)?;
         Some(log_id)
@@ -137,14 +139,14 @@ impl Index {
         self.slots.get_mut(usize::try_from(at).ok()?)
     }
 
-    /// An entry, if it is cached.
+    /// Returns an entry if it is cached.
     pub(super) fn bytes(&self, index: u64) -> Option<&Bytes> {
         let at = index.checked_sub(self.cached_from())?;
         self.cached.get(usize::try_from(at).ok()?)
     }
 
-    /// The cached entries of `from..to`, up to the first that is not cached: as many as fit in `max_bytes`, and at
-    /// least one.
+    /// Returns the entries of `from..to`, stopping at the first that is not cached. The result is limited to
+    /// `max_bytes`, except that the first entry may be of any size.
     pub(super) fn cached_entries(&self, from: u64, to: u64, max_bytes: usize) -> Vec<(u64, Bytes)> {
         let mut bytes = 0;
         let mut fits = |entry: &Bytes| {
@@ -171,7 +173,7 @@ impl Index {
         }
     }
 
-    /// Removes the entries up to `upto`, which may be beyond the end of the log, when a snapshot was installed.
+    /// Removes the entries up to `upto`, which may be past the end of the log after a snapshot was installed.
     pub(super) fn purge(&mut self, upto: u64, log_id: Bytes) {
         if self.purged.as_ref().is_some_and(|(before, _)| *before >= upto) {
             return;

@@ -1,4 +1,5 @@
-//! The log's thread: collects queued jobs, writes them as one batch, syncs once and calls back.
+//! The log's I/O thread. It collects queued jobs, writes them as one batch, syncs once and runs their
+//! callbacks (group commit). It also rotates segments.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,19 +18,19 @@ use super::{DurableCallback, Shared, WalOptions};
 use crate::storage::fs::{File, Fs};
 use crate::threads::{Receiver, Thread, timeout};
 
-/// After this idle time a sync record of its own covers the last batch.
+/// After the log has been idle for this long, a standalone sync record is written to cover the last batch.
 const IDLE_DELAY: Duration = Duration::from_millis(50);
 /// The preallocated file that becomes the next segment.
 pub(super) const SPARE_FILE: &str = "spare";
 
-/// Work for the thread. Each entry comes with the number of its append.
+/// A job for the I/O thread. Each entry is paired with the sequence number of its append.
 pub(super) struct Job {
     pub records: Vec<(Record, u64)>,
     pub done: Option<DurableCallback>,
     pub close: bool,
 }
 
-/// The segment that is appended to.
+/// The active segment, which records are appended to.
 pub(super) struct Tail {
     pub file: Arc<dyn File>,
     pub size: u64,
@@ -49,17 +50,17 @@ pub(super) struct IoThread {
     pub tail: Tail,
     /// Segments in order, each with its highest entry index.
     pub segments: BTreeMap<u64, u64>,
-    /// Whether no sync record covers the last batch yet.
+    /// Whether the last batch still needs a sync record to cover it.
     pub needs_durable_mark: bool,
     /// Preallocates the next segment.
     pub spare: BackgroundJob,
     /// Removes old segments.
     pub removal: BackgroundJob,
-    /// The last append that was taken from the queue.
+    /// The sequence number of the last append taken from the queue.
     pub appended: u64,
-    /// What a new segment must repeat, as older ones are removed.
+    /// The state to carry over into each new segment, so that older segments can be removed.
     pub carried: CarriedState,
-    /// Whether a job asked to close the log.
+    /// Whether a job has requested closing the log.
     pub closing: bool,
 }
 
@@ -82,7 +83,7 @@ impl IoThread {
             if let Err(error) = &result {
                 self.fail(&mut queue, error).await;
             }
-            // Once this thread has ended, nothing of this log uses the directory.
+            // Wait for the background jobs, so that nothing uses the directory after this thread exits.
             let _ = (self.spare.finish(), self.removal.finish());
             result
         })
@@ -106,7 +107,7 @@ impl IoThread {
         }
     }
 
-    /// The job and those queued behind it, up to the batch size.
+    /// Returns `first` and the jobs queued after it, up to the batch size limit.
     fn collect(&mut self, first: Job, queue: &mut Receiver<Job>) -> Vec<Job> {
         let size = |job: &Job| job.records.iter().map(|(record, _)| record.len()).sum::<usize>();
         let mut bytes = size(&first);
@@ -121,7 +122,7 @@ impl IoThread {
         jobs
     }
 
-    /// Writes and syncs the records of some jobs, then calls back, with the error if there was one.
+    /// Writes and syncs the records of `jobs`, then passes the result to their callbacks.
     fn commit(&mut self, shared: &Shared, jobs: Vec<Job>) -> io::Result<()> {
         let (mut records, mut callbacks) = (Vec::new(), Vec::new());
         for job in jobs {
@@ -141,7 +142,7 @@ impl IoThread {
         result
     }
 
-    /// The committed log id that waits for a batch, if all entries before it are in this batch or on disk.
+    /// Takes the pending committed log id, if all entries before it are in this batch or on disk.
     fn committed(&self, shared: &Shared) -> Option<(Record, u64)> {
         let log_id = shared.lock().take_committed(self.appended)?;
         Some((Record::Committed(log_id), 0))
@@ -162,7 +163,8 @@ impl IoThread {
         Ok(())
     }
 
-    /// How many of the records fit into the segment, after a sync record, with room for a last one.
+    /// Returns how many of the records fit in the segment, leaving room for a leading and a trailing sync
+    /// record.
     fn fitting(&self, records: &[(Record, u64)]) -> usize {
         let sync = 2 * Record::Sync(self.tail.durable).len() as u64;
         let mut room = self.tail.size.saturating_sub(self.tail.at.offset + sync);
@@ -249,7 +251,7 @@ impl IoThread {
         index.shrink_cache(self.options.cache_bytes);
     }
 
-    /// Starts the next segment. Everything before it is on disk, and it repeats the state of older segments.
+    /// Rotates to a new segment, and writes the carried state to it. All earlier records are already durable.
     fn start_segment(&mut self, shared: &Shared, record: u64) -> io::Result<()> {
         let number = self.tail.at.segment + 1;
         let carried = self.carried.records();
@@ -284,13 +286,13 @@ impl IoThread {
         self.write_batch(shared, &carried)
     }
 
-    /// A file of zeros for the next segment: the preallocated one, if it is large enough.
+    /// Returns a zero-filled file for the next segment, using the preallocated file if it is large enough.
     fn take_spare(&mut self, needed: u64) -> io::Result<Box<dyn File>> {
         let path = self.dir.join(SPARE_FILE);
         match self.spare.finish() {
             Ok(true) if needed <= self.options.segment_bytes => return self.fs.open(&path),
             Ok(_) => {}
-            // The disk may have been full at that time; now the segment is needed.
+            // The disk may have been full earlier. Try again, because the segment is needed now.
             Err(error) => tracing::warn!(%error, "could not preallocate a segment: creating it now"),
         }
         create_zero_filled(&*self.fs, &path, needed.max(self.options.segment_bytes))
@@ -306,8 +308,9 @@ impl IoThread {
         self.spare.start("wal-spare", make)
     }
 
-    /// Removes the oldest segments if all of their entries are purged. The last segment has their votes and committed
-    /// log ids. While another removal is running they stay until the next purge.
+    /// Removes the oldest segments whose entries are all purged. Their vote and committed log id have been
+    /// carried over to the last segment. If another removal is still running, the segments stay until the
+    /// next purge.
     fn drop_purged(&mut self, shared: &Shared) -> io::Result<()> {
         if self.removal.is_busy() {
             return Ok(());
@@ -337,7 +340,7 @@ impl IoThread {
         self.removal.start("wal-removal", remove)
     }
 
-    /// Covers the last batch by a sync record when the log is idle.
+    /// Writes a sync record that covers the last batch when the log is idle.
     fn on_idle(&mut self, shared: &Shared) -> io::Result<()> {
         if self.needs_durable_mark {
             self.write_durable_mark(shared)?;
@@ -356,7 +359,7 @@ impl IoThread {
         Ok(())
     }
 
-    /// Repeats the state of older segments in the last one.
+    /// Writes the carried state to the last segment again.
     pub(super) fn rewrite_carried(&mut self, shared: &Shared) -> io::Result<()> {
         let carried = self.carried.records();
         self.write(shared, &carried)
@@ -364,7 +367,7 @@ impl IoThread {
 
     fn close(&mut self, shared: &Shared) -> io::Result<()> {
         self.write_durable_mark(shared)?;
-        // Not needed any more, whatever its outcome.
+        // The spare segment is no longer needed, so ignore any error.
         let _ = self.spare.finish();
         self.removal.finish()?;
         let closed = encode_closed(self.log, self.tail.at, self.tail.chain);
@@ -377,7 +380,8 @@ impl IoThread {
         self.fs.sync_dir(&self.dir)
     }
 
-    /// After a failure: passes the error to all waiting jobs, and to all that come until the log is closed.
+    /// Handles a failure by passing the error to all queued jobs, and to all new jobs until the log is
+    /// closed.
     async fn fail(&self, queue: &mut Receiver<Job>, error: &io::Error) {
         if let Some(stop) = &self.options.stop {
             stop(error);
@@ -392,7 +396,7 @@ impl IoThread {
     }
 }
 
-/// The next job; after a close only what is in the queue.
+/// Returns the next job. When the log is closing, drains the queue without waiting.
 async fn next_job(queue: &mut Receiver<Job>, closing: bool) -> Option<Job> {
     match closing {
         true => queue.try_recv().ok(),

@@ -1,45 +1,50 @@
-//! The write-ahead log: votes, entries, truncations, purges and committed log ids, in one sequence of segment files.
+//! The write-ahead log: votes, entries, truncations, purges and committed log ids, in one sequence of segment
+//! files.
 //!
-//! [`Wal::append`] returns once the entries can be read. One thread writes all queued records, syncs once for all of
-//! them, and then calls back in order. So many appends share one sync.
+//! [`Wal::append`] returns once the entries are readable. One thread writes all queued records, syncs once,
+//! and then runs the callbacks in order, so many appends share one sync (group commit).
 //!
-//! # Torn or corrupt?
+//! # Torn writes and corruption
 //!
-//! A crash may tear the end of the log: bytes of a batch whose sync has not returned. Nobody relies on it, so it is cut
-//! off. Damage further up is corruption of acknowledged data; cutting there would lose it silently, so the member
-//! refuses to start. These rules tell one from the other:
+//! A crash may tear the tail of the log, that is, a batch whose sync had not returned. That batch was never
+//! acknowledged, so recovery truncates it. Damage earlier in the log is corruption of acknowledged data.
+//! Truncating there would silently lose data, so the member refuses to start. These rules distinguish the two
+//! cases:
 //!
-//! * every batch begins with a sync record, which has the log's durable end before this batch;
-//! * the next batch is written only after the previous sync has returned, so a sync record anywhere after the damage
-//!   whose durable end is behind it proves corruption; recovery searches for such records;
-//! * a segment is created only when everything before it is on disk: damage in any segment but the last is corruption;
-//! * when no more batches come, a sync record of its own soon covers the last batch;
-//! * a clean shutdown writes the `closed` file with the end of the log. Then every flipped bit is detected.
+//! * Every batch begins with a sync record, which holds the durable end of the log before that batch.
+//! * A batch is written only after the previous sync has returned. So a later sync record whose durable end
+//!   is past the damage proves corruption. Recovery searches for such records.
+//! * A segment is created only when everything before it is on disk. So damage in any segment except the last
+//!   is corruption.
+//! * When the log becomes idle, a standalone sync record soon covers the last batch.
+//! * A clean shutdown writes the end of the log to the `closed` file. Recovery then detects every flipped
+//!   bit.
 //!
-//! One case remains undecidable: damage to the last batch before a crash, until a sync record covers it.
+//! One case is undecidable: damage to the last batch before a crash, if no sync record covers that batch yet.
 //!
-//! # Failure
+//! # I/O errors
 //!
-//! A failed write or sync is never retried: after a failed sync the kernel may drop the pages and report success for
-//! the next one. Everything in the batch and everything later gets the error, and the member stops.
+//! A failed write or sync is never retried, because after a failed sync the kernel may drop the dirty pages
+//! and report success for the next sync. The batch and all later operations fail with the error, and the
+//! member stops.
 //!
-//! # Bounds
+//! # Memory bounds
 //!
-//! Entries are cached in memory until they are on disk, and the newest of them after that, up to `cache_bytes`. What is
-//! not on disk yet is bounded by the proposals in flight, which the server limits, and on followers by openraft's
-//! pipeline.
+//! Entries are cached in memory until they are on disk. After that the newest entries stay cached, up to
+//! `cache_bytes`. The data that is not on disk yet is bounded by the server's limit on proposals in flight,
+//! and on followers by openraft's pipeline.
 //!
 //! # Files
 //!
 //! | file | content |
 //! |---|---|
-//! | `index` | the log in memory: where each entry is, and the cache |
-//! | `io_thread` | batches, writes, syncs, calls back |
-//! | `carried_state` | what a new segment repeats from older ones |
+//! | `index` | the in-memory index: entry locations and the cache |
+//! | `io_thread` | batching, writes, syncs, callbacks and segment rotation |
+//! | `carried_state` | the state carried over into each new segment |
 //! | `record` | formats of records and segment headers |
 //! | `segment_files` | names, preallocation and removal of segments |
-//! | `closed_file` | the marker of a clean shutdown |
-//! | `recovery` | reads the log at start |
+//! | `closed_file` | the clean-shutdown marker |
+//! | `recovery` | log recovery at startup |
 
 mod carried_state;
 mod closed_file;
@@ -67,23 +72,24 @@ use crate::threads::{Sender, Thread, channel};
 pub use self::index::LogState;
 pub use self::record::LogPosition;
 
-/// Called once with the outcome, on the log's thread.
+/// Called once with the result, on the I/O thread.
 pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// Called with the first failure, on the log's thread.
+/// Called with the first failure, on the I/O thread.
 pub type OnFailure = Arc<dyn Fn(&io::Error) + Send + Sync>;
 
 #[derive(Clone)]
 pub struct WalOptions {
-    /// Size of a segment file; a larger record gets a larger one.
+    /// Size of a segment file. A record that does not fit in this size gets a larger segment.
     pub segment_bytes: u64,
-    /// Bytes of entries to cache besides those that are not on disk yet.
+    /// Bytes of entries to cache, in addition to those that are not on disk yet.
     pub cache_bytes: usize,
     /// Approximate bytes written per sync.
     pub max_batch_bytes: usize,
-    /// Identifies a new log: segments of other logs are refused.
+    /// The id to give a newly created log. Segments that belong to another log are rejected.
     pub log_id: u64,
-    /// Whether there must be a log already. One that is missing is not created then, as its votes are lost.
+    /// Whether the log must already exist. If set, a missing log is an error, because its votes have been
+    /// lost.
     pub must_exist: bool,
     pub stop: Option<OnFailure>,
 }
@@ -101,16 +107,16 @@ impl Default for WalOptions {
     }
 }
 
-/// Why a log does not open.
+/// An error from opening the log.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// Acknowledged data is damaged. The member must neither serve nor vote.
+    /// Acknowledged data is corrupt. The member must neither serve nor vote.
     #[error(
         "the log is corrupt: {what} ({file}, offset {offset}); do not delete anything by hand: \
          replace this member by one with an empty data directory, it catches up from the others"
     )]
     Corrupt { file: String, offset: u64, what: String },
-    /// Written by a newer version.
+    /// The log was written by a newer version.
     #[error(
         "the log has format {found}, this version of pontoon knows format {known}: use the newer version"
     )]
@@ -119,7 +125,7 @@ pub enum WalError {
     Io(#[from] io::Error),
 }
 
-/// State shared by the handles and the thread.
+/// State shared between the handles and the I/O thread.
 struct Shared {
     index: Mutex<Index>,
 }
@@ -140,7 +146,8 @@ pub struct Wal {
 }
 
 impl Wal {
-    /// Opens the log in `dir`, or creates it. A torn end is cut off; corruption is an error.
+    /// Opens the log in `dir`, creating it if it does not exist. A torn tail is truncated; corruption is an
+    /// error.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<Wal, WalError> {
         let (thread, index) = recovery::open(fs, dir, options)?;
         let shared = Arc::new(Shared {
@@ -156,20 +163,20 @@ impl Wal {
         })
     }
 
-    /// The contents now, whether on disk yet or not.
+    /// Returns the current state, including changes that are not on disk yet.
     pub fn state(&self) -> LogState {
         self.shared.lock().state()
     }
 
-    /// Appends entries, which follow the last one. They can be read when this returns; `done` is called when they are
-    /// on disk.
+    /// Appends entries, which must directly follow the last entry. They are readable when this returns.
+    /// `done` is called when they are on disk.
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: DurableCallback) {
         let mut index = self.shared.lock();
         let entries = entries
             .into_iter()
             .map(|(at, bytes)| (Record::Entry(at, bytes.clone()), index.push(at, bytes)));
         let records = entries.collect();
-        // Sent under the lock, so that the queue has the order of the calls.
+        // Send while holding the lock, so that jobs are queued in call order.
         self.send(Job {
             records,
             done: Some(done),
@@ -177,7 +184,7 @@ impl Wal {
         });
     }
 
-    /// The last vote given to [`Wal::save_vote`], whether on disk yet or not.
+    /// Returns the last vote passed to [`Wal::save_vote`], even if it is not on disk yet.
     pub fn vote(&self) -> Option<Bytes> {
         self.shared.lock().vote.clone()
     }
@@ -193,7 +200,8 @@ impl Wal {
         });
     }
 
-    /// Removes the entries after `last` (`None`: all of them). Later appends reach the disk after this.
+    /// Removes the entries after `last`, or all entries if it is `None`. The truncation reaches the disk
+    /// before any later append.
     pub fn truncate_after(&self, last: Option<u64>) {
         let mut index = self.shared.lock();
         index.truncate(last);
@@ -215,14 +223,14 @@ impl Wal {
         });
     }
 
-    /// Saves the committed log id with the next batch: it neither waits nor wakes the thread.
+    /// Saves the committed log id with the next batch. Does not block or wake the I/O thread.
     pub fn save_committed(&self, log_id: Bytes) {
         let mut index = self.shared.lock();
         index.committed = Some(log_id.clone());
         index.unsaved_committed = Some((log_id, index.appends));
     }
 
-    /// Calls `done` when everything so far is on disk.
+    /// Calls `done` when all earlier operations are on disk.
     pub fn sync(&self, done: DurableCallback) {
         let _in_order = self.shared.lock();
         self.send(Job {
@@ -232,7 +240,8 @@ impl Wal {
         });
     }
 
-    /// The entries `from..to`: as many as fit in `max_bytes`, and at least one.
+    /// Reads the entries `from..to`. The result is limited to `max_bytes`, except that the first entry may be
+    /// of any size.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
         let cached = self.shared.lock().cached_entries(from, to, max_bytes);
         if !cached.is_empty() {
@@ -280,7 +289,8 @@ impl Wal {
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 
-    /// The newest entries, at most so many and of so many bytes: the index of the first, and their bytes.
+    /// Finds the longest suffix of the log within `max_entries` and `max_bytes`. Returns its first index and
+    /// its size in bytes.
     pub fn newest(&self, max_entries: u64, max_bytes: u64) -> (u64, u64) {
         self.shared.lock().newest(max_entries, max_bytes)
     }
@@ -295,12 +305,12 @@ impl Wal {
         self.shared.lock().cached_bytes
     }
 
-    /// The end of what is on disk. It is updated before the callbacks of a batch, and never decreases.
+    /// The durable end of the log. It is updated before the callbacks of a batch run, and never decreases.
     pub fn durable_end(&self) -> LogPosition {
         self.shared.lock().durable_end
     }
 
-    /// The end of the log as it was found at the start.
+    /// The end of the log as recovered at startup.
     pub fn recovered_end(&self) -> LogPosition {
         self.shared.lock().recovered_end
     }
@@ -309,7 +319,7 @@ impl Wal {
         self.shared.lock().bytes_written
     }
 
-    /// Writes and syncs what is queued, marks the log as closed, and ends its thread.
+    /// Writes and syncs the queued jobs, marks the log as closed, and stops the I/O thread.
     pub fn close(&self) -> io::Result<()> {
         self.send(Job {
             records: Vec::new(),
@@ -324,7 +334,7 @@ impl Wal {
         }
     }
 
-    /// Without a thread behind the queue the log has failed or was closed, and the job gets an error.
+    /// Queues a job. If the I/O thread has exited, the log has failed or was closed, and the job fails.
     fn send(&self, job: Job) {
         if let Err(rejected) = self.jobs.send(job)
             && let Some(done) = rejected.0.done

@@ -7,9 +7,10 @@
 //! crc     = CRC-32C of length, kind and payload, starting from the previous record's crc (the first: the header's `chain`)
 //! ```
 //!
-//! The chain detects stale records and those of other logs like damaged ones. A *sync* record can also be checked
-//! alone, and found by a search: it has a magic number, the log's id and its own position. It contains the end of the
-//! log that was on disk when it was written: the *durable mark*.
+//! Chaining the checksums makes stale records and records of other logs fail verification, just like corrupt
+//! ones. A *sync* record can also be verified in isolation and found by scanning, because it contains a magic
+//! number, the log's id and its own position. It holds the *durable mark*: the durable end of the log at the
+//! time the record was written.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -35,9 +36,9 @@ pub enum Record {
     Sync(LogPosition),
     Vote(Bytes),
     Entry(u64, Bytes),
-    /// Entries after this index are removed; `None`: all of them.
+    /// Removes the entries after this index, or all entries if it is `None`.
     Truncate(Option<u64>),
-    /// Entries up to this index are removed, as a snapshot covers them; with the log id there.
+    /// Removes the entries up to this index, which a snapshot covers. Includes the log id at that index.
     Purge(u64, Bytes),
     /// The committed log id.
     Committed(Bytes),
@@ -66,7 +67,7 @@ impl Record {
             }
     }
 
-    /// Appends the record, which will be at position `at` of the log `log`, and returns the next crc of the chain.
+    /// Encodes the record for position `at` of the log with the id `log`. Returns the next CRC of the chain.
     pub fn encode(&self, out: &mut BytesMut, chain: u32, log: u64, at: LogPosition) -> u32 {
         let start = out.len();
         out.put_u32_le(0);
@@ -89,7 +90,8 @@ impl Record {
         crc
     }
 
-    /// Decodes the record at the start of `bytes`: the record, its length and the next crc of the chain.
+    /// Decodes the record at the start of `bytes`. Returns the record, its length and the next CRC of the
+    /// chain.
     pub fn decode(bytes: &Bytes, chain: u32) -> Result<(Record, usize, u32), &'static str> {
         if bytes.len() < RECORD_HEADER_LEN {
             return Err("a record is truncated");
@@ -130,7 +132,7 @@ fn parse(kind: u8, mut payload: Bytes) -> Option<Record> {
     })
 }
 
-/// A sync record, checked without the chain.
+/// A sync record that was verified without the checksum chain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyncRecord {
     log: u64,
@@ -168,7 +170,8 @@ fn parse_sync(payload: &[u8]) -> Option<SyncRecord> {
     Some(SyncRecord { log, at, durable })
 }
 
-/// The highest durable mark at and after `from` in a segment, whatever is damaged around it.
+/// Returns the highest durable mark at or after the offset `from` in a segment, skipping over any corrupt
+/// data.
 pub fn durable_mark_after(segment: &[u8], number: u64, log: u64, from: u64) -> Option<LogPosition> {
     let start = from as usize;
     let tail = segment.get(start..)?;
@@ -189,10 +192,10 @@ pub fn durable_mark_after(segment: &[u8], number: u64, log: u64, from: u64) -> O
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Identifies the log: a random number.
+    /// A random number that identifies the log.
     pub log: u64,
     pub number: u64,
-    /// The crc before the first record.
+    /// The value of the checksum chain before the first record.
     pub chain: u32,
     /// Length of the file.
     pub size: u64,
@@ -243,7 +246,7 @@ impl SegmentHeader {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SegmentHeaderError {
-    /// Written by another version.
+    /// The segment was written by another version, in this format.
     Format(u32),
     Damaged(&'static str),
 }
@@ -253,7 +256,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_decoded_only_with_their_chain() {
+    fn records_decode_only_with_the_right_chain() {
         let at = LogPosition {
             segment: 3,
             offset: 100,
@@ -327,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_records_are_refused() {
+    fn damaged_records_do_not_panic() {
         let (mut records, at) = (
             BytesMut::new(),
             LogPosition {
@@ -355,7 +358,7 @@ mod tests {
             let _ = durable_mark_after(bytes, 3, 1, 0);
             let bytes = Bytes::copy_from_slice(bytes);
             let _ = Record::decode(&bytes, 17);
-            // As if the checksum were right.
+            // Parse directly, bypassing the checksum.
             for kind in 0..8 {
                 let _ = parse(kind, bytes.clone());
             }

@@ -1,4 +1,4 @@
-//! Reads the log at start: rebuilds its index, cuts off what a crash has torn, and refuses corruption.
+//! Log recovery at startup: rebuilds the index, truncates a torn tail, and fails on corruption.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,13 +21,13 @@ use crate::storage::fs::{File, Fs};
 
 const FIRST_SEGMENT: u64 = 1;
 
-/// Opens the log in `dir`, or creates it.
+/// Opens the log in `dir`, creating it if it does not exist.
 pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(IoThread, Index), WalError> {
     fs.create_dir_all(dir)?;
     // A killed process may have renamed a segment without syncing the directory.
     fs.sync_dir(dir)?;
     let names = fs.list(dir)?;
-    // Unfinished files of an earlier process.
+    // Remove temporary files left by a previous process.
     for name in names
         .iter()
         .filter(|name| [SPARE_FILE, CLOSING_FILE].contains(&name.as_str()))
@@ -55,7 +55,7 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
     };
     replay.check_complete()?;
     if replay.closed.is_some() {
-        // Before anything else is written: from here on the log is open.
+        // Remove the clean-shutdown marker before appending anything, because the log is now open.
         fs.remove(&dir.join(CLOSED_FILE))?;
         fs.sync_dir(dir)?;
     }
@@ -83,11 +83,12 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
     persist_recovered_tail(thread, index)
 }
 
-/// What was read may only be in the page cache: syncs it, and records the durable end in the log, before anything
-/// relies on it. `Replay::read_segment` has rewritten what no sync record covers.
+/// Syncs the recovered tail, which may exist only in the page cache, and records the durable end in the log
+/// before anything relies on it. `Replay::read_segment` has already rewritten the data that no sync record
+/// covers.
 ///
-/// The last segment also repeats vote, purge and committed log id of older ones: a crash may have come between its
-/// creation and that step, and older segments may be removed soon.
+/// Also writes the carried vote, purge and committed log id to the last segment again. A crash may have
+/// interrupted segment rotation before that step, and older segments may be removed soon.
 fn persist_recovered_tail(mut thread: IoThread, mut index: Index) -> Result<(IoThread, Index), WalError> {
     thread.tail.file.sync_data()?;
     thread.tail.durable = thread.tail.at;
@@ -113,7 +114,7 @@ struct Replay {
     index: Index,
     carried: CarriedState,
     segments: BTreeMap<u64, u64>,
-    /// Entries before this one are in no segment, so they must turn out to be purged.
+    /// Entries before this index are in no segment, so a purge record must cover them.
     missing_before: Option<u64>,
     cache_bytes: usize,
 }
@@ -197,8 +198,9 @@ impl Replay {
         let (end, chain, covered) = self.read_records(&segment, header.chain)?;
         self.clear_torn_end(&segment, &*file, end)?;
         if is_last && self.closed.is_none() {
-            // The last process may have ended by a failed sync. Linux then treats the lost pages as written and serves
-            // them from memory: another sync would succeed without writing them. So they are written again.
+            // The previous process may have exited after a failed sync. Linux then marks the lost pages as
+            // clean and serves them from memory, so another sync would succeed without writing them. Write
+            // them again.
             file.write_at(covered, &segment.bytes[covered as usize..end as usize])?;
         }
         let at = LogPosition {
@@ -246,8 +248,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Replays records up to the end of the segment. Returns its offset, the chain there, and the offset of the last
-    /// sync record: only what is before that is known to be on disk.
+    /// Replays the records of a segment. Returns the end offset, the checksum chain at that offset, and the
+    /// offset of the last sync record. Only the data before that sync record is known to be on disk.
     fn read_records(&mut self, segment: &Segment, mut chain: u32) -> Result<(u64, u32, u64), WalError> {
         let mut offset = HEADER_LEN as usize;
         let mut covered = HEADER_LEN;
@@ -279,7 +281,7 @@ impl Replay {
         }
     }
 
-    /// Damage is a torn end only if it can be part of a batch that was never acknowledged.
+    /// Accepts damage as a torn tail only if it can be part of a batch that was never acknowledged.
     fn check_torn(&self, segment: &Segment, offset: u64, what: &str) -> Result<(), WalError> {
         let position = LogPosition {
             segment: segment.number,
@@ -296,7 +298,7 @@ impl Replay {
         Ok(())
     }
 
-    /// After the end there must be zeros, or torn data, which is zeroed.
+    /// Checks that only zeros or torn data follow the end of the log, and zeroes any torn data.
     fn clear_torn_end(&self, segment: &Segment, file: &dyn File, end: u64) -> Result<(), WalError> {
         let rest = &segment.bytes[end as usize..];
         let Some(last) = rest.iter().rposition(|byte| *byte != 0) else {
@@ -341,12 +343,12 @@ impl Replay {
             return Err(self.corrupt(&name, location.offset, "an entry has the index of an earlier one"));
         }
         if index > next {
-            // Earlier segments were removed because their entries were purged; the record of that purge is still to
-            // come.
+            // Earlier segments were removed because their entries were purged. The purge record comes later
+            // in the log.
             self.index.truncate(None);
             self.missing_before = Some(index);
         }
-        // Copied, so that the segment's buffer is freed after the replay.
+        // Copy the entry, so that the segment's buffer can be freed after the replay.
         let append = self.index.push(index, Bytes::copy_from_slice(bytes));
         self.index.set_location(index, append, location);
         self.index.shrink_cache(self.cache_bytes);

@@ -1,8 +1,8 @@
-//! Segment files: their names, and the slow work on them, which runs beside the log's thread. The next segment is
-//! preallocated with zeros, and old ones are removed.
+//! Segment file names, and the slow file operations that run concurrently with the I/O thread: preallocating
+//! the next segment with zeros, and removing old segments.
 //!
-//! All members have logs of the same length, so they do this at the same time. Where they share a disk, each sync of a
-//! log waits for all queued writes. So the work is done in small steps.
+//! All members have logs of the same length, so they do this work at the same time. If they share a disk,
+//! every log sync waits for all queued writes, so the work is done in small steps.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use crate::storage::fs::{File, Fs};
 use crate::threads::Thread;
 
-/// Bytes per write of zeros. Linux keeps what one write brings as one folio of the page cache, and each later small
-/// write goes through all blocks of its folio.
+/// Size of each write of zeros. Linux stores the data of one write as one page cache folio, and every later
+/// small write iterates over all blocks of its folio.
 const ZERO_BYTES: usize = 16 << 10;
-/// Bytes after which the file is synced.
+/// The file is synced each time this many bytes have been written.
 const SYNC_INTERVAL_BYTES: u64 = 512 << 10;
 
-/// A thread for one job at a time.
+/// A background thread that runs one job at a time.
 #[derive(Default)]
 pub(super) struct BackgroundJob(Option<Thread<io::Result<()>>>);
 
@@ -31,7 +31,7 @@ impl BackgroundJob {
         Ok(())
     }
 
-    /// Whether a job was started and not waited for.
+    /// Whether a job was started and has not been joined yet.
     pub(super) fn is_started(&self) -> bool {
         self.0.is_some()
     }
@@ -41,7 +41,7 @@ impl BackgroundJob {
         self.0.as_ref().is_some_and(|thread| !thread.has_ended())
     }
 
-    /// Waits for the job; false if there was none.
+    /// Waits for the job to finish. Returns `false` if no job was started.
     pub(super) fn finish(&mut self) -> io::Result<bool> {
         let Some(thread) = self.0.take() else {
             return Ok(false);
@@ -52,8 +52,8 @@ impl BackgroundJob {
     }
 }
 
-/// Creates a file of zeros that is on disk entirely, so that later syncs have no metadata to write. On failure the file
-/// is removed, as the disk may be full.
+/// Creates a zero-filled, fully synced file, so that later syncs have no metadata to write. On failure the
+/// file is removed, because the disk may be full.
 pub(super) fn create_zero_filled(fs: &dyn Fs, path: &Path, size: u64) -> io::Result<Box<dyn File>> {
     if fs.remove(path).is_ok() {
         tracing::debug!(path = %path.display(), "replacing an unfinished segment");
@@ -78,16 +78,17 @@ fn write_zeros(fs: &dyn Fs, path: &Path, size: u64) -> io::Result<Box<dyn File>>
         }
     }
     file.sync_data()?;
-    // Before the rename: otherwise a crash could give the new name to an older file of this name.
+    // Sync the directory before the rename, or a crash could give the new name to an older file that had this
+    // name.
     fs.sync_dir(path.parent().unwrap_or(path))?;
     Ok(file)
 }
 
-/// Removes segments, the oldest first.
+/// Removes segments, oldest first.
 pub(super) fn remove_segments(fs: &dyn Fs, dir: &Path, segments: &[PathBuf]) -> io::Result<()> {
     for segment in segments {
         fs.remove(segment)?;
-        // One by one, so that a crash leaves no gap.
+        // Sync after each removal, so that a crash cannot leave a gap.
         fs.sync_dir(dir)?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The log on a simulated disk: crashes at every operation, every flipped bit, failing syncs, a full disk.
+//! Tests of the log on a simulated disk: a crash at every operation, bit flips, failed syncs and a full disk.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ fn open(fs: &SimFs) -> Wal {
     Wal::open(Arc::new(fs.clone()), &dir(), options()).expect("a sound log opens")
 }
 
-/// Opens without starting the thread, as there are many states to check.
+/// Recovers the log without starting the I/O thread, because there are many states to check.
 fn recover(disk: Disk) -> Result<(Index, Disk), WalError> {
     let fs = SimFs::with(disk);
     let (_, index) = recovery::open(Arc::new(fs.clone()), &dir(), options())?;
@@ -113,7 +113,7 @@ fn random_op(rng: &mut StdRng, model: &Model) -> Op {
         12..15 => Op::Vote(Bytes::from(rng.random::<u64>().to_string())),
         15..17 if next > first + 1 => Op::Truncate(rng.random_range(first..next - 1)),
         17 if next > first => Op::Purge(rng.random_range(first..next)),
-        // After the end: a snapshot was installed.
+        // Purge past the end, as after installing a snapshot.
         18 if rng.random_bool(0.2) => Op::Purge(next + 3),
         _ => Op::Committed(Bytes::from(rng.random::<u64>().to_string())),
     }
@@ -136,7 +136,8 @@ fn wait_durable(wal: &Wal) {
     rx.recv().expect("called back").expect("durable");
 }
 
-/// Drops a log without closing it, and waits for its thread: two must never be open on one directory.
+/// Drops a log without closing it, and joins its thread, because two logs must never be open in the same
+/// directory.
 fn drop_and_join(wal: Wal) {
     let thread = wal.thread.lock().expect("not poisoned").take();
     drop(wal);
@@ -145,8 +146,8 @@ fn drop_and_join(wal: Wal) {
     }
 }
 
-/// Runs random operations in groups; a group is acknowledged when it is durable. Returns for each group the states that
-/// the log may have after the group has started.
+/// Runs random operations in groups; a group is acknowledged when it is durable. Returns for each group the
+/// states that the log may have after the group has started.
 fn workload(fs: &SimFs, rng: &mut StdRng, groups: u64, reopen: bool) -> Vec<Vec<Model>> {
     let mut wal = open(fs);
     let mut model = Model::default();
@@ -173,7 +174,8 @@ fn workload(fs: &SimFs, rng: &mut StdRng, groups: u64, reopen: bool) -> Vec<Vec<
     through
 }
 
-/// Nothing acknowledged is lost, whatever a disk keeps of unsynced data; and a mere crash is not taken for corruption.
+/// No acknowledged write is lost, whichever unsynced data the disk keeps, and a crash is never mistaken for
+/// corruption.
 #[test]
 fn acknowledged_writes_survive_every_crash() {
     let count = each_seed(450, |seed| {
@@ -200,7 +202,7 @@ fn acknowledged_writes_survive_every_crash() {
     assert!(count >= 100_000, "only {count} states were tried");
 }
 
-/// Calls `check` with each seed, on all cores, and adds up what it returns.
+/// Calls `check` with each seed, using all cores, and returns the sum of the results.
 fn each_seed(seeds: u64, check: impl Fn(u64) -> u64 + Sync) -> u64 {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| {
@@ -216,7 +218,7 @@ fn each_seed(seeds: u64, check: impl Fn(u64) -> u64 + Sync) -> u64 {
     })
 }
 
-/// A recovered log continues like any other: older segments are removed, and their state is carried over.
+/// A recovered log works normally: older segments are removed, and their state is carried over.
 #[test]
 fn recovered_log_carries_its_state_over() {
     let mut count = 0;
@@ -264,7 +266,7 @@ fn last_segment(disk: &Disk) -> (usize, Arc<Vec<u8>>) {
     (*file, disk.files[file].clone())
 }
 
-/// A disk with a log of several segments, and the model of it.
+/// Returns a disk that holds a log of several segments, and the model of that log.
 fn filled_log(close: bool) -> (Disk, Model) {
     let fs = SimFs::default();
     let mut rng = StdRng::seed_from_u64(3);
@@ -278,7 +280,7 @@ fn filled_log(close: bool) -> (Disk, Model) {
     }
     match close {
         true => wal.close().expect("closed"),
-        // After some idle time one more sync record is on the disk.
+        // Wait for the sync record that is written when the log becomes idle.
         false => {
             let synced = last_segment(&fs.disk()).1;
             while last_segment(&fs.disk()).1 == synced {
@@ -320,7 +322,7 @@ fn open_log_detects_flipped_bits_below_the_durable_mark() {
     let (disk, model) = filled_log(false);
     let (last, bytes) = last_segment(&disk);
     let end = bytes.iter().rposition(|byte| *byte != 0).expect("written") + 1;
-    // The last batch only covers earlier ones, and may have a committed log id: damage to it loses nothing.
+    // The last batch holds only a sync record and possibly a committed log id, so damage to it loses nothing.
     let last_batch = end - 100;
     for bit in 0..end * 8 {
         match recover(flip(&disk, last, bit)) {
@@ -343,7 +345,7 @@ fn missing_swapped_and_truncated_segments_are_detected() {
     for name in &names {
         let mut missing = disk.clone();
         missing.names.remove(*name);
-        // One whose entries are all purged may still wait for its removal: nothing is lost with it.
+        // A fully purged segment may still be awaiting removal. Losing that segment loses no data.
         if let Ok((index, _)) = recover(missing) {
             assert_eq!(Model::of(&index), model, "{} is missing", name.display());
         }
@@ -361,7 +363,7 @@ fn missing_swapped_and_truncated_segments_are_detected() {
     assert!(recover(swapped).is_err());
 }
 
-/// Appends one entry and waits for the outcome.
+/// Appends one entry and waits for the result.
 fn append(wal: &Wal, index: u64) -> std::io::Result<()> {
     let (tx, rx) = channel();
     wal.append(
@@ -406,7 +408,7 @@ fn recovery_rewrites_data_of_a_failed_sync() {
     assert!(append(&wal, 3).is_err());
     assert!(wal.close().is_err());
     fs.fail_sync_after(u32::MAX);
-    // The process restarts, the machine does not.
+    // Restart the process but not the machine.
     let wal = open(&fs);
     let next = wal.state().last.expect("entries") + 1;
     append(&wal, next).expect("durable");
@@ -443,7 +445,7 @@ fn failed_preallocation_is_retried() {
     let fs = SimFs::default();
     fs.record();
     let wal = open(&fs);
-    // The next segment is preallocated when half of the present one is full: there is no space for it.
+    // The next segment is preallocated when the current segment is half full. Leave no space for it.
     fs.set_room(1500);
     let is_half_full = |index: &u64| {
         append(&wal, *index).expect("durable");
@@ -536,7 +538,7 @@ fn purge_removes_segments_and_keeps_the_vote() {
 }
 
 #[test]
-fn missing_log_is_not_created_again() {
+fn missing_log_is_not_recreated() {
     let fs = SimFs::default();
     let again = WalOptions {
         must_exist: true,

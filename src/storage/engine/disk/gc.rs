@@ -1,7 +1,9 @@
-//! Garbage collection of value files: the live values of one file are appended again, and the file is removed.
+//! Garbage collection of value files: the live values of a file are appended to the value log again, and the
+//! file is removed.
 //!
-//! Live values are found by the tree's pointers into the file, never by reading its records. The key in a record is
-//! outdated once a snapshot's block is adopted under another key, and a dead record may be damaged.
+//! Live values are found through the tree's pointers into the file, never by reading the file's records. The
+//! key in a record becomes stale when a snapshot's block is adopted under a different key, and a dead record
+//! may be corrupt.
 
 use bytes::Bytes;
 
@@ -9,7 +11,7 @@ use super::{DiskEngine, Stored};
 use crate::storage::engine::readahead::ReadAhead;
 use crate::storage::{Batch, Result, keys};
 
-/// Entries of the tree that one step visits, and bytes that it moves.
+/// Limits for one step: the tree entries visited and the bytes moved.
 const ENTRIES_PER_STEP: usize = if cfg!(test) { 16 } else { 4096 };
 const BYTES_PER_STEP: usize = if cfg!(test) { 256 } else { 2 << 20 };
 
@@ -20,7 +22,8 @@ pub(super) struct GcCursor {
 }
 
 impl DiskEngine {
-    /// Moves some live values, and removes their file after the last one. Returns whether there may be more to do.
+    /// Moves some live values, and removes their file once none is left. Returns whether there may be more
+    /// work.
     pub(super) fn gc_step(&self, gc: &mut Option<GcCursor>) -> Result<bool> {
         let begin = || {
             let (file, next) = self.values.gc_candidate()?;
@@ -36,13 +39,15 @@ impl DiskEngine {
             *gc = Some(GcCursor { file, next });
             return Ok(true);
         }
-        // Otherwise a kill could bring back pointers to the removed file. After a power loss the tree is not used.
+        // Flush first, or a process crash could restore pointers to the removed file. After a power loss the
+        // tree is discarded, so no sync is needed.
         self.tree.flush()?;
         self.values.remove(file)?;
         Ok(true)
     }
 
-    /// Moves the values in `file` of some keys, starting at `from`. Returns the next key, unless the tree has no more.
+    /// Moves a bounded number of live values out of `file`, scanning the tree from the key `from`. Returns
+    /// the key to resume at, or `None` at the end of the tree.
     fn move_values(&self, file: u32, from: Bytes) -> Result<Option<Bytes>> {
         let mut moved = Vec::new();
         let mut replaced = Vec::new();

@@ -1,14 +1,16 @@
-//! The engine on disk: a [`Tree`], with large values in a [`ValueLog`].
+//! The on-disk engine: a [`Tree`], with large values in a [`ValueLog`].
 //!
-//! Small values are stored in the tree. For a large one the tree has a [`ValuePointer`]. This keeps the tree's leaves
-//! small, so they are cheap to rewrite and fit into memory, and a start that reads everything does not fill the cache.
+//! Small values are stored in the tree. For a large value the tree stores a [`ValuePointer`]. This keeps the
+//! tree's leaves small, so they are cheap to rewrite and fit in memory, and the full scan at startup does not
+//! fill the cache.
 //!
 //! ```text
 //! tree value = 0, the value | 1, its pointer
 //! ```
 //!
-//! **Reads during garbage collection** may have a pointer into a file that is being removed. A file that was found is
-//! read to the end. If it is not found, the tree has a new pointer by then, and the read is repeated with it.
+//! **Reads during garbage collection** may hold a pointer into a file that is being removed. If the read
+//! still finds the file, it completes normally. Otherwise the tree already has a new pointer, and the read is
+//! retried with that pointer.
 
 mod gc;
 
@@ -37,10 +39,10 @@ const INLINE: u8 = 0;
 const POINTER: u8 = 1;
 
 pub struct DiskEngine {
-    // Dropped before its directory is removed.
+    // Declared before `dir`, so that the tree is dropped before its directory is removed.
     tree: Box<dyn Tree>,
     values: ValueLog,
-    /// Progress of garbage collection. Its lock is held by each change of the engine.
+    /// Progress of garbage collection. Every write to the engine holds this lock.
     gc: Mutex<Option<GcCursor>>,
     damage: OnceLock<String>,
     dir: Directory,
@@ -56,14 +58,15 @@ struct Directory {
 impl Drop for Directory {
     fn drop(&mut self) {
         if self.is_discarded.load(Ordering::Relaxed) {
-            // On failure the next start removes it.
+            // If this fails, the directory is removed at the next startup.
             let _ = self.fs.remove_dir_all(&self.path);
         }
     }
 }
 
 impl DiskEngine {
-    /// Opens the engine in `dir`, or creates it. A value file is full at `value_file_bytes`.
+    /// Opens the engine in `dir`, creating it if it does not exist. `value_file_bytes` is the size of a full
+    /// value file.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, open_tree: &OpenTree, value_file_bytes: u64) -> Result<Self> {
         fs.create_dir_all(dir)?;
         let tree = open_tree(dir)?;
@@ -91,7 +94,7 @@ impl DiskEngine {
         self.gc.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes on the result of a read, and remembers if it met damage.
+    /// Returns the result of a read unchanged, and records any corruption that it reports.
     fn noting_damage<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(Error::Corrupt(what)) = &result {
             self.damage.get_or_init(|| what.clone());
@@ -99,7 +102,8 @@ impl DiskEngine {
         result
     }
 
-    /// The value of a key that has `stored` in the tree; none if the key was deleted meanwhile.
+    /// Resolves the tree entry `stored` to the value of `key`. Returns `None` if the key was deleted
+    /// concurrently.
     fn read_value(&self, key: &[u8], mut stored: Bytes, readahead: &mut ReadAhead) -> Result<Option<Bytes>> {
         loop {
             let pointer = match Stored::parse(&stored)? {
@@ -119,8 +123,8 @@ impl DiskEngine {
         }
     }
 
-    /// Appends `large` values to the value log, and applies their pointers to the tree together with `changes`. The
-    /// values at `replaced` are dead afterwards.
+    /// Appends the `large` values to the value log, and applies their pointers to the tree together with
+    /// `changes`. Then marks the values in `replaced` as dead.
     fn write(&self, large: &[Pair], mut changes: Batch, replaced: &[(Bytes, ValuePointer)]) -> Result<()> {
         let pointers = self.values.append(large)?;
         for ((key, _), pointer) in large.iter().zip(pointers) {
@@ -134,7 +138,7 @@ impl DiskEngine {
     }
 }
 
-/// A value of the tree.
+/// A value as stored in the tree.
 enum Stored {
     Inline(Bytes),
     Pointer(ValuePointer),
@@ -176,7 +180,7 @@ impl Engine for DiskEngine {
         if from > key {
             return Ok(None);
         }
-        // If the last key is deleted meanwhile, another one is the last.
+        // Retry if the key that was found is deleted concurrently.
         while let Some((key, stored)) = self.noting_damage(self.tree.floor(from, key))? {
             let value = self.read_value(&key, stored, &mut ReadAhead::default());
             if let Some(value) = self.noting_damage(value)? {
@@ -204,7 +208,7 @@ impl Engine for DiskEngine {
     ) -> Result<Vec<(Bytes, ExportedValue)>> {
         let mut exported = Vec::new();
         let mut numbers = BTreeSet::new();
-        // No file is removed while this is held.
+        // No file can be removed while this lock is held.
         let no_change = self.lock_changes();
         for pair in self.tree.scan(range) {
             let (key, stored) = pair?;
@@ -220,7 +224,7 @@ impl Engine for DiskEngine {
         let link = |number| self.values.link(number, targets);
         let files = numbers.into_iter().map(link).collect::<Result<Vec<_>>>()?;
         drop(no_change);
-        // The snapshot replaces the log, so a power loss must not take these values.
+        // The snapshot replaces the log, so these values must survive a power loss.
         for file in files {
             self.values.sync_file(&*file)?;
         }
@@ -247,7 +251,7 @@ impl Engine for DiskEngine {
         let mut changes = Batch::default();
         let mut large = Vec::new();
         let mut replaced = Vec::new();
-        // Of several changes of a key only the last is written.
+        // If the batch changes a key several times, write only the last change.
         let last: BTreeMap<Bytes, Option<Bytes>> = batch.changes.into_iter().collect();
         for (key, value) in last {
             if let Some(stored) = self.tree.get(&key)?

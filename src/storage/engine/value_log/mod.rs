@@ -1,23 +1,24 @@
-//! Large values outside the engine's tree, in append-only files.
+//! The value log: append-only files that store large values outside the engine's tree.
 //!
-//! A tree on disk rewrites a leaf whenever something in it changes, and caches the leaves it has read. This is cheap
-//! for small values. Large ones are stored here, and the tree has pointers to them:
+//! An on-disk tree rewrites a leaf whenever the leaf changes, and caches the leaves that it has read. This is
+//! cheap only for small values. Large values are stored here, and the tree stores pointers to them:
 //!
 //! ```text
 //! file    = record …                                      numbered; the newest is appended to
 //! record  = key length u32 | value length u32 | key | value                       (little-endian)
 //! ```
 //!
-//! Only values are ever read, and each is verified against the checksum in its pointer. Damage anywhere else is harmless.
+//! Only the values are ever read, and each is verified against the checksum in its pointer. Corruption
+//! anywhere else in a file is harmless.
 //!
-//! **Garbage collection.** A value without a pointer in the tree is dead. A file is collected when more than half of it
-//! is dead, or when it is very small ([`ValueLog::gc_candidate`]).
+//! **Garbage collection.** A value without a pointer in the tree is dead. A file is collected when more than
+//! half of it is dead, or when it is very small ([`ValueLog::gc_candidate`]).
 //!
-//! **Snapshots** hard-link files ([`ValueLog::link`]), and read them for as long as they need: what was written never
-//! changes.
+//! **Snapshots** hard-link the files ([`ValueLog::link`]) and can read them indefinitely, because written
+//! data never changes.
 //!
-//! **Crashes.** A value is written before its pointer, so all pointers are valid after a kill. A file may end in the
-//! middle of a record that has no pointer, so each start begins a new file.
+//! **Crashes.** A value is written before its pointer, so all pointers are valid after a process crash. A
+//! file may end with a partial record that has no pointer, so a new file is created at every startup.
 
 #[cfg(test)]
 mod tests;
@@ -35,22 +36,24 @@ use super::value_pointer::{ValuePointer, length};
 use crate::storage::fs::{File, Fs};
 use crate::storage::{Error, LinkTargets, Pair, Result, keys};
 
-/// A write that crosses a multiple of this syncs the file. Nothing relies on it, but a snapshot syncs whole files, and
-/// much unsynced data would delay the syncs of the Raft log, on all members at once.
+/// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
+/// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
+/// log on all members at once.
 const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 /// Approximate bytes of records per write.
 const WRITE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
-/// Length of a record before its key.
+/// Length of the record header, which precedes the key.
 const HEADER_LEN: usize = 8;
-/// A file that is smaller than a full one by this factor is merged into the newest. Each start leaves one.
+/// A file that is smaller than a full file by this factor is merged into the newest file. Every restart
+/// leaves a partly filled file.
 const SMALL_FILE_RATIO: u64 = 16;
 
 struct ValueFile {
     file: Arc<dyn File>,
     length: u64,
-    /// Bytes of the records that the tree has pointers to.
+    /// Total size of the records that the tree points to.
     live: u64,
-    /// No key before this one has a pointer into the file.
+    /// A lower bound on the keys that have a pointer into this file.
     first_key: Bytes,
 }
 
@@ -67,19 +70,20 @@ impl ValueFile {
 
 type Files = BTreeMap<u32, ValueFile>;
 
-/// The files. One thread at a time appends and removes, any number read.
+/// The set of value files. Only one thread at a time may append or remove; any number may read.
 pub(crate) struct ValueLog {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     /// Size of a full file.
     file_bytes: u64,
     files: RwLock<Files>,
-    /// Held during a sync. Linux reports lost writes to one sync only, so after a failure no sync may succeed.
+    /// Locked during a sync. Linux reports a lost write to only one sync, so after a failure all later syncs
+    /// must fail too.
     has_sync_failed: Mutex<bool>,
 }
 
 impl ValueLog {
-    /// Opens the files in `dir`. The caller then reports all live values by [`ValueLog::add_live`].
+    /// Opens the files in `dir`. The caller must then register all live values with [`ValueLog::add_live`].
     pub(crate) fn open(fs: Arc<dyn Fs>, dir: &Path, file_bytes: u64) -> io::Result<ValueLog> {
         fs.create_dir_all(dir)?;
         let values = ValueLog {
@@ -126,7 +130,7 @@ impl ValueLog {
         Ok(())
     }
 
-    /// Number and length of the newest file.
+    /// Returns the number and length of the newest file.
     fn newest(&self) -> (u32, u64) {
         let files = self.files();
         files
@@ -134,18 +138,18 @@ impl ValueLog {
             .map_or((0, 0), |(number, file)| (*number, file.length))
     }
 
-    /// A file and its length, unless it was removed.
+    /// Returns a file and its length, or `None` if it was removed.
     fn file(&self, number: u32) -> Option<(Arc<dyn File>, u64)> {
         let files = self.files();
         files.get(&number).map(|file| (file.file.clone(), file.length))
     }
 
-    /// The error for a file that does not hold what was written to it.
+    /// Builds the error for a corrupt file.
     pub(crate) fn damaged(&self, number: u32, what: impl Display) -> Error {
         Error::Corrupt(format!("{}: {what}", self.path(number).display()))
     }
 
-    /// Appends values with few writes, and returns their pointers in the same order. They count as live.
+    /// Appends values in batched writes, marks them as live, and returns their pointers in the same order.
     pub(crate) fn append(&self, pairs: &[Pair]) -> Result<Vec<ValuePointer>> {
         let mut pointers = Vec::with_capacity(pairs.len());
         let mut records = BytesMut::new();
@@ -162,7 +166,7 @@ impl ValueLog {
             if is_full || records.len() >= WRITE_BYTES || pointers.len() == pairs.len() {
                 self.write(file, at, &records)?;
                 records.clear();
-                // At once, because the newest file is never collected.
+                // Rotate immediately, because the newest file is never collected.
                 if is_full {
                     self.start_file()?;
                 }
@@ -175,7 +179,7 @@ impl ValueLog {
         Ok(pointers)
     }
 
-    /// Appends records to the newest file, and syncs it when it has grown enough.
+    /// Appends records to the newest file, and syncs the file every `SYNC_INTERVAL_BYTES`.
     fn write(&self, number: u32, at: u64, records: &[u8]) -> io::Result<()> {
         let (file, length) = self.file(number).expect("the newest file is never removed");
         assert_eq!(at, length, "value files are append-only");
@@ -188,7 +192,7 @@ impl ValueLog {
         Ok(())
     }
 
-    /// Makes the contents of one of the files durable.
+    /// Makes the contents of one value file durable.
     pub(crate) fn sync_file(&self, file: &dyn File) -> io::Result<()> {
         let mut has_failed = self
             .has_sync_failed
@@ -207,7 +211,8 @@ impl ValueLog {
         self.fs.sync_dir(&self.dir)
     }
 
-    /// The value of a pointer; none if its file was removed, as its live values are in another file then.
+    /// Reads the value at a pointer. Returns `None` if its file was removed, in which case the live values
+    /// have moved to another file.
     pub(crate) fn read(&self, pointer: &ValuePointer, readahead: &mut ReadAhead) -> Result<Option<Bytes>> {
         let value = readahead.get(pointer).or_else(|| {
             let (file, length) = self.file(pointer.file)?;
@@ -218,7 +223,8 @@ impl ValueLog {
             .map_err(|error| self.damaged(pointer.file, error))
     }
 
-    /// Hard-links a file, or makes a durable copy on a disk that can't link. Returns the file, which the caller syncs.
+    /// Hard-links a file, or makes a durable copy if linking fails. Returns the file, which the caller must
+    /// sync.
     pub(crate) fn link(&self, number: u32, targets: &LinkTargets<'_>) -> Result<Arc<dyn File>> {
         let (file, length) = self
             .file(number)
@@ -233,7 +239,8 @@ impl ValueLog {
         Ok(file)
     }
 
-    /// Hard-links files of another value log, and returns their numbers here. None if this disk can't link.
+    /// Hard-links the files of another value log into this one, and returns their new numbers. Returns `None`
+    /// if the files cannot be linked.
     pub(crate) fn adopt(&self, files: &[PathBuf]) -> io::Result<Option<Vec<u32>>> {
         let mut adopted = Vec::new();
         for (path, number) in files.iter().zip(self.newest().0 + 1..) {
@@ -246,12 +253,12 @@ impl ValueLog {
             adopted.push(number);
         }
         adopted.iter().try_for_each(|number| self.open_file(*number))?;
-        // The others have further links, so nothing is appended to them.
+        // The adopted files have other hard links, so they must not be appended to.
         self.start_file()?;
         Ok(Some(adopted))
     }
 
-    /// Counts a value as live: the tree has this pointer at this key.
+    /// Marks a value as live: the tree stores `pointer` under `key`.
     pub(crate) fn add_live(&self, key: &[u8], pointer: &ValuePointer) -> Result<()> {
         let mut files = self.lock();
         let file = files
@@ -265,7 +272,7 @@ impl ValueLog {
         Ok(())
     }
 
-    /// Counts a value as dead: the tree does not have this pointer any more.
+    /// Marks a value as dead: the tree no longer stores `pointer`.
     pub(crate) fn remove_live(&self, key: &[u8], pointer: &ValuePointer) {
         if let Some(file) = self.lock().get_mut(&pointer.file) {
             let live = file.live.checked_sub(record_bytes(key, pointer));
@@ -282,14 +289,15 @@ impl ValueLog {
         self.files().values().map(|file| file.length).sum()
     }
 
-    /// The files that are worth collecting. The newest never is, as it is appended to.
+    /// Returns the files that are worth collecting. This excludes the newest file, which is still being
+    /// appended to.
     fn gc_candidates<'a>(&self, files: &'a Files) -> impl Iterator<Item = (&'a u32, &'a ValueFile)> {
         let small = self.file_bytes / SMALL_FILE_RATIO;
         let closed = files.iter().take(files.len() - 1);
         closed.filter(move |(_, file)| 2 * file.live < file.length || file.length < small)
     }
 
-    /// The file that is cheapest to collect, and the first key that may have a pointer into it.
+    /// Returns the file that is cheapest to collect, and the first key that may have a pointer into it.
     pub(crate) fn gc_candidate(&self) -> Option<(u32, Bytes)> {
         let files = self.files();
         let (number, file) = self.gc_candidates(&files).min_by_key(|(_, file)| file.live)?;
@@ -303,13 +311,13 @@ impl ValueLog {
         self.gc_candidates(&files).map(dead).sum()
     }
 
-    /// Removes a file without live values. Reads in progress continue.
+    /// Removes a file that has no live values. Reads in progress are not affected.
     pub(crate) fn remove(&self, number: u32) -> Result<()> {
         if self.has_live(number) {
             return Err(self.damaged(number, "the tree has lost pointers to it"));
         }
         self.lock().remove(&number);
-        // Not synced: if a power loss brings the file back, the whole state is rebuilt.
+        // The removal is not synced: a power loss could undo it, but then the whole state is rebuilt anyway.
         Ok(self.fs.remove(&self.path(number))?)
     }
 }

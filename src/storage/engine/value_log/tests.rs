@@ -7,7 +7,8 @@ use crate::storage::fs::SimFs;
 const FILE_BYTES: u64 = 2 << 10;
 
 impl ValueLog {
-    /// Whether garbage collection misses a live value because of an injected bug: that it finds values by their records.
+    /// Whether garbage collection misses a live value because of an injected bug that makes it find values by
+    /// reading the records.
     pub(crate) fn is_missed_by_injected_bug(&self, key: &[u8], pointer: &ValuePointer) -> bool {
         if is_back(KnownFault::GcTrustsRecordKeys) {
             return self.record_key(pointer).is_some_and(|found| found != key);
@@ -15,7 +16,7 @@ impl ValueLog {
         is_back(KnownFault::GcReadsDeadRecords) && self.record_key(pointer).is_none()
     }
 
-    /// The key in the record of a value, if walking the file's records leads there.
+    /// Returns the key in a value's record, if a sequential walk of the file's records reaches it.
     fn record_key(&self, pointer: &ValuePointer) -> Option<Bytes> {
         let (file, _) = self.file(pointer.file)?;
         let mut at = 0;
