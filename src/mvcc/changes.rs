@@ -1,15 +1,16 @@
-//! Events of an interval of revisions, for watches: read back from the versions.
+//! Reconstructs watch events for a range of revisions from the stored versions.
 //!
-//! Versions are stored in revision order, the newest in memory and the rest in blocks in the engine. So this is a scan
-//! by revision and needs no walk over the keys. It stops between two revisions and never splits the changes of one
-//! command.
+//! Versions are stored in revision order: the newest in memory, and the rest in blocks in the engine. Reading
+//! events is therefore a scan by revision and does not iterate over the keys. The scan stops only between
+//! revisions, so it never splits the changes of one command.
 //!
 //! ```text
-//! engine             | memory                        evicted: 3.0, the newest version that only the engine has
-//! 2.0   3.0          | 4.0  4.1  5.0                 changes(from 3) reads 3.0 from the engine, the rest from memory
+//! engine             | memory            evicted: 3.0, the newest version that is only in the engine
+//! 2.0   3.0          | 4.0  4.1  5.0     changes(from 3) reads 3.0 from the engine, the rest from memory
 //! ```
 //!
-//! Every event at or after the compacted revision is found, however far this member has persisted or collected garbage.
+//! Every event at or after the compacted revision is found, regardless of how far persistence and garbage
+//! collection have progressed on this member.
 
 use super::versions::block::{Block, Version};
 use super::view::KEYS_PER_LOCK;
@@ -20,12 +21,12 @@ use crate::storage::{Result, keys};
 
 use bytes::Bytes;
 
-/// Events of consecutive revisions, each revision complete.
+/// The events of consecutive, complete revisions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Changes {
-    /// In order, without `prev_kv`.
+    /// The events in revision order, without `prev_kv`.
     pub events: Vec<Event>,
-    /// The last main revision covered: there are no other events up to here.
+    /// The last main revision covered. `events` is complete up to this revision.
     pub last: i64,
 }
 
@@ -44,8 +45,8 @@ impl Version {
 }
 
 impl View {
-    /// The events from main revision `from` on, which must not be compacted: all of them, or about `enough` bytes and
-    /// at least one revision.
+    /// Returns the events starting at main revision `from`, which must not be compacted. Stops after about
+    /// `enough` bytes, but never before the first revision is complete.
     pub fn changes(&self, from: i64, enough: usize) -> Result<Changes> {
         let mut versions: Vec<Version> = Vec::new();
         let mut bytes = 0;
@@ -56,7 +57,7 @@ impl View {
             bytes += more.iter().map(Version::size).sum::<usize>();
             versions.extend(more);
             if bytes >= enough && versions[0].revision.main < after.main {
-                // The last revision may continue in versions that are not read yet.
+                // Drop the last revision, because some of its versions may not have been read yet.
                 versions.truncate(versions.partition_point(|version| version.revision.main < after.main));
                 last = after.main - 1;
                 break;
@@ -68,7 +69,8 @@ impl View {
         })
     }
 
-    /// The pair that a key had before main revision `main`; none if that revision is compacted.
+    /// Returns the key-value pair as it was before main revision `main`. Returns `None` if the key did not
+    /// exist or the preceding revision is compacted.
     pub fn prev_kv(&self, key: &Bytes, main: i64) -> Result<Option<KeyValue>> {
         if main - 1 < self.compacted {
             return Ok(None);
@@ -80,7 +82,7 @@ impl View {
         found.map(|revision| self.load(revision)).transpose()
     }
 
-    /// Some of the versions after `after`, in order; none if there are no more.
+    /// Returns the next batch of versions after `after`, in order, or `None` if there are no more.
     fn versions_after(&self, mut after: Revision) -> Result<Option<Vec<Version>>> {
         let end = Revision::end_of(self.revision);
         loop {
@@ -97,12 +99,13 @@ impl View {
             if !next.is_empty() {
                 return Ok(Some(next));
             }
-            // All of them are collected. More versions may have left memory meanwhile: check again.
+            // All of these versions were garbage-collected. More may have been evicted from memory in the
+            // meantime, so check again.
             after = evicted;
         }
     }
 
-    /// The versions after `after`, up to `until`, in the first block of the engine that has any.
+    /// Returns the versions after `after` and up to `until` from the first engine block that contains any.
     fn saved_versions(&self, after: Revision, until: Revision) -> Result<Vec<Version>> {
         let engine = self.store.engine();
         let all = keys::blocks();
@@ -140,7 +143,7 @@ mod tests {
     use crate::mvcc::{Options, Persister, Store};
     use crate::storage::{Engine, MemoryEngine};
 
-    /// So little memory that most versions are in the engine.
+    /// Small caches, so that most versions are only in the engine.
     fn options() -> Options {
         Options {
             recent_bytes: 3000,
@@ -149,7 +152,7 @@ mod tests {
         }
     }
 
-    /// A store, and a model of every event and state it had.
+    /// A store, and a model of all its events and states.
     struct TestStore {
         engine: Arc<dyn Engine>,
         store: Arc<Store>,
@@ -193,7 +196,7 @@ mod tests {
             }
         }
 
-        /// One command: puts and deletes of a few keys, sometimes of many.
+        /// Runs one command that puts and deletes a few keys, or occasionally many.
         fn command(&mut self, rng: &mut StdRng) {
             let mut write = self.store.write();
             let main = write.revision() + 1;
@@ -259,7 +262,7 @@ mod tests {
             self.store = store;
         }
 
-        /// Any interval that is read equals the events of the model.
+        /// Checks the events of a random revision range against the model.
         fn check(&self, rng: &mut StdRng) {
             let view = self.store.view();
             let from = rng.random_range(view.compacted().max(0)..=view.revision() + 1);
@@ -290,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn intervals_match_the_model_from_memory_and_engine() {
+    fn events_from_memory_and_engine_match_the_model() {
         for seed in 0..20 {
             println!("seed {seed}");
             let mut rng = StdRng::seed_from_u64(seed);

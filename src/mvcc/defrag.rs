@@ -1,18 +1,18 @@
-//! Defragmentation: the engine reuses freed space, but its files never shrink. So all live data is copied into a new
-//! engine, which then replaces the old one.
+//! Online defragmentation. The engine reuses freed space, but its files never shrink. Defragmentation copies
+//! all live data into a new engine, which then replaces the old one.
 //!
-//! Reads and writes go on meanwhile. The persist thread copies slices in key order; between slices it continues to
-//! persist and to collect garbage, and applies each of those batches to the copy as well:
+//! Reads and writes continue during the copy. The persist thread copies slices in key order. Between slices
+//! it continues to persist and to collect garbage, and it applies each of those batches to the copy as well:
 //!
 //! ```text
 //! copied up to here ──┐
-//! b0002  b0107  b0214 │ b0318  b0402        a batch that changes b0107 and b0402 goes to both engines; b0402 is copied
-//!                                           again when the copy gets there, which does no harm
+//! b0002  b0107  b0214 │ b0318  b0402    a batch that changes b0107 and b0402 goes to both engines; b0402
+//!                                       is copied again when the copy reaches it, which is harmless
 //! ```
 //!
-//! **Crashes.** An engine without the two metadata keys counts as empty. They are copied last, once everything else is
-//! on disk. A crash before that leaves the old engine in use; a crash after it leaves two complete engines. The next
-//! start removes the one that is not in use.
+//! **Crashes.** An engine without the two metadata keys is treated as empty. These keys are copied last, once
+//! everything else is on disk. A crash before that leaves the old engine in use, and a crash after it leaves
+//! two complete engines. The unused engine is removed at the next startup.
 
 use std::ops::Range;
 use std::sync::{Arc, PoisonError};
@@ -22,7 +22,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{Persister, Store};
 use crate::storage::{Batch, Engine, Result, keys};
 
-/// Bytes copied per slice; few in tests, so that a small state takes many slices.
+/// Bytes copied per slice. Small in tests, so that even a small state takes many slices.
 const SLICE_BYTES: usize = if cfg!(test) { 500 } else { 1 << 20 };
 
 /// A copy in progress.
@@ -42,7 +42,7 @@ impl Drop for DefragCopy {
     }
 }
 
-/// The engine's size on disk, in bytes, before and after.
+/// The engine's size on disk, in bytes, before and after defragmentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefragResult {
     pub before: u64,
@@ -54,12 +54,12 @@ fn is_meta(key: &[u8]) -> bool {
 }
 
 impl DefragCopy {
-    /// Applies a change of the old engine to the copy.
+    /// Mirrors a batch for the old engine to the copy.
     pub(super) fn mirror(&self, batch: &Batch) -> Result<()> {
         self.to.commit(batch.excluding(is_meta))
     }
 
-    /// Copies the next slice; true when nothing is left.
+    /// Copies the next slice. Returns `true` when nothing is left.
     fn step(&mut self, engine: &dyn Engine) -> Result<bool> {
         let mut batch = Batch::default();
         let (mut bytes, mut last) = (0, None);
@@ -97,7 +97,8 @@ fn successor(key: &[u8]) -> Bytes {
 }
 
 impl Persister {
-    /// Starts to copy everything into an empty engine, which replaces the old one in the end. One copy at a time.
+    /// Starts copying all data into the empty engine `to`, which replaces the old engine when the copy is
+    /// complete. Only one copy may run at a time.
     pub fn defragment(&self, to: Arc<dyn Engine>) -> Result<()> {
         let bytes_before = self.store.size_on_disk()?;
         *self.defrag() = Some(DefragCopy {
@@ -113,7 +114,7 @@ impl Persister {
         self.defrag().is_some()
     }
 
-    /// Copies a slice; after the last one the copy replaces the old engine.
+    /// Copies one slice. After the last slice, the copy replaces the old engine.
     pub fn defragment_step(&self) -> Result<Option<DefragResult>> {
         let mut defrag = self.defrag();
         let Some(copy) = defrag.as_mut() else {
@@ -149,7 +150,7 @@ fn replace_engine(store: &Store, copy: &mut DefragCopy) -> Result<()> {
     copy.to.flush()?;
     copy.is_complete = true;
     store.set_engine(copy.to.clone());
-    // Its files are removed when the last reader is done.
+    // The old engine's files are removed when its last reader finishes.
     old.discard();
     Ok(())
 }

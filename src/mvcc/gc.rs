@@ -1,15 +1,15 @@
 //! Garbage collection: frees the space of versions that compaction has made unreadable.
 //!
-//! It runs in two phases, both in small steps. The first removes the versions from the index, the second rewrites the
-//! engine's blocks without them:
+//! It runs in two phases, both in small steps. The first removes the versions from the index, the second
+//! rewrites the engine's blocks without them:
 //!
 //! ```text
 //! compacted: 5         index    a: 2.0  4.0  7.0    b: 3.0           removed: 2.0, as a reader at 5 sees 4.0
 //!                      blocks   [2.0  3.0  4.0]  [7.0]        ──►    [3.0  4.0]  [7.0]
 //! ```
 //!
-//! A crash in between does no harm: the next start finds the remaining versions in the blocks, and they are collected
-//! again.
+//! A crash between the phases is harmless: startup finds the remaining versions in the blocks, and they are
+//! collected again.
 
 use std::ops::Bound;
 use std::sync::PoisonError;
@@ -20,19 +20,19 @@ use super::versions::block::{self, Block, Version};
 use super::{Persister, Revision};
 use crate::storage::{Batch, Result, keys};
 
-/// How much garbage collection may slow down everything else.
+/// How much garbage collection may slow down other work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GcPace {
-    /// Hardly.
+    /// Minimize the impact on other work.
     #[default]
     Gentle,
-    /// A client waits for its end.
+    /// A client is waiting for the collection to finish.
     Quick,
-    /// It must not fall behind further: there would be no space left.
+    /// Run at full speed: if collection falls further behind, space will run out.
     Full,
 }
 
-/// Garbage in the engine's files from which on it is collected at full pace.
+/// Above this much garbage in the engine's files, collection runs at full pace.
 const MAX_GARBAGE_BYTES: u64 = 256 << 20;
 
 /// Blocks rewritten per step.
@@ -46,7 +46,7 @@ pub(super) enum GcTask {
         after: Bound<Key>,
         removed: Vec<Revision>,
     },
-    /// Rewrites the blocks that had these versions.
+    /// Rewrites the blocks that contain the `removed` versions.
     Blocks {
         compacted: i64,
         removed: Vec<Revision>,
@@ -55,7 +55,7 @@ pub(super) enum GcTask {
 }
 
 impl Persister {
-    /// Collects garbage for about `keys` keys; true if there is more to do.
+    /// Collects garbage for about `keys` keys. Returns `true` if there is more to do.
     pub fn gc_step(&self, keys: usize) -> Result<bool> {
         let mut gc = self.gc.lock().unwrap_or_else(PoisonError::into_inner);
         let step = match gc.take() {
@@ -80,13 +80,14 @@ impl Persister {
         Ok(gc.is_some())
     }
 
-    /// Has the engine free some of the space that deleted data takes; true if there may be more.
+    /// Reclaims some of the engine's disk space that deleted data occupies. Returns `true` if there may be
+    /// more to reclaim.
     pub fn collect_garbage(&self) -> Result<bool> {
         self.store.engine().collect_garbage()
     }
 
-    /// The pace that is needed: what was requested since the last call, or full if another compaction waits for the end of
-    /// the present collection, or if there is much garbage.
+    /// Returns the required pace. This is the highest pace requested since the last call, or full pace if
+    /// another compaction is waiting for the current collection or the engine holds too much garbage.
     pub fn take_gc_pace(&self) -> GcPace {
         let requested = std::mem::take(&mut *self.store.gc_pace());
         let collecting = match &*self.gc.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -101,13 +102,14 @@ impl Persister {
         }
     }
 
-    /// Number of versions collected since the last call.
+    /// Returns the number of versions collected since the last call.
     pub fn take_reclaimed(&self) -> u64 {
         self.reclaimed.swap(0, Ordering::Relaxed)
     }
 
-    /// Starts a collection up to the compacted revision, but not beyond the oldest pinned or the newest persisted one:
-    /// a version that is persisted after its removal from the index would never be found again.
+    /// Starts a collection up to the compacted revision, but not beyond the oldest pinned revision or the
+    /// newest persisted revision. A version that was persisted after its removal from the index would never
+    /// be found again.
     fn start_gc(&self) -> Option<GcTask> {
         let inner = self.store.read();
         let pinned = self.store.pins().keys().next().copied();
@@ -192,7 +194,7 @@ impl Persister {
                 true => batch.delete(key),
                 false => batch.put(key, block::encode(&retained)),
             }
-            // All versions up to the block's last one are done; at least the present one.
+            // Skip all versions up to the end of this block, and always advance by at least one.
             next = removed
                 .partition_point(|revision| *revision <= last)
                 .max(next + 1);
@@ -202,7 +204,7 @@ impl Persister {
         }
         let mut inner = self.store.lock();
         inner.bytes = inner.bytes.saturating_sub(freed);
-        // All of them are persisted, so they may leave memory.
+        // All of these versions have been persisted, so they can be evicted from memory.
         removed[start..next]
             .iter()
             .for_each(|revision| inner.recent.remove(*revision));
@@ -218,7 +220,8 @@ impl Persister {
     }
 }
 
-/// Splits a block: the versions to retain, the block's last revision, and the bytes of the removed versions.
+/// Splits a block. Returns the versions to retain, the block's last revision, and the size of the removed
+/// versions.
 fn split_block(block: &Block, removed: &[Revision]) -> Result<(Vec<Version>, Revision, u64)> {
     let (mut retained, mut last, mut freed) = (Vec::new(), Revision::default(), 0);
     for version in block.versions() {
@@ -243,7 +246,7 @@ mod tests {
     use crate::storage::MemoryEngine;
 
     #[test]
-    fn collected_versions_leave_memory_in_steps() {
+    fn collected_versions_are_evicted_incrementally() {
         let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::default()).expect("opened");
         let persister = store.persister();
         let apply = |change: &dyn Fn(&mut Write<'_>)| {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::index::Bounds;
 use super::index::split_key::SplitKey;
 
-/// The keys of a request, by etcd's conventions.
+/// The keys that a request selects, following etcd's conventions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyRange {
     start: Bound<Bytes>,
@@ -15,8 +15,8 @@ pub struct KeyRange {
 }
 
 impl KeyRange {
-    /// Without `range_end`: one key. With a single zero byte: all keys from `key` on. Otherwise up to, not including,
-    /// `range_end`.
+    /// An empty `range_end` selects only `key`. A single zero byte selects all keys greater than or equal to
+    /// `key`. Any other value is the exclusive end of the range.
     pub fn new(key: &Bytes, range_end: &Bytes) -> KeyRange {
         let end = match &range_end[..] {
             [] => Bound::Included(key.clone()),
@@ -34,7 +34,7 @@ impl KeyRange {
         (self.start.clone(), self.end.clone()).contains(key)
     }
 
-    /// The key, if the range is a single one.
+    /// Returns the key if the range selects a single key.
     pub(super) fn single_key(&self) -> Option<&Bytes> {
         match (&self.start, &self.end) {
             (Bound::Included(start), Bound::Included(end)) if start == end => Some(start),
@@ -42,7 +42,8 @@ impl KeyRange {
         }
     }
 
-    /// The bounds for a map's range; none if they are inverted, as a map would panic.
+    /// Returns the bounds for a range query on a map, or `None` if they are inverted, which would make the
+    /// map panic.
     pub(super) fn bounds(&self) -> Option<Bounds<'_>> {
         let inverted = match (&self.start, &self.end) {
             (Bound::Included(start), Bound::Excluded(end)) => start >= end,

@@ -1,11 +1,11 @@
-//! Lease → keys attached to it.
+//! An index from each lease to the keys attached to it.
 //!
-//! The index of keys knows the lease of each key, but a lease that ends must find its keys without a scan of all of
-//! them. This index is derived from the other one at open and changes with it. It is not persisted: two copies of one
-//! fact could differ.
+//! The key index records the lease of each key, but revoking a lease must find its keys without a full scan.
+//! This index is derived from the key index when the store is opened, and is updated with it. It is not
+//! persisted, because two stored copies of the same information could diverge.
 //!
-//! One ordered set of (lease, key) serves all leases. A lease without keys takes no memory, and a lease's keys come in
-//! key order, the order in which they are deleted when it ends.
+//! A single ordered set of (lease, key) serves all leases. A lease without keys uses no memory, and a lease's
+//! keys are sorted, which is the order in which they are deleted when the lease is revoked.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ impl LeaseKeyIndex {
         }
     }
 
-    /// Moves a key from one lease to another; 0 is none.
+    /// Moves a key from one lease to another. 0 means no lease.
     pub fn reattach(&mut self, key: &Key, from: i64, to: i64) {
         if from != 0 {
             self.keys.remove(&(from, key.clone()));
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_the_keys_of_a_lease_in_order() {
+    fn lease_keys_are_returned_in_order() {
         let mut index = LeaseKeyIndex::default();
         let key = |name: &'static str| Key::from(name.as_bytes());
         for (name, lease) in [("b", 7), ("a", 7), ("c", 8), ("d", -1), ("e", i64::MAX)] {

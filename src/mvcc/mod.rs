@@ -1,30 +1,33 @@
 //! A multi-version key-value store: every revision can be read until it is compacted, as in etcd.
 //!
-//! Each command that changes something creates one main revision; a sub revision numbers the changes inside it. A put
-//! or delete adds a *version* of its key and overwrites nothing. A reader pins a [`View`] at the published revision and
-//! reads versions at or below it. These never change, so readers do not block the writer.
+//! Each command that changes a key creates one main revision, and sub revisions number the changes within it.
+//! A put or delete adds a *version* of its key and overwrites nothing. A reader pins a [`View`] at the
+//! published revision and reads versions at or below it. These versions are immutable, so readers do not
+//! block the writer.
 //!
 //! ```text
 //! main.sub   2.0        3.0        4.0  4.1          published revision: 4
-//!            put a=1    put b=1    del a, put c=1    a view at 3 reads a=1 b=1, whatever is written later
+//!            put a=1    put b=1    del a, put c=1    a view at 3 reads a=1 b=1, regardless of later writes
 //! ```
 //!
-//! **One writer.** Only apply calls [`Store::write`]. Its changes are invisible until [`Store::publish`].
+//! **Single writer.** Only the apply path calls [`Store::write`]. Its changes are invisible until
+//! [`Store::publish`].
 //!
-//! **Compaction** only sets the compacted revision, which decides at once what can be read. Garbage collection frees
-//! the space later and changes no result, so members answer alike, however far each has collected.
+//! **Compaction** only sets the compacted revision, which immediately determines what can be read. Garbage
+//! collection frees the space later and affects no result, so all members return the same responses
+//! regardless of how far each has collected.
 //!
 //! | file | content |
 //! |---|---|
 //! | `revision`, `key_range` | the basic types: a revision (main.sub), and a range of keys |
-//! | [`index`] | key → metadata of its versions; in memory, rebuilt at start |
+//! | [`index`] | key → metadata of its versions; in memory, rebuilt at startup |
 //! | [`versions`] | the versions with their values: recent ones in memory, the rest in the engine, and caches |
 //! | `lease_index` | lease → its keys |
 //! | `write`, `write_budget` | the changes of one command, and a limit on its work |
 //! | `view`, `changes`, `version_reader` | reads at a revision, events for watches, loading of values |
-//! | `read_budget` | what one read may take, and its slices |
-//! | `open`, `persist`, `gc`, `defrag` | the engine's side: start, saving in the background, reclaiming space |
-//! | `snapshot` | the whole store as a stream of records, and back |
+//! | `read_budget` | limits on the work of one read, and how a read is sliced |
+//! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
+//! | `snapshot` | export and restore of the whole store as a stream of records |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod changes;
@@ -78,20 +81,20 @@ pub use self::view::View;
 pub use self::write::Write;
 pub use self::write_budget::WriteBudget;
 
-/// Receives the keys of a range one by one, and may end the scan.
+/// A callback that receives each key of a range and may stop the scan.
 pub type KeyVisitor<'a> = &'a mut dyn FnMut(SplitKey<'_>, &VersionMeta) -> ControlFlow<()>;
 
-/// What range, compare and hash read from: a [`View`], or a [`Write`], which sees its own changes.
+/// The data source for range, compare and hash: a [`View`], or a [`Write`], which sees its own changes.
 pub trait Versions {
     fn revision(&self) -> i64;
 
-    /// Older revisions can't be read.
+    /// The compacted revision. Older revisions cannot be read.
     fn compacted(&self) -> i64;
 
     /// Calls `visit` with each key of the range that exists at a main revision, in key order.
     fn try_find(&self, range: &KeyRange, main: i64, visit: KeyVisitor<'_>);
 
-    /// Like `try_find`, for a visitor that never ends the scan.
+    /// Like `try_find`, for a visitor that never stops the scan.
     fn find(&self, range: &KeyRange, main: i64, visit: &mut dyn FnMut(SplitKey<'_>, &VersionMeta)) {
         self.try_find(range, main, &mut |key, meta| {
             visit(key, meta);
@@ -109,15 +112,17 @@ pub trait Versions {
         Ok(())
     }
 
-    /// How many keys `find` may visit, up to `max`: for a caller to allocate before, and not under the store's lock.
+    /// Returns how many keys `find` may visit, up to `max`, so that a caller can allocate before taking the
+    /// store's lock.
     fn size_hint(&self, _range: &KeyRange, _max: usize) -> usize {
         0
     }
 
-    /// Calls `visit` with the pair of each of these versions, in the same order. They must come from `find`.
+    /// Calls `visit` with the key-value pair of each of `revisions`, in the same order. The revisions must
+    /// come from `find`.
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()>;
 
-    /// The pair of a version from `find`.
+    /// Loads the key-value pair of a revision returned by `find`.
     fn load(&self, revision: Revision) -> Result<KeyValue> {
         let mut found = KeyValue::default();
         self.load_each(&[revision], &mut |pair| found = pair.clone())?;
@@ -128,9 +133,10 @@ pub trait Versions {
 /// Sizes of the caches.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Bytes of versions that remain in memory after they are persisted: the newest are read most.
+    /// Bytes of versions to keep in memory after they are persisted, because the newest versions are read
+    /// most often.
     pub recent_bytes: usize,
-    /// Bytes of older versions to cache after they were read.
+    /// Bytes of older versions to cache after they are read from the engine.
     pub cache_bytes: usize,
     /// Bytes of encoded ranges to cache.
     pub encoded_range_bytes: usize,
@@ -146,12 +152,12 @@ impl Default for Options {
     }
 }
 
-/// Bytes that the caches hold; [`Options`] has their bounds.
+/// The current size of each cache in bytes. [`Options`] sets the limits.
 #[derive(Debug, Clone, Copy)]
 pub struct CacheUsage {
-    /// The newest versions, with those that are not persisted yet.
+    /// The newest versions, including those that are not persisted yet.
     pub recent: usize,
-    /// Older versions that were read.
+    /// Older versions that were read from the engine.
     pub pairs: usize,
     /// Encoded segments of long ranges.
     pub ranges: usize,
@@ -160,16 +166,17 @@ pub struct CacheUsage {
 /// All versions of all keys, and the unversioned records.
 pub struct Store {
     inner: RwLock<Inner>,
-    /// Replaced when a defragmentation ends.
+    /// Replaced when a defragmentation completes.
     engine: ArcSwap<Arc<dyn Engine>>,
     options: Options,
     cache: Mutex<ClockCache<KeyValue>>,
     encoded_ranges: Mutex<ClockCache<EncodedSegment>>,
-    /// Compacted revisions that views have pinned, each with its number of views.
+    /// The compacted revisions that views have pinned, each with its reference count.
     pins: Mutex<BTreeMap<i64, usize>>,
-    /// The pace of garbage collection that somebody has requested.
+    /// The requested pace of garbage collection.
     gc_pace: Mutex<GcPace>,
-    /// Applies to later engines too: a defragmentation may finish after a snapshot has replaced the store.
+    /// Also applies to an engine that is set later, because a defragmentation may finish after a snapshot has
+    /// replaced the store.
     is_discarded: Mutex<bool>,
 }
 
@@ -177,32 +184,33 @@ struct Inner {
     index: Index,
     /// Derived from the index.
     lease_keys: LeaseKeyIndex,
-    /// Keys that exist now; also derived from the index.
+    /// The number of keys that currently exist. Also derived from the index.
     live_keys: usize,
     recent: RecentVersions,
-    /// The newest persisted version: later ones are only in memory.
+    /// The newest persisted version. Later versions are only in memory.
     saved: Revision,
-    /// The newest version that has left memory: it and earlier ones are only in the engine.
+    /// The newest version evicted from memory. It and all earlier versions are only in the engine.
     evicted: Revision,
     unsaved_bytes: usize,
     /// The writer's revision; readers see `published`.
     revision: i64,
     compacted: i64,
-    /// Bytes of keys and values of all versions that are not collected.
+    /// Total size of the keys and values of all versions that have not been garbage-collected.
     bytes: u64,
-    /// Garbage is collected up to here.
+    /// The revision up to which garbage has been collected.
     gc_revision: i64,
     /// All unversioned records (`keys::records`).
     records: BTreeMap<Bytes, Bytes>,
-    /// Records changed since the last publish, and published ones that are not persisted. They are separate because a
-    /// save must be exactly one published state: replaying "revoke lease 7" on a state that has already lost the lease,
-    /// but not its keys, would keep the keys.
+    /// Records changed since the last publish. They are kept apart from `unsaved_records`, which are
+    /// published but not persisted, because a save must contain exactly one published state. Otherwise,
+    /// replaying "revoke lease 7" on a state that has lost the lease but not its keys would leave the keys in
+    /// place.
     unpublished_records: BTreeMap<Bytes, Option<Bytes>>,
     unsaved_records: BTreeMap<Bytes, Option<Bytes>>,
     published: PublishedState,
 }
 
-/// The state between two commands that readers see and that is persisted.
+/// The state at a command boundary, which readers see and which is persisted.
 #[derive(Debug, Clone)]
 struct PublishedState {
     revision: i64,
@@ -239,7 +247,8 @@ impl Inner {
         }
     }
 
-    /// Adds a key's newest version to the index, made from its version at `main`, which is returned.
+    /// Adds a new version of a key to the index. `make` builds it from the key's version at `main`, which
+    /// this function also returns.
     fn push(
         &mut self,
         key: &Bytes,
@@ -304,18 +313,18 @@ impl Store {
         self.engine.store(Arc::new(engine));
     }
 
-    /// Makes everything persisted durable.
+    /// Makes all persisted data durable.
     pub fn flush(&self) -> Result<()> {
         self.engine().flush()
     }
 
-    /// Removes the store's files once its last view is dropped: another store replaces it.
+    /// Marks the store as replaced by another, so that its files are removed when its last view is dropped.
     pub fn discard(&self) {
         *self.is_discarded.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.engine().discard();
     }
 
-    /// Makes all changes so far visible to readers, as one consistent state with Raft's metadata.
+    /// Makes all changes so far visible to readers, as one consistent state together with Raft's metadata.
     pub fn publish(&self, raft_meta: Bytes) {
         let mut inner = self.lock();
         let (before, revision, compacted) = (&inner.published, inner.revision, inner.compacted);
@@ -325,7 +334,7 @@ impl Store {
             before.revision,
             before.compacted
         );
-        // Not `append`, which rebuilds the whole map.
+        // Avoid `append`, which rebuilds the whole map.
         let records = std::mem::take(&mut inner.unpublished_records);
         inner.unsaved_records.extend(records);
         inner.published = PublishedState {
@@ -336,12 +345,12 @@ impl Store {
         };
     }
 
-    /// Bytes of keys and values of all versions.
+    /// Total size of the keys and values of all versions.
     pub fn logical_bytes(&self) -> u64 {
         self.read().bytes
     }
 
-    /// The revision up to which garbage is collected.
+    /// The revision up to which garbage has been collected.
     pub fn gc_revision(&self) -> i64 {
         self.read().gc_revision
     }
@@ -350,7 +359,8 @@ impl Store {
         self.gc_pace.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks garbage collection to run at least at this pace. To be repeated while somebody waits for it.
+    /// Requests that garbage collection run at least at this pace. A caller that waits for the collection
+    /// must keep repeating the request.
     pub fn request_gc(&self, pace: GcPace) {
         let mut requested = self.gc_pace();
         *requested = pace.max(*requested);
@@ -367,9 +377,9 @@ impl Store {
         self.read().unsaved_bytes
     }
 
-    /// How full the caches are.
+    /// Returns the current size of each cache.
     pub fn cache_usage(&self) -> CacheUsage {
-        // One lock at a time.
+        // Take one lock at a time.
         let recent = self.read().recent.bytes();
         let pairs = self.cache().bytes();
         let ranges = self.encoded_ranges().bytes();
@@ -380,7 +390,7 @@ impl Store {
         }
     }
 
-    /// Bytes of the engine on disk.
+    /// The engine's size on disk, in bytes.
     pub fn size_on_disk(&self) -> Result<u64> {
         self.engine().size_on_disk()
     }
@@ -390,12 +400,12 @@ impl Store {
         self.engine().linkable_bytes()
     }
 
-    /// How many keys exist.
+    /// The number of keys that currently exist.
     pub fn key_count(&self) -> usize {
         self.read().live_keys
     }
 
-    /// An unversioned record.
+    /// Returns an unversioned record.
     pub fn record(&self, key: &Bytes) -> Option<Bytes> {
         self.read().records.get(key).cloned()
     }
@@ -409,7 +419,8 @@ impl Store {
             .collect()
     }
 
-    /// The keys attached to a lease, in key order, and their revision: the writer's, which may not be published yet.
+    /// Returns the keys attached to a lease, in key order, and the revision at which they were read. This is
+    /// the writer's revision, which may not be published yet.
     pub fn lease_keys(&self, lease: i64) -> (Vec<Bytes>, i64) {
         let inner = self.read();
         (
@@ -427,7 +438,7 @@ impl Store {
             .map(Key::to_bytes)
     }
 
-    /// The keys of a range in the index, deleted ones included; counted up to `max`.
+    /// Counts the keys of a range in the index, including deleted keys, up to `max`.
     pub fn count_keys(&self, range: &KeyRange, max: usize) -> usize {
         range
             .bounds()

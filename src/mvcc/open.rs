@@ -1,7 +1,8 @@
 //! Opens a store: rebuilds its index from the engine's blocks.
 //!
-//! All versions are read once, in revision order. Their values remain in the engine; the index gets the rest. A start
-//! also checks that the versions are in order and not newer than the store's metadata says.
+//! All versions are read once, in revision order. Their values stay in the engine, and their metadata goes
+//! into the index. Opening also verifies that the versions are in order and that none is newer than the
+//! revision in the store's metadata.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, RwLock};
@@ -21,7 +22,7 @@ use super::{Inner, Options, PublishedState, Revision, Store};
 use crate::storage::{Engine, Error, Result, keys};
 
 impl Store {
-    /// Opens the engine's state, with Raft's metadata if any state was persisted.
+    /// Opens the store in `engine`. Also returns Raft's metadata, if any state was persisted.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> Result<(Arc<Store>, Option<Bytes>)> {
         let mut inner = Inner::new();
         let raft_meta = engine.get(keys::RAFT_META)?;
@@ -67,7 +68,7 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
             index_version(inner, &mut builder, at, &pair)?;
         }
         if number == 0 {
-            // The other blocks are of similar size.
+            // Estimate the number of blocks from the first, because blocks are of similar size.
             let blocks = engine.size_on_disk()? / length;
             builder.reserve(usize::try_from(blocks).unwrap_or(usize::MAX));
         }

@@ -1,8 +1,8 @@
 //! Persists the published state in the background.
 //!
-//! A save takes one published state and commits everything up to it in one engine batch: the new versions packed in
-//! blocks, the changed unversioned records, and the metadata of the store and of Raft. So after a crash the engine has
-//! exactly one published state, and the log replays the rest.
+//! A save takes one published state and commits everything up to it in one engine batch: the new versions
+//! packed into blocks, the changed unversioned records, and the metadata of the store and of Raft. After a
+//! crash the engine therefore holds exactly one published state, and the rest is replayed from the log.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -17,7 +17,7 @@ use super::{NEVER_COMPACTED, PublishedState, Revision, Store};
 use crate::known_faults::{KnownFault, is_back};
 use crate::storage::{Batch, Error, Result, keys};
 
-/// Versions packed or evicted per acquisition of the lock.
+/// Versions packed or evicted per lock acquisition.
 const VERSIONS_PER_LOCK: usize = 200;
 
 /// Persists a store and collects its garbage, on one background thread.
@@ -30,7 +30,7 @@ pub struct Persister {
     pub(super) defrag: Mutex<Option<DefragCopy>>,
 }
 
-/// What a save writes besides versions.
+/// The data that a save writes in addition to the versions.
 struct Unsaved {
     records: BTreeMap<Bytes, Option<Bytes>>,
     published: PublishedState,
@@ -44,7 +44,7 @@ struct Packed {
 }
 
 impl Persister {
-    /// Saves the published state; false if it is saved already.
+    /// Saves the published state. Returns `false` if it was already saved.
     pub fn save(&self) -> Result<bool> {
         let Some(unsaved) = self.take_unsaved() else {
             return Ok(false);
@@ -98,8 +98,9 @@ impl Persister {
         })
     }
 
-    /// Packs the versions up to a published revision into blocks, directly from memory. The lock is held for a limited
-    /// number of versions at a time: only this thread removes versions that are not persisted.
+    /// Packs the versions up to a published revision into blocks, directly from memory. The lock is released
+    /// after every few versions. This is safe because only this thread removes versions that are not
+    /// persisted.
     fn pack(&self, revision: i64, batch: &mut Batch) -> Packed {
         let until = Revision::end_of(revision);
         let (mut builder, mut packed) = (BlockBuilder::default(), Packed::default());
@@ -134,7 +135,7 @@ impl Persister {
         while self.evict_some() {}
     }
 
-    /// Evicts some persisted versions; true if there are more.
+    /// Evicts some persisted versions. Returns `true` if there may be more to evict.
     fn evict_some(&self) -> bool {
         let mut inner = self.store.lock();
         let inner = &mut *inner;
@@ -190,7 +191,7 @@ pub(super) fn decode_store_meta(mut bytes: Bytes) -> Result<(i64, i64)> {
 }
 
 impl Store {
-    /// For the one thread that persists this store.
+    /// Creates the persister. Only one thread may persist a store.
     pub fn persister(self: &Arc<Self>) -> Persister {
         Persister {
             store: self.clone(),

@@ -1,27 +1,33 @@
-//! What one read may take, and the slices that it is made in.
+//! Limits on the work of one read, and the division of a read into slices.
 //!
-//! The index does not know how large values are. So a read begins with one pair, and each slice decides how many pairs the
-//! next one may have. Between two slices no lock is held: there a read can pause, or give up.
+//! The index does not store value sizes. So a read starts with one key-value pair, and the size of each slice
+//! determines how many pairs the next slice may contain. No lock is held between slices, so a read can pause
+//! or abort there.
 
 use std::sync::Arc;
 
-/// Bytes that a slice should have: copying them takes about a tenth of a millisecond.
+/// Target size of a slice. Copying this many bytes takes about 0.1 ms.
 pub const SLICE_BYTES: usize = 128 << 10;
-/// A slice has at most so many times the pairs of the one before it, as larger ones may follow.
+/// The maximum factor by which the number of key-value pairs grows from one slice to the next, because later
+/// values may be larger.
 const MAX_GROWTH: usize = 4;
 
-/// What the reads of a [`View`](super::View) may take together. By default, anything.
+/// Limits shared by all reads of a [`View`](super::View). The default is unlimited.
 #[derive(Clone, Default)]
 pub struct ReadBudget {
-    /// Once more bytes were loaded, the next slice fails with [`OverBudget`](crate::storage::Error::OverBudget).
+    /// Once more than this many bytes have been loaded, the next slice fails with
+    /// [`OverBudget`](crate::storage::Error::OverBudget).
     pub max_bytes: Option<u64>,
-    /// A read that collects more keys fails in the same way. Deleted keys and keys that are only counted are free.
+    /// A read that collects more than this many keys fails with the same error. Deleted keys and keys that
+    /// are only counted are not charged.
     pub max_keys: Option<usize>,
-    /// Makes it a bulk read, and is called after each of its slices. Such a read leaves the cache of pairs to others.
+    /// If set, the read is a bulk read and this callback runs after each slice. A bulk read does not fill the
+    /// cache of key-value pairs.
     pub pause: Option<Arc<dyn Fn() + Send + Sync>>,
 }
 
-/// Calls `read` with one slice of `items` after the other, each of `max_len` at most. It returns the bytes that it has read.
+/// Calls `read` with consecutive slices of `items`, each at most `max_len` long. `read` returns the number of
+/// bytes that it read.
 pub(super) fn in_slices<T, E>(
     mut items: &[T],
     max_len: usize,

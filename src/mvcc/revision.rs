@@ -3,20 +3,20 @@
 /// The position of a change in the store's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision {
-    /// Numbers the commands that changed something: etcd's revision.
+    /// Counts the commands that changed a key. This is etcd's revision.
     pub main: i64,
-    /// Numbers the changes of one command.
+    /// Counts the changes within one command.
     pub sub: u32,
 }
 
 impl Revision {
-    /// The position behind all changes of a main revision.
+    /// The position after all changes of a main revision.
     pub const fn end_of(main: i64) -> Revision {
         Revision { main, sub: u32::MAX }
     }
 
-    /// A hash whose upper bits are distributed evenly even for consecutive revisions (2^64 divided by the golden ratio:
-    /// Knuth, The Art of Computer Programming, 6.4).
+    /// A hash whose upper bits are evenly distributed, even for consecutive revisions. The multiplier is 2^64
+    /// divided by the golden ratio (Knuth, The Art of Computer Programming, 6.4).
     pub(super) fn fibonacci_hash(self) -> u64 {
         let number = (self.main as u64).wrapping_add(u64::from(self.sub) << 40);
         number.wrapping_mul(0x9e37_79b9_7f4a_7c15)

@@ -1,4 +1,4 @@
-//! Reads the engine for no other purpose than to find damage.
+//! Scrubbing: reads the engine's data to detect corruption.
 
 use bytes::Bytes;
 
@@ -6,8 +6,8 @@ use super::Store;
 use crate::storage::{Result, keys};
 
 impl Store {
-    /// Reads about `budget` bytes of the engine, starting at the key `from`, which verifies their checksums. Returns the
-    /// bytes read, and the next key unless that was the end.
+    /// Reads about `budget` bytes from the engine, starting at the key `from`, in order to verify their
+    /// checksums. Returns the number of bytes read and the key to resume at, or `None` at the end.
     pub fn scrub(&self, from: Bytes, budget: u64) -> Result<(u64, Option<Bytes>)> {
         let engine = self.engine();
         let mut bytes = 0;
@@ -21,7 +21,7 @@ impl Store {
         Ok((bytes, None))
     }
 
-    /// The first damage that any read of the engine has met.
+    /// The first corruption that any read of the engine has detected.
     pub fn damage(&self) -> Option<String> {
         self.engine().damage()
     }

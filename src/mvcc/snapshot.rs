@@ -1,12 +1,12 @@
-//! Snapshots: the whole store as a stream of records, and a store rebuilt from them.
+//! Snapshots: exports the whole store as a stream of records, and restores a store from such a stream.
 //!
 //! ```text
 //! snapshot = head | unversioned records | blocks of versions, in revision order
-//! head     = revision i64 | compacted revision i64 | Raft's metadata                                  (little-endian)
+//! head     = revision i64 | compacted revision i64 | Raft's metadata    (little-endian)
 //! ```
 //!
-//! Blocks are the engine's own. Large ones are not copied: the engine hard-links the files that contain them, and the
-//! snapshot refers to them ([`SnapshotRecord::Linked`]).
+//! Blocks have the same format as in the engine. Large blocks are not copied: the engine hard-links the files
+//! that contain them, and the snapshot refers to them ([`SnapshotRecord::Linked`]).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,7 +24,8 @@ use crate::storage::{Batch, Engine, Error, ExportedValue, LinkTargets, Pair, Res
 const LOAD_BATCH: usize = 4 << 20;
 
 impl Store {
-    /// Rebuilds a store in an empty engine from the records of a [`SnapshotSource`]. Also returns Raft's metadata.
+    /// Rebuilds a store in an empty engine from the records of a [`SnapshotSource`]. Also returns Raft's
+    /// metadata.
     pub fn restore(
         engine: Arc<dyn Engine>,
         options: Options,
@@ -34,8 +35,9 @@ impl Store {
         Store::restore_linked(engine, options, &BTreeMap::new(), records)
     }
 
-    /// The same for a snapshot on this disk. `files` are the value files that it links, by number; with each record comes
-    /// the place of its value, if it is in one of them. The engine links the files instead of copying the values.
+    /// Like `restore`, for a snapshot on the local disk. `files` are the value files that the snapshot links,
+    /// by number. A record whose value is in one of these files comes with a pointer to the value. The engine
+    /// links the files instead of copying the values.
     pub fn restore_linked(
         engine: Arc<dyn Engine>,
         options: Options,
@@ -63,14 +65,15 @@ impl Store {
         let published = loader
             .published
             .ok_or_else(|| corrupt("the snapshot has no head"))?;
-        // The metadata comes last: an engine without it counts as empty.
+        // Write the metadata last, because an engine without it is treated as empty.
         put_meta(&mut loader.batch, &published);
         engine.commit(loader.batch)?;
         let (store, _) = Store::open(engine, options)?;
         Ok((store, published.raft_meta))
     }
 
-    /// The published state, for a snapshot. Writes and garbage collection go on meanwhile.
+    /// Captures the published state for a snapshot. Writes and garbage collection continue while the snapshot
+    /// is read.
     pub fn snapshot(self: &Arc<Self>) -> SnapshotSource {
         let view = self.view();
         let inner = self.read();
@@ -97,7 +100,7 @@ const HEAD: u8 = b'h';
 const RECORD: u8 = b'r';
 const BLOCK: u8 = b'b';
 
-/// A record of a snapshot, or a reference to most of it.
+/// A snapshot record, either inline or as a reference into a value file.
 pub enum SnapshotRecord {
     /// The whole record.
     Inline(Bytes),
@@ -112,7 +115,8 @@ pub struct SnapshotSource {
     /// Versions up to this one are in the engine, later ones in `unsaved`.
     saved: Revision,
     unsaved: Vec<Version>,
-    /// The engine at the start of the snapshot: a defragmentation may replace the store's.
+    /// The engine at the time the snapshot was started. A defragmentation may replace the store's engine
+    /// later.
     engine: Arc<dyn Engine>,
     view: View,
 }
@@ -127,7 +131,7 @@ impl SnapshotSource {
         self.published.revision
     }
 
-    /// Older revisions can't be read; −1 before any compaction.
+    /// The compacted revision, or −1 before any compaction. Older revisions cannot be read.
     pub fn compacted(&self) -> i64 {
         self.published.compacted
     }
@@ -137,8 +141,8 @@ impl SnapshotSource {
         self.records.iter().filter(move |(key, _)| space.contains(key))
     }
 
-    /// The versions that can be read or watched, in revision order: the same on every member, however far each has
-    /// collected garbage.
+    /// Returns the versions that can be read or watched, in revision order. The result is the same on every
+    /// member, regardless of how far each has collected garbage.
     pub fn versions(&self) -> impl Iterator<Item = Result<Version>> + '_ {
         let saved = self.engine.scan(self.blocks()).flat_map(|pair| {
             match pair.and_then(|(_, block)| Block::parse(block)) {
@@ -154,7 +158,7 @@ impl SnapshotSource {
         })
     }
 
-    /// All records, without references.
+    /// Returns all records inline, without references to value files.
     pub fn records(&self) -> impl Iterator<Item = Result<Bytes>> + '_ {
         let saved = self
             .engine
@@ -163,8 +167,8 @@ impl SnapshotSource {
         self.heads().map(Ok).chain(saved).chain(self.tail())
     }
 
-    /// All records: the head, the unversioned records, then blocks of versions in revision order. Large blocks are not
-    /// copied: the engine hard-links their files to `targets`.
+    /// All records: the head, the unversioned records, then blocks of versions in revision order. Large
+    /// blocks are not copied: the engine hard-links their files to `targets`.
     pub fn export_records<'a>(
         &'a self,
         targets: &LinkTargets<'_>,
@@ -201,15 +205,15 @@ impl SnapshotSource {
         )
     }
 
-    /// The engine's blocks at the start of the snapshot: versions that are persisted later are in `unsaved`. The range
-    /// is limited, because an export links whole files.
+    /// The key range of the engine's blocks at the time the snapshot was started. Versions that are persisted
+    /// later are in `unsaved`. The range is bounded because an export links whole files.
     fn blocks(&self) -> Range<Bytes> {
         keys::blocks_until(self.saved.main, self.saved.sub)
     }
 }
 
-/// The records of a snapshot of data that is in no store yet: of a backup. Its head has no Raft metadata;
-/// [`with_raft_meta`] adds it.
+/// Builds snapshot records from data that is not in a store yet, such as a backup. The head has no Raft
+/// metadata; [`with_raft_meta`] adds it.
 pub fn snapshot_records(
     revision: i64,
     compacted: i64,
@@ -224,7 +228,7 @@ pub fn snapshot_records(
     records.chain(pack_blocks(versions))
 }
 
-/// An unversioned record, for a snapshot.
+/// Encodes an unversioned record for a snapshot.
 pub fn unversioned_record(key: &Bytes, value: &[u8]) -> Bytes {
     record(RECORD, &[&length(key), key, value])
 }
@@ -276,9 +280,9 @@ fn record(kind: u8, parts: &[&[u8]]) -> Bytes {
 struct SnapshotLoader {
     batch: Batch,
     bytes: usize,
-    /// The numbers that the snapshot's value files have in the engine.
+    /// Maps the snapshot's value file numbers to the engine's.
     adopted: BTreeMap<u32, u32>,
-    /// Blocks in those files.
+    /// The blocks that are stored in the adopted files.
     linked: Vec<(Bytes, ValuePointer)>,
     published: Option<PublishedState>,
 }

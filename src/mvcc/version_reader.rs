@@ -1,12 +1,12 @@
-//! Loads the pairs of versions, from wherever they are:
+//! Loads the key-value pairs of versions, trying these sources in order:
 //!
 //! ```text
 //! recent versions, in memory  ──►  cache  ──►  a block of the engine
 //! ```
 //!
-//! Many are loaded together: under few acquisitions of the lock, and each block is read once, as keys that were written
-//! together are in the same block. Pairs are passed by reference, so that a response is encoded without copying them
-//! first.
+//! Versions are loaded in batches. This needs few lock acquisitions, and reads each block only once for keys
+//! that were written together. Key-value pairs are passed by reference, so that a response can be encoded
+//! without copying them first.
 
 use std::collections::BTreeMap;
 use std::hint::black_box;
@@ -19,24 +19,26 @@ use super::{Inner, Revision, Store};
 use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Engine, Error, Result, keys};
 
-/// Versions looked up per acquisition of the lock, so that a large range does not block the writer.
+/// Versions looked up per lock acquisition, so that a large range does not block the writer.
 pub(super) const VERSIONS_PER_LOCK: usize = 200;
 
-/// Who loads more versions than this scans the store, and would only push what others need out of the cache.
+/// A read of more versions than this is treated as a scan. It bypasses the cache, where it would only evict
+/// entries that other reads need.
 const MAX_CACHED_READ: usize = 10_000;
 
 /// Versions that are looked up and prefetched before the first of them is visited.
 const PREFETCHED: usize = 16;
-/// Bytes of a cache line, and the number of lines of a value to prefetch: the processor continues by itself.
+/// The size of a cache line, and the number of lines of a value to prefetch. The hardware prefetcher fetches
+/// the rest.
 const CACHE_LINE: usize = 64;
 const PREFETCHED_LINES: usize = 16;
 
-/// Pairs read from the engine.
+/// Key-value pairs read from the engine.
 type Loaded = BTreeMap<Revision, KeyValue>;
-/// Versions, where they are in memory.
+/// The results of looking up versions in memory.
 type LookedUp<'a> = SmallVec<[Option<&'a Version>; PREFETCHED]>;
 
-/// Whether pairs from the engine enter the cache.
+/// Whether key-value pairs read from the engine are added to the cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Caching {
     Fill,
@@ -53,8 +55,8 @@ impl Caching {
 }
 
 impl Store {
-    /// Calls `visit` with the pairs of versions, in the given order. `lock` gives access to the versions in memory: a
-    /// reader's lock, or the writer's own.
+    /// Calls `visit` with the key-value pair of each of `revisions`, in order. `lock` provides access to the
+    /// in-memory versions, through either a read lock or the lock that the writer already holds.
     pub(super) fn load_each<G: Deref<Target = Inner>>(
         &self,
         lock: impl Fn() -> G,
@@ -71,7 +73,7 @@ impl Store {
                 continue;
             }
             revisions = &revisions[visited..];
-            // A version leaves memory only after it is persisted, so the engine has it.
+            // A version is evicted from memory only after it is persisted, so the engine has it.
             let missing = self.missing(&lock(), &next[visited..]);
             loaded = self.read_blocks(missing)?;
             if caching == Caching::Fill {
@@ -84,7 +86,8 @@ impl Store {
         Ok(())
     }
 
-    /// Like `load_each`, but stops at the first pair that is only in the engine. Returns whether it visited all pairs.
+    /// Like `load_each`, but stops at the first version that is only in the engine. Returns whether all
+    /// versions were visited.
     pub(super) fn load_from_memory(
         &self,
         inner: &Inner,
@@ -94,7 +97,7 @@ impl Store {
         self.visit_in_memory(inner, revisions, &mut Loaded::new(), visit) == revisions.len()
     }
 
-    /// Visits pairs up to the first that is not in memory; returns how many.
+    /// Visits versions up to the first that is not in memory. Returns the number visited.
     fn visit_in_memory(
         &self,
         inner: &Inner,
@@ -123,7 +126,7 @@ impl Store {
         visited
     }
 
-    /// The versions to read from the engine; the first of them in any case.
+    /// Returns the revisions to read from the engine, always including the first.
     fn missing(&self, inner: &Inner, revisions: &[Revision]) -> Vec<Revision> {
         let cache = self.cache();
         let mut missing: Vec<Revision> = revisions.iter().take(1).copied().collect();
@@ -135,7 +138,7 @@ impl Store {
     }
 
     fn read_blocks(&self, mut revisions: Vec<Revision>) -> Result<Loaded> {
-        // So that versions of the same block are adjacent.
+        // Sort so that versions in the same block are adjacent.
         revisions.sort_unstable();
         let engine = self.engine();
         let mut blocks = BlockReader::new(&*engine);
@@ -143,7 +146,7 @@ impl Store {
         revisions.iter().map(find).collect()
     }
 
-    /// The pair of a version, for a scan that reads everything once: it does not enter the cache.
+    /// Loads the key-value pair of a version without caching it, for scans that read everything once.
     pub(super) fn load_uncached(&self, revision: Revision) -> Result<KeyValue> {
         if let Some(version) = self.read().recent.get(revision) {
             return Ok(version.kv.clone());
@@ -152,16 +155,16 @@ impl Store {
     }
 }
 
-/// Has the processor fetch pairs into its caches. Independent loads overlap, and a range spends most of its time
-/// waiting for memory.
+/// Prefetches key-value pairs into the CPU cache. A range read spends most of its time waiting for memory,
+/// and independent loads can overlap.
 fn prefetch(found: &LookedUp<'_>) {
     if found.len() < 2 {
         return;
     }
     let versions = || found.iter().copied().flatten();
     black_box(versions().fold(0, |sum, version| sum ^ version.kv.value.len()));
-    // A put's key is stored before its value, in the same buffer; the value's last byte may be on a cache line of its
-    // own.
+    // A put's key and value share one buffer, key first. The value's last byte may be on a separate cache
+    // line.
     let lines = versions().flat_map(|version| {
         let KeyValue { key, value, .. } = &version.kv;
         let within = value.iter().step_by(CACHE_LINE).take(PREFETCHED_LINES);
@@ -170,7 +173,7 @@ fn prefetch(found: &LookedUp<'_>) {
     black_box(lines.fold(0, |sum, byte| sum ^ byte));
 }
 
-/// Reads versions from the engine's blocks, and keeps the last block.
+/// Reads versions from the engine's blocks, and caches the most recent block.
 struct BlockReader<'a> {
     engine: &'a dyn Engine,
     last: Option<Block>,
@@ -181,7 +184,7 @@ impl<'a> BlockReader<'a> {
         BlockReader { engine, last: None }
     }
 
-    /// The version of a revision, which must exist.
+    /// Returns the version at `revision`, which must exist.
     fn find(&mut self, revision: Revision) -> Result<Version> {
         if let Some(block) = &self.last
             && let Some(version) = block.find(revision)?

@@ -1,7 +1,7 @@
-//! Views: a consistent read-only snapshot of the store at one revision, while writes go on.
+//! Views: consistent read-only snapshots of the store at one revision, which allow concurrent writes.
 //!
-//! A view pins its compacted revision: garbage collection keeps every version that it may read. The store's lock is
-//! held for a bounded number of keys at a time, never for a whole range.
+//! A view pins its compacted revision, so garbage collection keeps every version that the view may read. The
+//! store's lock is held for a bounded number of keys at a time, never for a whole range.
 
 use std::fmt;
 use std::ops::Bound;
@@ -20,16 +20,16 @@ use super::{KeyRange, KeyVisitor, ReadBudget, Revision, Store, Versions};
 use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Error, Result};
 
-/// Keys visited per acquisition of the lock, so that a large range does not block the writer.
+/// Keys visited per lock acquisition, so that a large range does not block the writer.
 pub(super) const KEYS_PER_LOCK: usize = 1000;
-/// Counting so many keys holds the lock for about a millisecond.
+/// Counting this many keys holds the lock for about a millisecond.
 const MAX_SIZE_HINT: usize = 500_000;
 
 impl Store {
-    /// Pins the published revision.
+    /// Returns a view that pins the published revision.
     pub fn view(self: &Arc<Self>) -> View {
         let inner = self.read();
-        // Pinned under the lock, so that garbage collection can't start in between.
+        // Pin while holding the lock, so that garbage collection cannot start in between.
         *self.pins().entry(inner.published.compacted).or_default() += 1;
         View {
             store: self.clone(),
@@ -47,12 +47,12 @@ impl Store {
     }
 }
 
-/// The store at one revision. Its versions are retained until it is dropped.
+/// The store at one revision. Its versions are retained until the view is dropped.
 pub struct View {
     pub(super) store: Arc<Store>,
     pub(super) revision: i64,
     pub(super) compacted: i64,
-    /// `find` sees no later change.
+    /// The last change that `find` sees.
     upto: Revision,
     budget: ReadBudget,
     loaded_bytes: AtomicU64,
@@ -86,8 +86,8 @@ impl Versions for View {
         self.compacted
     }
 
-    /// In slices, so that the writer is never blocked for long. What is written between two slices is newer than the
-    /// view.
+    /// Scans in slices, so that the writer is never blocked for long. Anything written between two slices is
+    /// newer than the view and therefore invisible.
     fn try_find(&self, range: &KeyRange, main: i64, visit: KeyVisitor<'_>) {
         let upto = self.upto.min(Revision::end_of(main));
         if let Some(key) = range.single_key() {
@@ -162,10 +162,12 @@ impl View {
         self
     }
 
-    /// A view whose ranges see the store right after one change, if this one has all versions for that.
+    /// Returns a view whose range reads see the store immediately after `change`, or `None` if this view does
+    /// not retain the necessary versions.
     pub fn upto(mut self, change: Revision) -> Option<View> {
         self.upto = change;
-        // Compacting a revision keeps the state at its end, and none in its middle.
+        // Compacting to a revision keeps the state at the end of that revision, but not the intermediate
+        // states.
         let retained = Revision::end_of(self.compacted)..=Revision::end_of(self.revision);
         retained.contains(&change).then_some(self)
     }
@@ -181,7 +183,7 @@ impl View {
         }
     }
 
-    /// To be called without a lock.
+    /// Charges a slice to the budget, and pauses a bulk read. The caller must not hold a lock.
     pub(super) fn end_slice(&self, loaded_bytes: usize) {
         self.loaded_bytes
             .fetch_add(loaded_bytes as u64, Ordering::Relaxed);
@@ -190,7 +192,7 @@ impl View {
         }
     }
 
-    /// A view of all that this one has, and of the revisions that were published since.
+    /// Returns a view that covers all revisions of this view and those published since.
     pub fn extended(&self) -> View {
         *self.store.pins().entry(self.compacted).or_default() += 1;
         View {
@@ -204,8 +206,8 @@ impl View {
         }
     }
 
-    /// A page of up to `count` keys that exist at a main revision, in key order, and the range that is left, if there
-    /// may be more.
+    /// Returns up to `count` keys that exist at a main revision, in key order. Also returns the remaining
+    /// range if there may be more keys.
     pub fn page(
         &self,
         range: &KeyRange,
@@ -218,7 +220,7 @@ impl View {
         };
         let mut page = Vec::new();
         let mut last = None;
-        // Tombstones count too: this bounds the time under the lock.
+        // Deleted keys count towards `count` too, which bounds how long the lock is held.
         for (key, versions) in inner.index.range(bounds).take(count) {
             page.extend(versions.at(main).map(|meta| (key.to_bytes(), meta)));
             last = Some(key);
@@ -232,7 +234,7 @@ impl View {
         version.revision.main >= self.compacted || self.is_oldest_readable(version)
     }
 
-    /// Whether it is the version that its key had at the compacted revision.
+    /// Whether `version` is the version that its key had at the compacted revision.
     fn is_oldest_readable(&self, version: &Version) -> bool {
         let inner = self.store.read();
         let versions = inner.index.get(&version.kv.key);
@@ -245,8 +247,9 @@ impl View {
         })
     }
 
-    /// A checksum of all that can be read at `main`: keys, values and earlier versions. Members with the same compacted
-    /// revision have the same checksum, however far each has collected garbage. In slices, as [`View::try_find`].
+    /// Computes a checksum of everything that is readable at `main`: keys, values and earlier versions.
+    /// Members with the same compacted revision get the same checksum, regardless of how far each has
+    /// collected garbage. Scans in slices, like [`View::try_find`].
     pub fn hash(&self, main: i64) -> Result<u32> {
         let mut crc = 0;
         let mut after = None;
@@ -262,8 +265,8 @@ impl View {
         }
     }
 
-    /// The next versions for `hash`, in the order of keys, then revisions, starting after the given one. A single key
-    /// may have more versions than a slice.
+    /// Returns the next slice of versions for `hash`, ordered by key and then by revision, starting after
+    /// `after`. A single key may have more versions than fit in a slice.
     fn readable_after(&self, after: Option<(Key, Revision)>, main: i64) -> Vec<(Key, VersionMeta)> {
         let start = match &after {
             Some((key, _)) => Bound::Included(&key[..]),

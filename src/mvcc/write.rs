@@ -1,4 +1,4 @@
-//! The writer's side: the changes of one command, all at one main revision.
+//! The write path: applies the changes of one command, all at one main revision.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +16,8 @@ use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Error, Result};
 
 impl Store {
-    /// Begins the changes of one command. They see each other; readers see nothing until [`Store::publish`].
+    /// Begins the changes of one command. The command sees its own changes, but readers see nothing until
+    /// [`Store::publish`].
     pub fn write(&self) -> Write<'_> {
         self.write_within(WriteBudget::unlimited())
     }
@@ -42,7 +43,7 @@ pub struct Write<'a> {
     main: i64,
     sub: u32,
     budget: WriteBudget,
-    /// The changes besides versions, oldest first.
+    /// The undo log for all changes other than versions, oldest first.
     undo: Vec<Undo>,
 }
 
@@ -52,7 +53,7 @@ enum Undo {
     Record {
         key: Bytes,
         value: Option<Bytes>,
-        /// Its entry in `unpublished_records`.
+        /// The record's previous entry in `unpublished_records`.
         unpublished: Option<Option<Bytes>>,
     },
 }
@@ -67,8 +68,8 @@ impl Write<'_> {
             return;
         }
         let (main, revision) = (self.main, self.next());
-        // The arguments are slices of a log entry, which may in turn be a slice of a message with many entries. Without
-        // a copy, one byte could keep megabytes in memory.
+        // The arguments are slices of a log entry, which may in turn be a slice of a message with many
+        // entries. Without a copy, one byte could keep megabytes in memory.
         let mut pair = compact_copy(&KeyValue {
             key,
             value,
@@ -94,7 +95,7 @@ impl Write<'_> {
         self.add(version, before.map_or(0, |meta| meta.lease));
     }
 
-    /// Deletes the keys of a range that exist, in order, and returns their number.
+    /// Deletes the existing keys of a range, in order, and returns how many were deleted.
     pub fn delete_range(&mut self, range: &KeyRange) -> i64 {
         let Some(bounds) = range.bounds() else { return 0 };
         let main = self.main;
@@ -142,7 +143,7 @@ impl Write<'_> {
         revision
     }
 
-    /// Adds a version whose metadata is in the index already; `lease` is the one that the key was attached to.
+    /// Adds a version whose metadata is already in the index. `lease` is the key's previous lease.
     fn add(&mut self, version: Version, lease: i64) {
         let inner = &mut *self.inner;
         if lease != version.kv.lease {
@@ -173,12 +174,12 @@ impl Write<'_> {
         !self.has_changes() && self.undo.is_empty()
     }
 
-    /// Keys put and deleted so far.
+    /// The number of puts and deletes so far.
     pub fn change_count(&self) -> usize {
         self.sub as usize
     }
 
-    /// The keys attached to a lease now, in key order.
+    /// The keys currently attached to a lease, in key order.
     pub fn lease_keys(&self, lease: i64) -> Vec<Bytes> {
         let keys = self.inner.lease_keys.keys(lease);
         keys.take_while(|key| self.budget.spend(key.len()))
@@ -192,7 +193,8 @@ impl Write<'_> {
         next.filter(|key| self.budget.spend(key.len())).map(Key::to_bytes)
     }
 
-    /// Raises the compacted revision. A lower one has no effect, as its versions may be gone already.
+    /// Raises the compacted revision. A lower revision has no effect, because its versions may already be
+    /// gone.
     pub fn compact(&mut self, revision: i64) {
         let (before, current) = (self.inner.compacted, self.inner.revision);
         assert!(
@@ -203,7 +205,7 @@ impl Write<'_> {
         self.undo.push(Undo::Compacted(before));
     }
 
-    /// An unversioned record.
+    /// Returns an unversioned record.
     pub fn record(&self, key: &Bytes) -> Option<&Bytes> {
         self.inner.records.get(key)
     }
@@ -224,7 +226,8 @@ impl Write<'_> {
         });
     }
 
-    /// Ends the command and undoes all of its changes. Nobody has seen them, as the store was locked throughout.
+    /// Ends the command and undoes all of its changes. No reader has seen them, because the store was locked
+    /// throughout.
     pub fn roll_back(mut self) {
         let inner = &mut *self.inner;
         while let Some(version) = inner.recent.pop_newest(self.main) {
@@ -301,7 +304,7 @@ impl Inner {
 }
 
 impl Versions for Write<'_> {
-    /// The command's own revision once it has changed something.
+    /// Returns the command's own revision once it has changed a key, and the previous revision until then.
     fn revision(&self) -> i64 {
         if self.has_changes() {
             self.main
@@ -340,7 +343,7 @@ impl Versions for Write<'_> {
             visit(pair);
         });
         if !is_complete {
-            // A disk may take any time to respond.
+            // A disk read can take arbitrarily long.
             self.budget.spend_unbounded();
         }
         if self.budget.is_exhausted() {

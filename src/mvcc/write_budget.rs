@@ -1,11 +1,12 @@
 //! A limit on the work of one command.
 //!
-//! The cost of a command depends on what is stored: a delete may find one key or a million. So a [`Write`](super::Write)
-//! counts the work as it happens, in bytes copied or read, plus a fixed cost for each key that it visits. Once the budget
-//! is exhausted, scans and loads stop early and their results are incomplete. The caller must then
-//! [roll back](super::Write::roll_back), and may run the command again with a larger budget.
+//! The cost of a command depends on the stored data: a delete may find one key or a million. So a
+//! [`Write`](super::Write) counts the work as it happens, in bytes copied or read, plus a fixed cost for each
+//! key that it visits. Once the budget is exhausted, scans and loads stop early and their results are
+//! incomplete. The caller must then [roll back](super::Write::roll_back), and may run the command again with
+//! a larger budget.
 //!
-//! The budget decides where a command runs, never what it does, so members need not agree on it.
+//! The budget affects only where a command runs, never its result, so members need not agree on it.
 
 use std::cell::Cell;
 
@@ -29,7 +30,7 @@ impl WriteBudget {
         WriteBudget(Cell::new(Remaining::Unlimited))
     }
 
-    /// A budget of this many bytes. It does not cover any read from the disk.
+    /// A budget of `bytes` bytes. Any disk read exhausts it.
     pub fn of_bytes(bytes: usize) -> WriteBudget {
         WriteBudget(Cell::new(Remaining::Bytes(bytes)))
     }
@@ -52,8 +53,8 @@ impl WriteBudget {
         !self.is_exhausted()
     }
 
-    /// Charges work that cannot be measured or interrupted, which only an unlimited budget covers. Returns whether the
-    /// command may do it.
+    /// Charges work that cannot be measured or interrupted, which only an unlimited budget covers. Returns
+    /// whether the command may proceed.
     pub fn spend_unbounded(&self) -> bool {
         self.spend(usize::MAX)
     }

@@ -1,18 +1,18 @@
-//! Builds the index at start, from versions in revision order.
+//! Builds the index at startup from versions in revision order.
 //!
-//! Inserting each version into the index by a search would miss the processor's caches nearly every time. Sorting all
-//! versions by key first takes a fifth of the time: eight bytes of each key are compared as one number, and where these
-//! are equal, the next eight.
+//! Inserting each version with a separate search would miss the CPU cache almost every time. Sorting all
+//! versions by key first takes a fifth of the time. The sort compares eight bytes of each key as one integer,
+//! and moves on to the next eight bytes for keys that tie.
 //!
 //! ```text
 //! keys     /jobs/a      /jobs/b      /jobs/a/1
-//! word 0   "/jobs/a\0"  "/jobs/b\0"  "/jobs/a/"       sorted by it: /jobs/a  /jobs/a/1  /jobs/b
+//! word 0   "/jobs/a\0"  "/jobs/b\0"  "/jobs/a/"       sorted: /jobs/a  /jobs/a/1  /jobs/b
 //! ```
 
 use super::Index;
 use super::key_versions::{KeyVersions, VersionMeta};
 
-/// Bytes of a key that are compared as one number.
+/// Number of key bytes that are compared as one integer.
 const WORD: usize = size_of::<u64>();
 /// Slices of up to this many versions are sorted by comparing whole keys.
 const FEW: usize = 16;
@@ -20,7 +20,7 @@ const LONG: usize = if cfg!(test) { 2 * WORD } else { 32 * WORD };
 
 #[derive(Debug, Default)]
 pub struct IndexBuilder {
-    /// All keys, concatenated, and the end of each.
+    /// All keys, concatenated. `ends` holds the end offset of each key.
     keys: Vec<u8>,
     ends: Vec<usize>,
     metas: Vec<VersionMeta>,
@@ -36,10 +36,11 @@ impl IndexBuilder {
         self.metas.push(meta);
     }
 
-    /// Reserves `times` the present size, if the system has that much. A vector that grows by doubling is copied, and
-    /// leaves as much freed memory behind as it has in the end; reserved memory that is not used costs nothing.
+    /// Reserves `times` the current size, if the allocation succeeds. A vector that grows by doubling is
+    /// copied repeatedly and leaves as much freed memory behind as its final size, whereas unused reserved
+    /// memory costs nothing.
     pub fn reserve(&mut self, times: usize) {
-        // On failure they grow as usual.
+        // If a reservation fails, the vector grows on demand.
         let _ = self.keys.try_reserve(times.saturating_mul(self.keys.len()));
         let _ = self.ends.try_reserve(times.saturating_mul(self.ends.len()));
         let _ = self.metas.try_reserve(times.saturating_mul(self.metas.len()));
@@ -114,7 +115,8 @@ mod tests {
         }
     }
 
-    /// Keys with long common prefixes, keys that are prefixes of others, and keys that differ by trailing zeros.
+    /// Keys with long common prefixes, keys that are prefixes of others, and keys that differ by trailing
+    /// zeros.
     fn key(rng: &mut StdRng) -> Vec<u8> {
         let mut key = b"/registry/pods/default/"[..rng.random_range(0..=23)].to_vec();
         let letters = [0, 0, b'a', b'b', 0xff];

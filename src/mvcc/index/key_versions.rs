@@ -1,4 +1,4 @@
-//! The versions of one key, as the index has them: everything but the values.
+//! The index entry for one key: the metadata of its versions, without the values.
 //!
 //! ```text
 //! revision      2      4      5      7
@@ -9,11 +9,11 @@
 //! compact(5): nothing of generation 1 can be read at or after 5, so its puts are removed
 //! ```
 //!
-//! The tombstone at 5 is retained by compact(5), though no read can see it: a watch may start at the compacted revision
-//! and must receive all of its events. (etcd drops such tombstones.) The next compaction removes it, and it is not part
-//! of the checksum.
+//! compact(5) retains the tombstone at 5 even though no read can see it, because a watch may start at the
+//! compacted revision and must receive all events of that revision. (etcd drops such tombstones.) The next
+//! compaction removes the tombstone, and it is not part of the checksum.
 //!
-//! Most keys have one version and no lease: these are stored without an allocation.
+//! Most keys have one version and no lease, and are stored without a heap allocation.
 
 use crate::mvcc::revision::Revision;
 use crate::mvcc::versions::block::Version;
@@ -22,11 +22,11 @@ use crate::pb::mvccpb::KeyValue;
 /// A version without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VersionMeta {
-    /// `main` is the pair's mod revision.
+    /// The version's revision. `main` is the key's mod revision.
     pub revision: Revision,
-    /// Main revision of the put that began its generation; 0 for a tombstone.
+    /// Main revision of the put that started this generation, or 0 for a tombstone.
     pub create_revision: i64,
-    /// Number of puts in its generation so far; 0 for a tombstone.
+    /// Number of puts in this generation so far, or 0 for a tombstone.
     pub version: i64,
     /// The lease that the key is attached to, 0 for none.
     pub lease: i64,
@@ -57,7 +57,7 @@ impl VersionMeta {
         crc32c::crc32c_append(crc, value)
     }
 
-    /// How many bytes of a version are hashed.
+    /// The number of bytes that a version adds to the checksum.
     pub fn hashed_len(key: &[u8], value: &[u8]) -> usize {
         key.len() + 5 * size_of::<i64>() + value.len()
     }
@@ -103,7 +103,8 @@ pub struct KeyVersions(Repr);
 
 #[derive(Debug, Clone)]
 enum Repr {
-    /// One version without a lease whose numbers fit. The enum's tag fits into the padding of these fields.
+    /// A single version that has no lease and fits in these narrower fields. The enum's tag fits in their
+    /// padding.
     Single {
         main: i64,
         create_revision: i64,
@@ -180,12 +181,12 @@ impl KeyVersions {
         }
     }
 
-    /// The version visible at a main revision; none if the key did not exist then.
+    /// Returns the version visible at a main revision, or `None` if the key did not exist then.
     pub fn at(&self, main: i64) -> Option<VersionMeta> {
         self.upto(Revision::end_of(main))
     }
 
-    /// The same right after one change, which may be in the middle of a transaction.
+    /// Returns the version visible immediately after `change`, which may be in the middle of a transaction.
     pub fn upto(&self, change: Revision) -> Option<VersionMeta> {
         self.with_versions(|versions| {
             let newer = match versions.last() {
@@ -206,13 +207,13 @@ impl KeyVersions {
         }
     }
 
-    /// Calls `visit` with the versions that can be read once `compacted` is the compacted revision, the newest one at
-    /// or before it included.
+    /// Calls `visit` with the versions that remain readable after a compaction to `compacted`, including the
+    /// version that is visible at that revision.
     pub fn readable_since<T>(&self, compacted: i64, visit: impl FnOnce(&[VersionMeta]) -> T) -> T {
         self.with_versions(|versions| visit(readable(versions, compacted)))
     }
 
-    /// Removes versions that can neither be read nor watched any more, and adds them to `removed`.
+    /// Removes the versions that can no longer be read or watched, and adds their revisions to `removed`.
     pub fn compact(&mut self, compacted: i64, removed: &mut Vec<Revision>) {
         let count = self.with_versions(|versions| {
             let unreadable = versions.len() - readable(versions, compacted).len();
@@ -239,7 +240,7 @@ impl KeyVersions {
     }
 }
 
-/// The versions that can be read once `compacted` is the compacted revision.
+/// Returns the versions that remain readable after a compaction to `compacted`.
 pub fn readable(versions: &[VersionMeta], compacted: i64) -> &[VersionMeta] {
     let newer = versions.partition_point(|meta| meta.revision.main <= compacted);
     let visible = newer.checked_sub(1).filter(|at| !versions[*at].is_tombstone());
@@ -259,7 +260,7 @@ mod tests {
         }
     }
 
-    /// The example of the module's documentation.
+    /// The example from the module documentation.
     fn example() -> KeyVersions {
         let mut versions = KeyVersions::new(meta(2, 2, 1));
         for version in [meta(4, 2, 2), meta(5, 0, 0), meta(7, 7, 1)] {

@@ -1,26 +1,27 @@
 //! A leaf of the index: a sorted array of keys with a common prefix, each with its versions.
 //!
-//! Neighbouring keys have long common prefixes. The prefix is stored once, and the rest of a key is mostly short enough
-//! to be stored in the array itself. So a search compares few bytes and follows no pointer.
+//! Adjacent keys have long common prefixes. The prefix is stored once, and the suffix of a key is usually
+//! short enough to be stored inline in the array. A search therefore compares few bytes and follows no
+//! pointers.
 //!
 //! ```text
 //! prefix  /registry/pods/default/web-
 //! items   1  10  11  2  3                   each with its versions
 //! ```
 //!
-//! A key without the prefix shortens it; a split extends it again.
+//! Inserting a key that does not match the prefix shortens the prefix. A split extends it again.
 
 use std::ops::Range;
 
 use super::key_versions::KeyVersions;
 use super::split_key::{Key, SplitKey};
 
-/// Keys in a full leaf; few in tests, so that there are many leaves.
+/// Number of keys in a full leaf. Small in tests, so that there are many leaves.
 pub(crate) const LEAF_KEYS: usize = if cfg!(test) { 4 } else { 64 };
 /// A leaf's capacity grows by this many keys.
 const GROWTH: usize = 8;
 
-/// The rest of a key after the prefix, and the key's versions.
+/// A key's suffix after the prefix, and the key's versions.
 type Item = (Key, KeyVersions);
 
 #[derive(Debug, Default)]
@@ -42,7 +43,7 @@ impl IndexLeaf {
         }
     }
 
-    /// From at most [`LEAF_KEYS`] keys in order.
+    /// Builds a leaf from at most [`LEAF_KEYS`] sorted keys.
     pub(crate) fn from_sorted(keys: Vec<(&[u8], KeyVersions)>) -> IndexLeaf {
         let prefix = match &keys[..] {
             [(first, _), .., (last, _)] => &first[..common_prefix_len(first, last)],
@@ -67,11 +68,11 @@ impl IndexLeaf {
         Some(SplitKey::new(&self.prefix, rest))
     }
 
-    /// The position of a key, or the one where it would be inserted.
+    /// Returns the position of a key, or the position where it would be inserted.
     pub(crate) fn search(&self, key: &[u8]) -> Result<usize, usize> {
         match key.strip_prefix(&*self.prefix) {
             Some(rest) => self.items.binary_search_by(|(other, _)| other[..].cmp(rest)),
-            // All keys begin with the prefix, so all are on the same side.
+            // Every key in the leaf starts with the prefix, so `key` sorts before or after all of them.
             None if *key < *self.prefix => Err(0),
             None => Err(self.items.len()),
         }
@@ -102,7 +103,7 @@ impl IndexLeaf {
         items.map(|(rest, versions)| (SplitKey::new(prefix, rest), versions))
     }
 
-    /// Inserts a key at its position. If the leaf is full, the keys after some position move to a new leaf, which is
+    /// Inserts a key at position `at`. If the leaf is full, it is split and the new right-hand leaf is
     /// returned.
     pub(crate) fn insert(&mut self, at: usize, key: &[u8], versions: KeyVersions) -> Option<IndexLeaf> {
         if self.items.len() == LEAF_KEYS && at == LEAF_KEYS {
@@ -143,7 +144,7 @@ impl IndexLeaf {
         right
     }
 
-    /// Cuts the prefix to a length; the rest of it goes back into the keys.
+    /// Truncates the prefix to `length`, and prepends the removed bytes to each suffix.
     fn shorten_prefix(&mut self, length: usize) {
         if length == self.prefix.len() {
             return;
@@ -155,7 +156,8 @@ impl IndexLeaf {
         self.prefix = prefix.into();
     }
 
-    /// Extends the prefix by what all keys have in common: the first and the last do, and the others are between them.
+    /// Extends the prefix by the bytes that all suffixes share. The keys are sorted, so comparing the first
+    /// and the last is enough.
     fn extend_prefix(&mut self) {
         let [(first, _), .., (last, _)] = &self.items[..] else {
             return;
@@ -174,12 +176,12 @@ impl IndexLeaf {
         }
     }
 
-    /// The number of keys less than this one.
+    /// The number of keys less than `key`.
     pub(crate) fn count_before(&self, key: &[u8]) -> usize {
         self.search(key).unwrap_or_else(|at| at)
     }
 
-    /// The number of keys up to this one, included.
+    /// The number of keys less than or equal to `key`.
     pub(crate) fn count_up_to(&self, key: &[u8]) -> usize {
         self.search(key).map_or_else(|at| at, |at| at + 1)
     }

@@ -1,19 +1,19 @@
 //! The index: every key in order, with the metadata of its versions.
 //!
-//! It is the largest structure in memory, so its nodes are kept full. Keys are stored in [`leaf`]s, sorted arrays of up
-//! to [`LEAF_KEYS`] keys. A map finds the leaf by its lower bound:
+//! The index is the largest structure in memory, so its nodes are kept full. Each [`leaf`] is a sorted array
+//! of up to [`LEAF_KEYS`] keys. A map locates a leaf by its lower bound:
 //!
 //! ```text
 //! map      ""            "c"              "k"
 //! leaves   a  aa  b      d  e  f  ff      k  l
 //! ```
 //!
-//! A full leaf is split in half, except when the new key follows its last one: then the key starts the next leaf. So
-//! keys that are inserted in order, as sequence numbers and timestamps are, leave full leaves behind, where a
-//! `BTreeMap` of single keys would leave half-empty nodes.
+//! A full leaf is split in half, unless the new key sorts after its last key, in which case the key starts a
+//! new leaf. Keys that are inserted in order, such as sequence numbers and timestamps, therefore produce full
+//! leaves, whereas a `BTreeMap` of individual keys would have half-empty nodes.
 //!
-//! [`key_versions`] is what the index has of each key, [`split_key`] how a key is stored, and [`builder`] makes the
-//! index at start.
+//! [`key_versions`] defines the entry for each key, [`split_key`] defines how keys are stored, and
+//! [`builder`] builds the index at startup.
 
 pub mod builder;
 pub mod key_versions;
@@ -27,12 +27,12 @@ use self::key_versions::KeyVersions;
 use self::leaf::{IndexLeaf, LEAF_KEYS};
 use self::split_key::{Key, SplitKey};
 
-/// Bounds for a map's range.
+/// The bounds of a range query on a map.
 pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
 #[derive(Debug)]
 pub struct Index {
-    /// The first leaf has the empty key as its bound, and always exists. Others are never empty.
+    /// The first leaf always exists, and its lower bound is the empty key. No other leaf is ever empty.
     leaves: BTreeMap<Key, IndexLeaf>,
 }
 
@@ -45,7 +45,7 @@ impl Default for Index {
 }
 
 impl Index {
-    /// From keys in order, each once: all leaves but the last are full.
+    /// Builds an index from sorted, unique keys. All leaves except the last are full.
     pub fn from_sorted<'a>(keys: impl Iterator<Item = (&'a [u8], KeyVersions)>) -> Index {
         let (mut keys, mut leaves, mut len) = (keys.peekable(), Vec::new(), 0);
         while let Some((first, _)) = keys.peek() {
@@ -71,7 +71,7 @@ impl Index {
         self.iter().count()
     }
 
-    /// The leaf that has a key, if any leaf does.
+    /// Returns the leaf that contains `key` or would contain it.
     fn leaf(&self, key: &[u8]) -> (&Key, &IndexLeaf) {
         let upto = (Bound::Unbounded, Bound::Included(key));
         self.leaves.range::<[u8], _>(upto).next_back().expect(FIRST_LEAF)
@@ -91,7 +91,8 @@ impl Index {
         leaf.search(key).ok().map(|at| leaf.versions_at(at))
     }
 
-    /// Lets `change` modify a key's versions, or return the first version of a new key.
+    /// Calls `change` to modify a key's versions. If the key is not in the index, `change` may return its
+    /// first version to insert it.
     pub fn update(
         &mut self,
         key: &[u8],
@@ -125,7 +126,7 @@ impl Index {
         self.range((Bound::Unbounded, Bound::Unbounded))
     }
 
-    /// The number of keys in a range, or `max` if there are more. It visits leaves, not keys.
+    /// Counts the keys in a range, up to `max`. Visits only leaves, not individual keys.
     pub fn count(&self, bounds: Bounds<'_>, max: usize) -> usize {
         let add = |count: usize, (_, keys): (_, Range<usize>)| {
             Some(count + keys.len()).filter(|count| *count < max)
@@ -133,7 +134,7 @@ impl Index {
         self.leaves_in(bounds).try_fold(0, add).unwrap_or(max)
     }
 
-    /// The leaves of a range, each with the positions of its keys that are in it.
+    /// Returns the leaves that overlap a range, each with the positions of its keys that are in the range.
     fn leaves_in<'a>(
         &'a self,
         (start, end): Bounds<'a>,
@@ -155,7 +156,7 @@ impl Index {
         self.leaves_in(bounds).flat_map(|(leaf, keys)| leaf.items(keys))
     }
 
-    /// The same, with mutable versions.
+    /// Like `range`, but yields mutable versions.
     pub fn range_mut<'a>(
         &'a mut self,
         (start, end): Bounds<'a>,
@@ -191,7 +192,7 @@ fn keys_before(leaf: &IndexLeaf, start: &Bound<&[u8]>) -> usize {
     }
 }
 
-/// The number of a leaf's keys that are not beyond the range.
+/// The number of a leaf's keys that are not past the end of the range.
 fn keys_up_to(leaf: &IndexLeaf, end: &Bound<&[u8]>) -> usize {
     match end {
         Bound::Unbounded => leaf.len(),
@@ -200,7 +201,7 @@ fn keys_up_to(leaf: &IndexLeaf, end: &Bound<&[u8]>) -> usize {
     }
 }
 
-/// Whether a key is beyond the range.
+/// Whether a key is past the end of the range.
 fn is_beyond(key: &[u8], end: &Bound<&[u8]>) -> bool {
     match end {
         Bound::Unbounded => false,
@@ -258,7 +259,7 @@ mod tests {
         }
     }
 
-    /// Same results as a `BTreeMap`, through inserts, changes and removals.
+    /// The index returns the same results as a `BTreeMap` across inserts, updates and removals.
     #[test]
     fn index_matches_an_ordered_map() {
         let seed = 11;

@@ -1,7 +1,7 @@
-//! How the index stores a key.
+//! The key types of the index.
 //!
-//! The index holds every key and is searched at every read and write. A short key is stored in the map's own nodes: a
-//! comparison follows no pointer, and the key takes no allocation.
+//! The index holds every key and is searched on every read and write. Short keys are stored inline in its
+//! nodes, so they need no allocation and a comparison follows no pointer.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -10,7 +10,7 @@ use std::ops::Deref;
 
 use bytes::Bytes;
 
-/// Keys up to this length are stored inline: as much as fits into three words.
+/// Keys up to this length are stored inline. This is the most that fits in three words.
 const INLINE_LEN: usize = 22;
 
 /// A key, ordered by its bytes.
@@ -29,7 +29,7 @@ impl Key {
     }
 }
 
-/// A key as a leaf has it: the leaf's common prefix, and the rest.
+/// A key as stored in a leaf: the leaf's common prefix and the key's suffix.
 #[derive(Debug, Clone, Copy)]
 pub struct SplitKey<'a> {
     prefix: &'a [u8],
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_ordered_as_their_bytes() {
+    fn keys_sort_in_byte_order() {
         let long = [7; 3 * INLINE_LEN];
         let texts: Vec<&[u8]> = vec![
             b"",
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_takes_three_words() {
+    fn key_takes_three_words() {
         assert_eq!(size_of::<Key>(), 3 * size_of::<usize>());
     }
 }

@@ -1,8 +1,9 @@
 //! Versions, and the blocks that they are stored in on disk.
 //!
-//! A version is one state of one key: a put's pair, or a tombstone. Versions never change and arrive in revision order,
-//! so they are packed into blocks. An insert into the engine costs the same whatever its size; one insert per hundred
-//! versions keeps the engine's cost out of a put. The key of a block is the revision of its first version.
+//! A version is one state of one key: the key-value pair of a put, or a tombstone. Versions are immutable and
+//! arrive in revision order, so they are packed into blocks. An insert into the engine costs the same
+//! regardless of its size, so one insert per hundred versions makes the engine's cost per put negligible. A
+//! block is keyed by the revision of its first version.
 //!
 //! ```text
 //! block   = count u32 | offset u32 × count | version × count      (little-endian; offsets from the first version)
@@ -17,7 +18,8 @@ use crate::mvcc::revision::Revision;
 use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Error, Result};
 
-/// Target size of a block in bytes: a compromise between the cost of a put and that of reading one version.
+/// Target size of a block in bytes: a trade-off between the cost of a put and the cost of reading one
+/// version.
 const BLOCK_BYTES: usize = 6 << 10;
 const HEADER_LEN: usize = 13;
 
@@ -25,13 +27,13 @@ const HEADER_LEN: usize = 13;
 #[derive(Debug, Clone, PartialEq)]
 pub struct Version {
     pub revision: Revision,
-    /// If true, `kv` has only key and mod revision.
+    /// If true, only the key and the mod revision of `kv` are set.
     pub tombstone: bool,
     pub kv: KeyValue,
 }
 
 impl Version {
-    /// Approximate bytes in a block.
+    /// The approximate encoded size in a block, in bytes.
     pub fn size(&self) -> usize {
         HEADER_LEN + 40 + self.kv.key.len() + self.kv.value.len()
     }
@@ -92,7 +94,7 @@ impl BlockBuilder {
         self.first
     }
 
-    /// Returns the block, and begins the next one.
+    /// Returns the finished block and resets the builder.
     pub fn take(&mut self) -> Bytes {
         let mut out = BytesMut::with_capacity(4 + 4 * self.offsets.len() + self.body.len());
         out.put_u32_le(self.offsets.len() as u32);
@@ -113,7 +115,7 @@ pub struct Block {
 }
 
 impl Block {
-    /// Parses what [`encode`] returned.
+    /// Parses the output of [`encode`].
     pub fn parse(mut bytes: Bytes) -> Result<Block> {
         if bytes.len() < 4 {
             return Err(corrupt("a block is truncated"));
@@ -242,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_blocks_are_refused() {
+    fn damaged_blocks_do_not_panic() {
         let whole = encode(&[version(2, 0), version(3, 1), version(9, 0)]);
         crate::fuzz::fuzz(&[whole], |bytes| {
             let Ok(block) = Block::parse(Bytes::copy_from_slice(bytes)) else {

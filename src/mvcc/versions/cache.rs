@@ -1,13 +1,14 @@
-//! A bounded cache by revision: pairs that were read from the engine, and encoded segments of ranges
-//! ([`encoded_range_cache`](super::encoded_range_cache)).
+//! A bounded cache keyed by revision. It holds key-value pairs that were read from the engine, or encoded
+//! segments of ranges ([`encoded_range_cache`](super::encoded_range_cache)).
 //!
-//! Versions never change, so entries are never invalidated. The cache is set-associative: a revision can only be in the
-//! set that its hash selects. The *clock* algorithm (Corbató, "A paging experiment with the Multics system", 1969)
-//! evicts: a hand goes round the table and removes entries that were not read since its last visit.
+//! Versions are immutable, so entries are never invalidated. The cache is set-associative: a revision can
+//! only be in the set that its hash selects. Eviction uses the *clock* algorithm (Corbató, "A paging
+//! experiment with the Multics system", 1969): a hand sweeps the table and removes entries that have not been
+//! read since its last pass.
 //!
 //! ```text
 //! set     0           1           2           3
-//!         7.0* 12.0   -    -      5.1  -      9.0* 3.0        * read since: skipped once
+//!         7.0* 12.0   -    -      5.1  -      9.0* 3.0        * read since the last pass: skipped once
 //!                                 ▲ hand
 //! ```
 
@@ -18,9 +19,9 @@ use bytes::{Bytes, BytesMut};
 
 /// Slots in a set.
 const WAYS: usize = 8;
-/// Bytes per slot, when slots are allocated for pairs.
+/// Assumed size of a cached key-value pair, which determines the number of slots.
 const PAIR_BYTES: usize = 384;
-/// What a pair takes besides its key and value: the struct, and two reference counts.
+/// Memory overhead of a key-value pair: the struct and two reference counts.
 const PAIR_OVERHEAD: usize = size_of::<KeyValue>() + 64;
 /// Items larger than this fraction of the cache are not cached.
 const MAX_FRACTION: usize = 16;
@@ -28,7 +29,7 @@ const MAX_FRACTION: usize = 16;
 struct Slot<T> {
     revision: Revision,
     size: u32,
-    /// Since the hand's last visit.
+    /// Whether the item was read since the hand's last pass.
     was_read: bool,
     item: Option<Box<T>>,
 }
@@ -48,7 +49,7 @@ impl<T> Default for Slot<T> {
 pub struct ClockCache<T> {
     /// Empty until the first insert.
     slots: Vec<Slot<T>>,
-    /// Typical bytes of an item: determines the number of slots.
+    /// The typical size of an item in bytes, which determines the number of slots.
     typical: usize,
     /// Upper bound for `bytes`.
     capacity: usize,
@@ -61,19 +62,19 @@ fn memory_size(pair: &KeyValue) -> usize {
 }
 
 impl ClockCache<KeyValue> {
-    /// A cache of up to this many bytes of pairs.
+    /// Creates a cache for up to `capacity` bytes of key-value pairs.
     pub fn for_pairs(capacity: usize) -> Self {
         ClockCache::new(capacity, PAIR_BYTES)
     }
 
-    /// Inserts a copy of a pair: the original may share its buffer with many others.
+    /// Inserts a copy of a key-value pair, because the original may share its buffer with many others.
     pub fn insert_pair(&mut self, revision: Revision, pair: &KeyValue) {
         self.insert(revision, memory_size(pair), || compact_copy(pair));
     }
 }
 
 impl<T> ClockCache<T> {
-    /// A cache of up to `capacity` bytes, for items that mostly take at least `typical` bytes.
+    /// Creates a cache of up to `capacity` bytes, for items that usually take at least `typical` bytes.
     pub fn new(capacity: usize, typical: usize) -> Self {
         ClockCache {
             slots: Vec::new(),
@@ -84,7 +85,7 @@ impl<T> ClockCache<T> {
         }
     }
 
-    /// Bytes of all items.
+    /// Total size of all items.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -92,7 +93,7 @@ impl<T> ClockCache<T> {
     /// The first slot of a revision's set.
     fn set(&self, revision: Revision) -> usize {
         let sets = self.slots.len() / WAYS;
-        // The upper bits of the hash are distributed best.
+        // The upper bits of the hash are the most evenly distributed.
         ((revision.fibonacci_hash() >> 32) as usize % sets.max(1)) * WAYS
     }
 
@@ -109,7 +110,7 @@ impl<T> ClockCache<T> {
         slots.any(|slot| slot.revision == revision && slot.item.is_some())
     }
 
-    /// Inserts what `make` returns, which takes `size` bytes, unless that is too large.
+    /// Inserts the item that `make` returns, unless its `size` is too large.
     pub fn insert(&mut self, revision: Revision, size: usize, make: impl FnOnce() -> T) {
         let Some(small) = u32::try_from(size)
             .ok()
@@ -136,7 +137,8 @@ impl<T> ClockCache<T> {
         }
     }
 
-    /// A slot of the set: that of the same revision, a free one, one that was not read lately, or the first.
+    /// Chooses a slot in the set. In order of preference: the slot of the same revision, a free slot, a slot
+    /// that was not read recently, or the first slot.
     fn choose_slot(&mut self, set: usize, revision: Revision) -> usize {
         let slots = &mut self.slots[set..set + WAYS];
         let same = slots.iter().position(|slot| slot.revision == revision);
@@ -153,7 +155,7 @@ impl<T> ClockCache<T> {
         self.bytes -= std::mem::take(&mut self.slots[at]).size as usize;
     }
 
-    /// Advances the hand by one slot and evicts what was not read, except the newest entry.
+    /// Advances the hand by one slot, and evicts that slot's item unless it was read or is the newest entry.
     fn advance_hand(&mut self, newest: usize) {
         let at = self.hand;
         self.hand = (at + 1) % self.slots.len();
@@ -165,7 +167,7 @@ impl<T> ClockCache<T> {
     }
 }
 
-/// The same pair in a buffer of its own.
+/// Copies a key-value pair into its own buffer.
 pub fn compact_copy(pair: &KeyValue) -> KeyValue {
     let mut bytes = BytesMut::with_capacity(pair.key.len() + pair.value.len());
     bytes.extend_from_slice(&pair.key);

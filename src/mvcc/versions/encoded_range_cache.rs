@@ -1,18 +1,18 @@
 //! Caches long ranges in their encoded form, in segments.
 //!
-//! Neighbouring keys were mostly written at different times, so their pairs are all over memory, and a long range waits
-//! for each. A range that is read again is copied from few encoded segments instead. Segment boundaries must not depend
-//! on where a range starts, nor shift when a key is inserted or deleted. So they are content-defined: one in
-//! [`SEGMENT_VERSIONS`] versions starts a segment, decided by the hash of its revision (as in A. Muthitacharoen et al.,
-//! "A low-bandwidth network file system", 2001, 3.1).
+//! Adjacent keys are usually written at different times, so their key-value pairs are scattered in memory and
+//! a long range read takes a CPU cache miss for each. A repeated read copies a few encoded segments instead.
+//! Segment boundaries must not depend on where a range starts, or shift when a key is inserted or deleted. So
+//! they are content-defined: one in [`SEGMENT_VERSIONS`] versions starts a segment, chosen by the hash of its
+//! revision (as in A. Muthitacharoen et al., "A low-bandwidth network file system", 2001, 3.1).
 //!
 //! ```text
 //! a range            7.0  3.0 | 12.0  5.0  9.0 | 4.0  8.0  6.0 | 2.0  11.0        | starts a segment
-//! cached segments               12.0  5.0  9.0   4.0  8.0  6.0                    both of their ends are in the range
+//! cached segments               12.0  5.0  9.0   4.0  8.0  6.0                    both ends are in the range
 //! ```
 //!
-//! A segment is identified by all its versions, which never change, so nothing is invalidated: a put of one key only
-//! means that its segment is encoded again when it is next read.
+//! A segment is identified by all of its versions, which are immutable, so nothing is ever invalidated. A put
+//! only causes the key's segment to be encoded again on the next read.
 
 use std::ops::Range;
 
@@ -24,23 +24,23 @@ use crate::mvcc::read_budget::in_slices;
 use crate::mvcc::{Revision, Versions, View};
 use crate::storage::{Error, Result};
 
-/// Versions in a segment, on average; few in tests, so that there are many segments.
+/// Average number of versions in a segment. Small in tests, so that there are many segments.
 const SEGMENT_VERSIONS: u64 = if cfg!(test) { 4 } else { 32 };
-/// Typical bytes of a segment.
+/// Typical size of a segment in bytes.
 const SEGMENT_BYTES: usize = 4 << 10;
-/// Upper bound of bytes reserved ahead. What stays unused costs nothing, while a buffer that grows is copied under the
-/// store's lock.
+/// Maximum number of bytes to reserve in advance. Unused capacity costs nothing, whereas growing the buffer
+/// copies it while the store's lock is held.
 const MAX_RESERVE: usize = 16 << 20;
-/// Pairs in one piece of a bulk read, at most.
+/// Maximum number of key-value pairs in one piece of a bulk read.
 const MAX_PIECE_PAIRS: usize = 2000;
 /// Bytes reserved for the other fields of a response.
 const RESPONSE_TAIL: usize = 64;
 
-/// Pairs encoded as `kvs` of a `RangeResponse`.
+/// Key-value pairs encoded as the `kvs` field of a `RangeResponse`.
 #[derive(Debug)]
 pub(crate) struct EncodedSegment {
     revisions: Box<[Revision]>,
-    /// Shared, so that it is copied outside the lock.
+    /// Reference-counted, so that it can be copied outside the lock.
     encoded: Bytes,
 }
 
@@ -53,11 +53,12 @@ fn begins_segment(revision: &Revision) -> bool {
 }
 
 impl View {
-    /// Encodes the pairs of versions that `find` returned, in the same order, as `kvs` of a `RangeResponse`. They are
-    /// appended to `out`; those of a bulk read are returned instead, in pieces.
+    /// Encodes the key-value pairs of revisions returned by `find`, in the same order, as the `kvs` field of
+    /// a `RangeResponse`. A normal read appends them to `out`. A bulk read returns them in pieces instead.
     ///
-    /// The allocator uses the memory of a piece again once that is sent. One buffer for all would be given back to the
-    /// system, by any thread, which takes it tens of milliseconds.
+    /// The allocator reuses the memory of a piece once it has been sent. A single large buffer would be
+    /// returned to the operating system by whichever thread drops it, blocking that thread for tens of
+    /// milliseconds.
     pub fn encode(&self, revisions: &[Revision], out: &mut BytesMut) -> Result<Vec<Bytes>> {
         let mut pieces = Vec::new();
         if !self.is_bulk() {
@@ -75,7 +76,7 @@ impl View {
         Ok(pieces)
     }
 
-    /// Appends some of the `total` pairs of a range.
+    /// Appends one piece of a range that has `total` key-value pairs.
     fn encode_piece(&self, revisions: &[Revision], total: usize, out: &mut BytesMut) -> Result<()> {
         let (mut at, mut encoded) = (0, 0);
         for segment in revisions.chunk_by(|_, next| !begins_segment(next)) {
@@ -106,7 +107,7 @@ impl View {
         Some(entry.encoded.clone())
     }
 
-    /// Encodes some of the pairs, and caches the segments that are complete.
+    /// Encodes `revisions[range]`, and caches the complete segments in it.
     fn encode_uncached(
         &self,
         revisions: &[Revision],
@@ -120,7 +121,7 @@ impl View {
             if begins_segment(&revisions[at]) {
                 starts.push((at, out.len()));
             }
-            // Pairs of one range are often alike in size.
+            // The key-value pairs of one range are often similar in size.
             let size = pair::max_encoded_len(pair);
             reserve(out, size, size.saturating_mul(revisions.len() - at));
             pair::encode_in_range(pair, out);
@@ -128,7 +129,7 @@ impl View {
         })?;
         let expected = (out.len() / range.end.max(1)).saturating_mul(total);
         if expected > self.store.options.encoded_range_bytes {
-            // Its end would push its beginning out.
+            // The range is larger than the cache, so its end would evict its beginning.
             return Ok(());
         }
         if revisions.get(range.end).is_some_and(begins_segment) {
@@ -152,7 +153,7 @@ impl View {
     }
 }
 
-/// Makes sure that `size` bytes fit; when the buffer grows, it grows by all that is expected.
+/// Ensures that `size` more bytes fit. If the buffer must grow, it grows by the full `expected` size.
 fn reserve(out: &mut BytesMut, size: usize, expected: usize) {
     if out.capacity() - out.len() < size {
         out.reserve(expected.saturating_add(RESPONSE_TAIL).min(MAX_RESERVE).max(size));
@@ -212,9 +213,10 @@ mod tests {
         (segments.len(), cached)
     }
 
-    /// Ranges of all lengths, at present and past revisions, between writes, with large and small caches.
+    /// Reads ranges of all lengths at current and past revisions, interleaved with writes, using large and
+    /// small caches.
     #[test]
-    fn range_is_the_same_whatever_is_cached() {
+    fn encoded_range_is_independent_of_cache_contents() {
         for (seed, encoded_range_bytes) in [(1, 1 << 20), (2, 20_000), (3, 0)] {
             let mut rng = StdRng::seed_from_u64(seed);
             let options = Options::default();
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_with_other_starts_share_segments() {
+    fn ranges_with_different_starts_share_segments() {
         let store = store(Options::default());
         (0..200).for_each(|number| put(&store, number * 7 % 200, 9));
         let view = store.view();

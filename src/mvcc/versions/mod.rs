@@ -2,10 +2,10 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `block` | a version, and the blocks on disk |
-//! | `pair` | fast protobuf encoding of a pair |
+//! | `block` | the version type and the on-disk block format |
+//! | `pair` | fast protobuf encoding of a key-value pair |
 //! | `recent_versions` | the newest versions, in memory |
-//! | `cache` | a bounded cache by revision |
+//! | `cache` | a bounded cache keyed by revision |
 //! | `encoded_range_cache` | long ranges in encoded form |
 
 pub mod block;

@@ -1,7 +1,8 @@
-//! Protobuf encoding of a pair that copies `Bytes` without cloning them.
+//! Protobuf encoding of a key-value pair that copies `Bytes` without cloning them.
 //!
-//! prost clones `Bytes` before it copies them. Each clone changes a reference count in memory that is often not in the
-//! processor's caches: for a range of a thousand pairs written at different times this takes as long as the copying.
+//! prost clones `Bytes` before it copies them. Each clone updates a reference count that is often not in the
+//! CPU cache. For a range of a thousand keys written at different times, this takes as long as the copying
+//! itself.
 
 use bytes::{BufMut, BytesMut};
 use prost::encoding::{
@@ -20,10 +21,10 @@ const LEASE: u32 = 6;
 /// Field number of `kvs` in `RangeResponse`.
 const KVS: u32 = 2;
 
-/// Upper bound for the bytes of all numbers, tags and lengths.
+/// Upper bound on the encoded size of all integers, tags and lengths.
 pub const OVERHEAD: usize = 64;
 
-/// An upper bound of the bytes that a pair has in a response.
+/// Returns an upper bound on the encoded size of a key-value pair in a response.
 pub fn max_encoded_len(pair: &KeyValue) -> usize {
     OVERHEAD + pair.key.len() + pair.value.len()
 }
@@ -32,12 +33,12 @@ pub fn encode(pair: &KeyValue, out: &mut BytesMut) {
     encode_with_prefix(|_| (), pair, out);
 }
 
-/// Appends a pair as one of the `kvs` of a `RangeResponse`.
+/// Appends a key-value pair as one element of the `kvs` field of a `RangeResponse`.
 pub fn encode_in_range(pair: &KeyValue, out: &mut BytesMut) {
     encode_with_prefix(|buffer| encode_length(KVS, encoded_len(pair), buffer), pair, out);
 }
 
-/// Appends what `prefix` writes, and a pair.
+/// Appends the output of `prefix`, followed by a key-value pair.
 fn encode_with_prefix(prefix: impl FnOnce(&mut &mut [u8]), pair: &KeyValue, out: &mut BytesMut) {
     let value = &pair.value;
     append_buffered(out, |buffer| {
@@ -57,7 +58,8 @@ fn encode_with_prefix(prefix: impl FnOnce(&mut &mut [u8]), pair: &KeyValue, out:
     }
 }
 
-/// Collects small writes on the stack and appends them together: each append to a growing buffer checks its capacity.
+/// Collects small writes on the stack and appends them together, because each append to a growable buffer
+/// checks its capacity.
 fn append_buffered(out: &mut BytesMut, write: impl FnOnce(&mut &mut [u8])) {
     let mut buffer = [0; OVERHEAD];
     let mut free = &mut buffer[..];
@@ -66,20 +68,20 @@ fn append_buffered(out: &mut BytesMut, write: impl FnOnce(&mut &mut [u8])) {
     out.put_slice(&buffer[..written]);
 }
 
-/// A decoded pair that borrows from its encoding.
+/// A decoded key-value pair that borrows from its encoding.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct KeyValueRef<'a> {
     pub key: &'a [u8],
     pub value: &'a [u8],
-    /// Main revision of the put that began its generation.
+    /// Main revision of the put that started this generation.
     pub create_revision: i64,
-    /// Number of puts in its generation so far.
+    /// Number of puts in this generation so far.
     pub version: i64,
-    /// The lease that it is attached to, 0 for none.
+    /// The lease that the key is attached to, 0 for none.
     pub lease: i64,
 }
 
-/// Decodes what [`encode`] wrote; none if it is something else.
+/// Decodes the output of [`encode`]. Returns `None` for invalid input.
 pub fn decode_ref(mut bytes: &[u8]) -> Option<KeyValueRef<'_>> {
     let mut found = KeyValueRef::default();
     while !bytes.is_empty() {
@@ -103,7 +105,7 @@ pub fn decode_ref(mut bytes: &[u8]) -> Option<KeyValueRef<'_>> {
     Some(found)
 }
 
-/// Tag and length of a bytes field; an empty field is omitted.
+/// Encodes the tag and length of a bytes field. An empty field is omitted.
 fn encode_bytes_header(tag: u32, bytes: &[u8], out: &mut impl BufMut) {
     if !bytes.is_empty() {
         encode_length(tag, bytes.len(), out);
@@ -144,7 +146,7 @@ mod tests {
     use crate::pb::etcdserverpb::RangeResponse;
 
     #[test]
-    fn encoding_equals_prost() {
+    fn encoding_matches_prost() {
         let numbers = [0, 1, 127, 128, 1 << 40, i64::MAX, -1];
         let lengths = [0, 1, 127, 128, 20_000];
         for (at, number) in numbers.into_iter().enumerate() {

@@ -1,8 +1,9 @@
-//! The newest versions, in memory: all that are not persisted, and as many persisted ones as the limit allows.
+//! The newest versions, kept in memory: all unpersisted versions, and as many persisted versions as the limit
+//! allows.
 //!
-//! Versions arrive in revision order and leave from the front, so they are in a queue. A second queue has the position
-//! of each main revision's first version, counted from the first version ever. Main revisions are consecutive, so a
-//! lookup needs no search:
+//! Versions arrive in revision order and are evicted oldest first, so they are stored in a queue. A second
+//! queue holds the position of each main revision's first version, counted from the first version ever added.
+//! Main revisions are consecutive, so a lookup needs no search:
 //!
 //! ```text
 //! starts     5     6        8        first_main: 4, evicted: 5
@@ -14,11 +15,12 @@ use crate::mvcc::revision::Revision;
 use crate::pb::mvccpb::KeyValue;
 use crate::storage::CompactDeque;
 
-/// What a version takes besides its key and value: its place in the queue and, roughly, the overhead of the buffer
-/// that holds both.
+/// Memory overhead of a version: its slot in the queue, and the approximate overhead of the buffer that holds
+/// its key and value.
 const OVERHEAD: usize = size_of::<Version>() + 100;
 
-/// A version that is removed from the middle leaves a gap, a version without a pair, so that positions stay valid.
+/// A queue of versions. Removing a version from the middle leaves a gap (a version with an empty key-value
+/// pair), so that positions stay valid.
 #[derive(Default)]
 pub struct RecentVersions {
     versions: CompactDeque<Version>,
@@ -26,7 +28,7 @@ pub struct RecentVersions {
     starts: CompactDeque<u32>,
     /// The main revision of the first element of `starts`.
     first_main: i64,
-    /// Number of versions that have left the queue, modulo 2^32.
+    /// Number of versions evicted from the queue, modulo 2^32.
     evicted: u32,
     bytes: usize,
 }
@@ -36,7 +38,7 @@ fn memory_size(version: &Version) -> usize {
     OVERHEAD + version.kv.key.len() + version.kv.value.len()
 }
 
-/// Every pair has a mod revision.
+/// Whether a version is a gap. Every real version has a non-zero mod revision.
 fn is_gap(version: &Version) -> bool {
     version.kv.mod_revision == 0
 }
@@ -51,7 +53,7 @@ impl RecentVersions {
         self.versions.back().map(|version| version.revision)
     }
 
-    /// Makes room for versions that are about to be added.
+    /// Reserves capacity for `count` more versions.
     pub fn reserve(&mut self, count: usize) {
         self.versions.reserve(count);
     }
@@ -130,7 +132,7 @@ impl RecentVersions {
         }
     }
 
-    /// The position of a revision, or the one where it would be.
+    /// Returns the position of a revision, or the position where it would be.
     fn position(&self, revision: Revision) -> usize {
         let Ok(number) = usize::try_from(revision.main - self.first_main) else {
             return 0;
@@ -139,7 +141,7 @@ impl RecentVersions {
             Some(start) => start.wrapping_sub(self.evicted) as i32,
             None => self.versions.len() as i32,
         };
-        // Some versions of the first main revision may have left the queue.
+        // Some versions of the first main revision may have been evicted.
         let position = i64::from(start(number)) + i64::from(revision.sub);
         usize::try_from(position.min(i64::from(start(number + 1)))).unwrap_or(0)
     }
@@ -166,7 +168,7 @@ mod tests {
         }
     }
 
-    /// Same results as an ordered map, for commands of one to three changes.
+    /// Lookups return the same results as an ordered map, for commands with one to three changes.
     #[test]
     fn lookups_match_an_ordered_map() {
         let (mut recent, mut model) = (RecentVersions::default(), BTreeMap::new());
