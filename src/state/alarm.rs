@@ -1,15 +1,18 @@
-//! Alarms: states that need an operator, and that reject some requests until they are cleared.
+//! Alarms: conditions that need an operator's attention, and that cause some requests to be rejected until
+//! they are cleared.
 //!
-//! An alarm is a kind and a member, stored as an unversioned record. Alarms are raised and cleared through the log, so
-//! all members have the same ones at the same entry, and reject the same commands:
+//! An alarm consists of a type and a member id, and is stored as an unversioned record. Alarms are raised and
+//! cleared through the log, so all members have the same alarms at the same entry and reject the same
+//! commands:
 //!
-//! | alarm | rejected while any member has it |
+//! | alarm | rejected while the alarm is active for any member |
 //! |---|---|
 //! | NOSPACE | everything that adds data: puts, transactions with a put in any branch, new leases |
-//! | CORRUPT | every read and write of keys, leases included |
+//! | CORRUPT | all key reads and writes, and lease grants and revocations |
 //!
-//! They are raised by `server/resources/quota.rs` (quota, full disk) and `server/maintenance/corruption.rs` (checksums
-//! that differ). No alarm clears itself: space may run out again at once, and corruption does not heal.
+//! Alarms are raised by `server/resources/quota.rs` (quota exceeded, disk full) and
+//! `server/maintenance/corruption.rs` (checksum mismatch). No alarm clears automatically, because space may
+//! run out again immediately and corruption does not go away.
 
 use bytes::Bytes;
 use prost::Message;
@@ -23,13 +26,13 @@ use crate::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmTyp
 use crate::pb::pontoon::command::command::Op;
 use crate::storage::keys;
 
-/// Raises, lists or clears alarms. Returns the alarms concerned, as etcd does.
+/// Raises, lists or clears alarms. Returns the affected alarms, as etcd does.
 pub fn apply(write: &mut Write<'_>, request: &AlarmRequest) -> AlarmResponse {
     let member = AlarmMember {
         member_id: request.member_id,
         alarm: request.alarm,
     };
-    // NONE, and kinds of a newer version, have no key.
+    // NONE has no key, and neither do alarm types from a newer version.
     let key = kind(request.alarm()).map(|kind| keys::alarm(kind, request.member_id));
     let alarms = match (request.action(), key) {
         (AlarmAction::Get, _) => list(write, request.alarm()),
@@ -49,14 +52,14 @@ pub fn apply(write: &mut Write<'_>, request: &AlarmRequest) -> AlarmResponse {
     }
 }
 
-/// Rejects a command that the present alarms forbid.
+/// Rejects a command that an active alarm forbids.
 pub fn admit(write: &Write<'_>, op: Option<&Op>) -> Result<(), Error> {
     let active =
         |alarm| kind(alarm).is_some_and(|kind| write.records(keys::alarms_of(kind)).next().is_some());
     check_alarms(op, &active)
 }
 
-/// The same for a command that is not in the log yet.
+/// Like `admit`, for a command that has not been proposed yet.
 pub fn admit_proposal(store: &Store, op: &Op) -> Result<(), Error> {
     check_alarms(Some(op), &|alarm| is_active(store, alarm))
 }
@@ -69,7 +72,8 @@ fn check_alarms(op: Option<&Op>, active: &dyn Fn(AlarmType) -> bool) -> Result<(
     }
 }
 
-/// Members, alarms and others may still change when keys are corrupt, and leases still expire.
+/// Whether the CORRUPT alarm blocks a command. It does not block membership changes, alarm requests, lease
+/// expiry or other commands.
 fn accesses_keys(op: &Op) -> bool {
     matches!(
         op,
@@ -86,13 +90,13 @@ pub fn is_active(store: &Store, alarm: AlarmType) -> bool {
     kind(alarm).is_some_and(|kind| store.has_record(keys::alarms_of(kind)))
 }
 
-/// All alarms, by kind, then by member.
+/// Returns all alarms, sorted by type and then by member.
 pub fn alarms(store: &Store) -> Vec<AlarmMember> {
     let records = store.records(keys::alarms());
     records.iter().filter_map(|(_, value)| decode(value)).collect()
 }
 
-/// Those of one kind; NONE means all.
+/// Returns the alarms of one type, or all alarms for NONE.
 fn list(write: &Write<'_>, alarm: AlarmType) -> Vec<AlarmMember> {
     let range = kind(alarm).map_or(keys::alarms(), keys::alarms_of);
     write
@@ -101,7 +105,7 @@ fn list(write: &Write<'_>, alarm: AlarmType) -> Vec<AlarmMember> {
         .collect()
 }
 
-/// A record that can't be decoded was written by a newer version, and is skipped.
+/// Decodes an alarm record. An undecodable record was written by a newer version and is skipped.
 fn decode(value: &Bytes) -> Option<AlarmMember> {
     AlarmMember::decode(value.clone()).ok()
 }

@@ -1,4 +1,4 @@
-//! Runs one command: checks permissions and alarms, then dispatches to the module of its kind.
+//! Applies one command: checks permissions and alarms, then dispatches on the command type.
 
 use std::sync::Arc;
 
@@ -16,10 +16,11 @@ use crate::pb::pontoon::command::reply::Response;
 use crate::pb::pontoon::command::{AuthChange, Command, Done, Header};
 use crate::storage;
 
-/// etcd's default, for a command without a limit.
+/// etcd's default limit on operations per transaction, used when a command specifies none.
 const DEFAULT_TXN_OPS: u32 = 128;
 
-/// Skipping a command that others apply would make the members differ.
+/// The fatal error for an unknown command. Skipping a command that other members apply would make the
+/// replicas diverge.
 fn unknown(position: EntryPosition) -> ApplyError {
     let index = position.index;
     ApplyError::Local(storage::Error::Newer(format!(
@@ -47,7 +48,8 @@ pub(super) fn apply_op(
         max_ops => max_ops,
     } as usize;
     if command.op.is_none() {
-        // Before any other refusal, which members of a newer version might not have.
+        // Check this first, because members of a newer version might not reject the command in the checks
+        // below.
         return Err(unknown(position));
     }
     if !is_back(KnownFault::WriteForAll) {
@@ -86,7 +88,7 @@ pub(super) fn apply_op(
         }
         Some(Op::Auth(AuthChange { change: None })) => Err(unknown(position)),
         Some(Op::Auth(change)) => {
-            // Users and roles are kept outside the store, where changes are neither measured nor rolled back.
+            // Users and roles are kept outside the store, where changes cannot be measured or rolled back.
             if !write.budget().spend_unbounded() {
                 return Err(storage::Error::OverBudget.into());
             }
@@ -122,7 +124,8 @@ pub(super) fn apply_op(
     }
 }
 
-/// Derived from command and response alone, so that every member gets the same.
+/// Returns a command's effect on auth tokens. It depends only on the command and its response, so it is the
+/// same on every member.
 pub(super) fn token_change(op: Option<&Op>, response: &Result<Response, Error>) -> Option<TokenChange> {
     if let Ok(Response::Authenticated(granted)) = response {
         return Some(TokenChange::Granted(granted.clone()));

@@ -1,4 +1,4 @@
-//! Validation of requests without the state: done on arrival, and again when the command is applied.
+//! Stateless request validation. It runs when a request arrives, and again when the command is applied.
 
 use std::collections::BTreeSet;
 
@@ -64,7 +64,7 @@ fn check_ops(request: &TxnRequest, max_ops: usize) -> Result<(), Error> {
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
         return Err(Error::EmptyKey);
     }
-    // Nested transactions share what is left of the limit.
+    // Nested transactions share the remainder of the limit.
     let remaining = max_ops - ops;
     request
         .success
@@ -91,8 +91,8 @@ struct WriteSet<'a> {
 }
 
 impl WriteSet<'_> {
-    /// Like etcd, this takes a `range_end` of one zero byte literally, as an empty interval: "delete everything from a,
-    /// put b" is accepted.
+    /// Like etcd, this treats a `range_end` of one zero byte literally, as an empty interval. So "delete
+    /// everything from a, put b" is accepted.
     fn delete(&mut self, request: &DeleteRangeRequest) {
         if request.range_end.is_empty() || request.key < request.range_end {
             self.deletes.insert(interval(&request.key, &request.range_end));
@@ -100,7 +100,7 @@ impl WriteSet<'_> {
     }
 }
 
-/// Rejects a key that is put twice, or both put and deleted, by operations of the same execution.
+/// Rejects a key that is put twice, or both put and deleted, on the same execution path.
 fn check_duplicates(ops: &[RequestOp]) -> Result<WriteSet<'_>, Error> {
     let mut writes = WriteSet::default();
     for op in ops {
@@ -123,7 +123,7 @@ fn check_duplicates(ops: &[RequestOp]) -> Result<WriteSet<'_>, Error> {
     Ok(writes)
 }
 
-/// The branches of a nested transaction exclude each other, so both may put the same key.
+/// The branches of a nested transaction are mutually exclusive, so both may put the same key.
 fn add_nested<'a>(
     writes: &mut WriteSet<'a>,
     success: WriteSet<'a>,
@@ -155,14 +155,14 @@ fn all_ops(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 
-/// Overhead of a put besides its key and value, as etcd counts.
+/// The overhead that etcd charges for a put, in addition to its key and value.
 const PUT_OVERHEAD: u64 = 256;
 
-/// Size of a lease, as etcd counts.
+/// The size that etcd charges for a lease.
 const LEASE_COST: u64 = 64;
 
-/// Bytes that a command may add to the store, as etcd counts them; 0 if it adds nothing. Of a transaction's branches
-/// the larger one counts, nested ones included.
+/// Returns the bytes that a command may add to the store, using etcd's accounting, or 0 if it adds nothing. A
+/// transaction is charged for its larger branch, including nested transactions.
 pub fn quota_cost(op: &Op) -> u64 {
     match op {
         Op::Put(request) => put_cost(request),
@@ -188,14 +188,14 @@ fn txn_cost(request: &TxnRequest) -> u64 {
     branch(&request.success).max(branch(&request.failure))
 }
 
-/// Whether a transaction consists of ranges only, so that it needs no log entry.
+/// Whether a transaction contains only range operations, and therefore needs no log entry.
 pub fn is_read_only(request: &TxnRequest) -> bool {
     all_ops(request).all(|op| matches!(op.request, Some(Request::RequestRange(_))))
 }
 
-/// Whether a read-only transaction may be served from local state: all of its ranges must ask for it. One that only
-/// compares has no range to ask with, and is linearizable: it may check that a lock is still held. (etcd serves it from
-/// any member's state.)
+/// Whether a read-only transaction may be served from local state, which requires all of its ranges to be
+/// serializable. A transaction that has only compares is linearizable, because it may be checking that a lock
+/// is still held. (etcd serves such a transaction from any member's local state.)
 pub fn all_serializable(request: &TxnRequest) -> bool {
     let is_serializable =
         |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable);
@@ -315,14 +315,14 @@ mod tests {
             check(vec![nested(vec![delete("a", "c")], vec![]), put("b")]),
             duplicate
         );
-        // Of two nested transactions the first may put what the second deletes, but not the other way round.
+        // With two nested transactions, the first may put a key that the second deletes, but not the reverse.
         let (puts, deletes) = (
             nested(vec![put("b")], vec![]),
             nested(vec![], vec![delete("a", "c")]),
         );
         assert_eq!(check(vec![puts.clone(), deletes.clone()]), Ok(()));
         assert_eq!(check(vec![deletes, puts]), duplicate);
-        // etcd's quirk.
+        // This matches a quirk of etcd.
         assert_eq!(check(vec![delete("a", "\0"), put("b")]), Ok(()));
     }
 
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn cost_is_that_of_the_larger_branch() {
+    fn transaction_is_charged_for_its_larger_branch() {
         let txn = |success, failure| {
             quota_cost(&Op::Txn(TxnRequest {
                 compare: vec![],

@@ -1,10 +1,10 @@
-//! The members of the cluster: names, addresses, removed ids, and which process has claimed which member.
+//! Cluster member records: names, addresses, removed ids, and the process that has claimed each member.
 //!
-//! **Source of truth.** Raft's membership alone decides who is a member, and who is a learner. When an entry with a
-//! membership is applied, [`set_membership`] updates the records. A member that is not in it loses its record, and its
-//! id is marked as removed, so that it is not used again. All other commands only change existing records, so a late or
-//! repeated one can't bring a member back. Only a membership can: that of a removed member that was recovered by
-//! `force-new-cluster`.
+//! **Source of truth.** Raft's membership alone determines the members and learners. When a membership entry
+//! is applied, [`set_membership`] updates the records. A member that is not in the new membership loses its
+//! record, and its id is marked as removed so that it is not reused. All other commands only change existing
+//! records, so a delayed or duplicate command cannot restore a removed member. Only a membership entry can,
+//! when a removed member is recovered with `force-new-cluster`.
 //!
 //! ```text
 //! membership {1,2}     records 1 "n1", 2 "n2"
@@ -14,8 +14,9 @@
 //! membership {1,3}     2 is removed; from now on "set 2" has no effect
 //! ```
 //!
-//! **Addresses.** A member's own report counts if it differs from its last one, that is, if it was restarted with other
-//! flags. Otherwise the last MemberUpdate counts. So an update survives a restart with the old flags.
+//! **Addresses.** The peer URLs that a member reports take effect only if they differ from its previous
+//! report, that is, if it was restarted with different flags. Otherwise the last MemberUpdate takes
+//! precedence, so an update survives a restart with the old flags.
 
 use std::collections::BTreeSet;
 
@@ -27,20 +28,20 @@ use crate::mvcc::{Store, Write};
 use crate::pb::pontoon::command::{ClaimMember, MemberRecord, SetMember, UpdateMember};
 use crate::storage::{self, keys};
 
-/// A member in Raft's membership, as far as the state needs it.
+/// The fields of a Raft member that the state machine needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberSpec {
     pub id: u64,
     /// Empty until the member has started.
     pub name: String,
-    /// Its peer URLs when it was added.
+    /// The member's peer URLs at the time it was added.
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
     /// The process that claimed this member; 0 for none.
     pub claimant: u64,
 }
 
-/// Makes the records match a membership.
+/// Updates the member records to match a Raft membership.
 pub fn set_membership(write: &mut Write<'_>, members: &[MemberSpec]) {
     let member_ids: BTreeSet<u64> = members.iter().map(|member| member.id).collect();
     for removed in records(write)
@@ -84,12 +85,12 @@ fn new_record(member: &MemberSpec) -> MemberRecord {
     }
 }
 
-/// A member reports its name and addresses.
+/// Records the name and addresses that a member reports.
 pub fn set(write: &mut Write<'_>, report: &SetMember) {
     let Some(mut record) = record(write, report.id) else {
         return;
     };
-    // `told_peer_urls` has the last report.
+    // `told_peer_urls` holds the member's previous report.
     if record.told_peer_urls != report.peer_urls {
         record.peer_urls.clone_from(&report.peer_urls);
         record.told_peer_urls.clone_from(&report.peer_urls);
@@ -99,7 +100,7 @@ pub fn set(write: &mut Write<'_>, report: &SetMember) {
     store(write, &record);
 }
 
-/// An operator sets the addresses of a member.
+/// Sets a member's peer URLs at an operator's request.
 pub fn update(write: &mut Write<'_>, update: &UpdateMember) -> Result<(), Error> {
     let mut record = record(write, update.id).ok_or(Error::MemberNotFound)?;
     let taken = |other: &MemberRecord| {
@@ -113,7 +114,7 @@ pub fn update(write: &mut Write<'_>, update: &UpdateMember) -> Result<(), Error>
     Ok(())
 }
 
-/// A process claims a member that no other process has claimed.
+/// Claims a member for a process. Fails if another process has already claimed it.
 pub fn claim(write: &mut Write<'_>, claim: &ClaimMember) -> Result<(), Error> {
     let mut record = record(write, claim.id).ok_or(Error::MemberNotFound)?;
     if record.claimant != 0 && record.claimant != claim.claimant {
@@ -129,7 +130,7 @@ pub fn members(state: &Store) -> Vec<MemberRecord> {
     records.into_iter().map(|(_, value)| decode(value)).collect()
 }
 
-/// Fails if a store that was just opened has a member that can't be decoded.
+/// Fails if a newly opened store has a member record that cannot be decoded.
 pub fn check_records(store: &Store) -> storage::Result<()> {
     for (_, record) in store.records(keys::members()) {
         MemberRecord::decode(record)
@@ -188,7 +189,7 @@ mod tests {
         }
     }
 
-    /// A state with its reader, and the member list as text.
+    /// A state and its reader, with a helper that formats the member list.
     struct Cluster {
         state: State,
         reader: Reader,
@@ -253,14 +254,14 @@ mod tests {
             cluster.run(|w| claim(w, &ClaimMember { id: 2, claimant: 9 })),
             Err(Error::MemberNotFound)
         );
-        // Member 2 is recovered as the only one.
+        // Recover member 2 as the only member.
         cluster.run(|w| set_membership(w, &[member(2, "n2")]));
         assert_eq!(cluster.members(), ["2 \"n2\" at http://p2"]);
         assert!(cluster.reader.is_removed(1) && !cluster.reader.is_removed(2));
     }
 
     #[test]
-    fn member_is_claimed_by_one_process() {
+    fn only_one_process_can_claim_a_member() {
         let mut cluster = Cluster::new();
         cluster.run(|w| set_membership(w, &[member(1, "n1"), member(3, "")]));
         let mut by = |claimant| cluster.run(|w| claim(w, &ClaimMember { id: 3, claimant }));
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn last_change_of_an_address_wins() {
+    fn last_address_change_wins() {
         let mut cluster = Cluster::new();
         cluster.run(|w| set_membership(w, &[member(1, "n1"), member(2, "n2")]));
         cluster.run(|w| set(w, &report(1, "http://flag")));

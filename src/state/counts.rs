@@ -1,30 +1,30 @@
-//! Operation counts, as etcd counts them, so that its dashboards show the same numbers.
+//! Operation counts for metrics. They follow etcd's rules, so that etcd dashboards show the same numbers.
 //!
-//! etcd works in passes over its store, and counts at the end of each: ranges, puts and deletes, and one transaction if
-//! the pass had more than one of them.
+//! etcd accesses its store in passes. At the end of each pass it counts the ranges, puts and deletes, plus
+//! one transaction if the pass had more than one operation.
 //!
-//! * A put with `prev_kv` is a range and a put, and so a transaction.
-//! * A transaction that writes has two passes, one for compares and checks, one for its operations.
-//! * The end of a lease is a pass with one delete per key.
-//! * A compaction counts one range, as etcd reads a key to get the revision for the response.
+//! * A put with `prev_kv` counts as a range and a put, and therefore also as a transaction.
+//! * A write transaction has two passes: one for its compares and checks, and one for its operations.
+//! * Revoking or expiring a lease is one pass, with one delete per key.
+//! * A compaction counts as one range, because etcd reads a key to get the revision for the response.
 //!
-//! Each member that applies a command counts it; a read is counted by the member that serves it.
+//! Every member that applies a command counts it. A read is counted only by the member that serves it.
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpCounts {
-    /// Ranges, and one for each compare.
+    /// Range operations, plus one for each compare.
     pub ranges: u64,
     pub puts: u64,
-    /// Deleted ranges, however many keys they had.
+    /// Delete operations, regardless of how many keys they deleted.
     pub deletes: u64,
     /// Passes with more than one operation.
     pub txns: u64,
-    /// Operations in the present pass.
+    /// Operations in the current pass.
     in_pass: u64,
 }
 
 impl OpCounts {
-    /// Of a range outside a transaction.
+    /// The counts for a single range outside a transaction.
     pub fn of_one_range() -> OpCounts {
         OpCounts {
             ranges: 1,

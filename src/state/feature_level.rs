@@ -1,17 +1,17 @@
-//! The feature level of the cluster: which kinds of commands all of its members know.
+//! The cluster's feature level, which determines the command types that all members support.
 //!
-//! Members are upgraded one by one, so the log is applied by builds of two versions. One that does not know a command
-//! could only skip it, and its state would differ from then on. So each build has a level, raised with every new kind of
-//! command, and the cluster's level is the lowest of its members'. It is part of the state, set by the leader
-//! (`server/maintenance/feature_level.rs`), and never falls:
+//! During a rolling upgrade, builds of two versions apply the same log. A build that skipped an unknown
+//! command would diverge from the others. So each build has a level, which is raised with every new command
+//! type, and the cluster's level is the lowest level among its members. The cluster's level is part of the
+//! replicated state, is set by the leader (`server/maintenance/feature_level.rs`), and never decreases:
 //!
 //! * A command of level N is proposed only once the cluster has level N.
-//! * A member that meets a command that it does not know stops. It never guesses.
-//! * A build below the cluster's level does not start. That is how a downgrade is refused.
+//! * A member that encounters an unknown command stops.
+//! * A build below the cluster's level refuses to start, which prevents downgrades.
 //!
 //! | level | adds |
 //! |---|---|
-//! | 1 | the first version, which has no levels: it skips unknown commands |
+//! | 1 | the first version, which has no feature levels and skips unknown commands |
 //! | 2 | `SetFeatureLevel` |
 //! | 3 | public keys of users ([`USER_KEYS_LEVEL`]) |
 
@@ -22,10 +22,10 @@ use crate::storage::keys;
 
 /// The level of this build.
 pub const FEATURE_LEVEL: u32 = 3;
-/// The level of a cluster that has set none.
+/// The level of a cluster that has never set one.
 pub const FIRST_LEVEL: u32 = 1;
 
-/// Users can have public keys from this level on.
+/// The first level that supports public keys for users.
 pub const USER_KEYS_LEVEL: u32 = 3;
 
 /// Raises the cluster's level.
@@ -47,6 +47,6 @@ pub fn current(store: &Store) -> u32 {
 
 fn decode(value: &Bytes) -> u32 {
     let bytes = value.first_chunk();
-    // It is written by `set` alone.
+    // Only `set` writes this record, so it is always well-formed.
     bytes.map_or(FIRST_LEVEL, |bytes| u32::from_be_bytes(*bytes))
 }

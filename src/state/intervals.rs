@@ -1,4 +1,5 @@
-//! Sets of keys as merged intervals: the keys that all roles of a user allow, and those that a transaction deletes.
+//! Key sets represented as merged intervals. They hold the keys that a user's roles allow, and the keys that
+//! a transaction deletes.
 //!
 //! ```text
 //! granted     [a, c)   [c, f)   [x, ∞)        merged   [a, f)   [x, ∞)
@@ -9,10 +10,11 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// From a key up to, not including, another; without an end, all keys from the first on.
+/// A half-open interval of keys. An interval without an end includes all keys from its start onwards.
 pub type Interval = (Bytes, Option<Bytes>);
 
-/// By etcd's conventions for `key` and `range_end`. An inverted range counts as its first key.
+/// Converts `key` and `range_end` to an interval, following etcd's conventions. An inverted range is treated
+/// as the single key `key`.
 pub fn interval(key: &Bytes, range_end: &Bytes) -> Interval {
     match &range_end[..] {
         [0] => (key.clone(), None),
@@ -29,7 +31,7 @@ fn successor(key: &Bytes) -> Bytes {
     next.freeze()
 }
 
-/// Disjoint intervals, from start to end; those that overlap or touch are merged.
+/// Disjoint intervals, stored as a map from start to end. Overlapping and adjacent intervals are merged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intervals(BTreeMap<Bytes, Option<Bytes>>);
 
@@ -47,14 +49,15 @@ impl Intervals {
     }
 
     pub fn merge(&mut self, mut other: Intervals) {
-        // The smaller set is moved: otherwise nested sets would move their intervals again at each level.
+        // Merge the smaller set into the larger, or nested sets would move their intervals again at each
+        // level.
         if other.0.len() > self.0.len() {
             std::mem::swap(self, &mut other);
         }
         other.0.into_iter().for_each(|interval| self.insert(interval));
     }
 
-    /// Whether the set contains a whole interval: one merged interval must contain it.
+    /// Whether the set contains a whole interval. Intervals are merged, so a single interval must contain it.
     pub fn covers(&self, (start, end): &Interval) -> bool {
         match (self.last_starting_at(start), end) {
             (None, _) => false,
@@ -74,12 +77,13 @@ impl Intervals {
         until.as_ref().is_none_or(|until| key < until).then_some(until)
     }
 
-    /// The last interval that starts at `key` or before it.
+    /// The last interval that starts at or before `key`.
     fn last_starting_at(&self, key: &Bytes) -> Option<(&Bytes, &Option<Bytes>)> {
         self.0.range::<Bytes, _>(..=key).next_back()
     }
 
-    /// Start of the first interval that starts within these bounds, the end included, and so overlaps or touches them.
+    /// Returns the start of the first interval that starts in `start..=end`, and therefore overlaps or is
+    /// adjacent to that range.
     fn first_touching(&self, start: &Bytes, end: Option<&Bytes>) -> Option<Bytes> {
         let (from, _) = self.0.range::<Bytes, _>(start..).next()?;
         end.is_none_or(|end| from <= end).then(|| from.clone())
@@ -150,7 +154,7 @@ mod tests {
         assert!(!Intervals::default().covers(&of("a", "")));
     }
 
-    /// Random sets against a model of one bit per key.
+    /// Compares random sets with a model that has one bit per key.
     #[test]
     fn random_sets_match_a_bitmap() {
         let keys: Vec<Bytes> = (b'a'..=b'h').map(|key| Bytes::copy_from_slice(&[key])).collect();
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn inverted_range_is_its_first_key() {
+    fn inverted_range_is_treated_as_a_single_key() {
         assert_eq!(of("b", "a"), of("b", ""));
     }
 }

@@ -1,14 +1,14 @@
-//! Lease records: what the log says about leases. There is no clock here.
+//! The replicated lease records. This module has no clock.
 //!
-//! A lease exists from its grant to its revocation, whatever any clock says. Puts attach keys to it; its end deletes
-//! them, in key order, in one revision. The leader's lessor (`server/lessor`) measures the remaining time. The record
-//! has what the next leader needs: the TTL as granted and, for long leases that are not renewed, the remaining seconds
-//! at the last checkpoint.
+//! A lease exists from its grant until its revocation, independently of any clock. Puts attach keys to a
+//! lease, and revoking it deletes those keys, in key order and in one revision. The leader's lessor
+//! (`server/lessor`) tracks the remaining time. The record holds what the next leader needs: the granted TTL
+//! and, for long leases that have not been renewed, the remaining seconds at the last checkpoint.
 //!
-//! Expirations and checkpoints, which come from the leader's clock, carry the leader's term, and have no effect in an
-//! entry of another term. So a decision from before a leader was deposed can't undo what another leader has granted
-//! since, even if it enters the log after a re-election. They also carry the index of the lease's grant, as the same id
-//! may have been revoked and granted again.
+//! Expirations and checkpoints depend on the leader's clock, so they carry the leader's term and have no
+//! effect in an entry of a different term. A decision made before a leader was deposed therefore cannot undo
+//! what another leader has granted since, even if it enters the log after a re-election. They also carry the
+//! log index of the lease's grant, because the same id may have been revoked and granted again.
 
 use bytes::Bytes;
 use prost::Message;
@@ -23,10 +23,11 @@ use crate::pb::etcdserverpb::{
 use crate::pb::pontoon::command::{LeaseCheckpoint, LeaseExpire, LeaseRecord};
 use crate::storage::{self, keys};
 
-/// etcd's limit, in seconds.
+/// etcd's maximum TTL, in seconds.
 const MAX_TTL: i64 = 9_000_000_000;
 
-/// Grants a lease. The proposer has chosen an id if the client did not, and raised a TTL that is too short.
+/// Grants a lease. The proposer has already chosen an id if the client did not, and raised the TTL if it was
+/// below the minimum.
 pub fn grant(
     write: &mut Write<'_>,
     request: &LeaseGrantRequest,
@@ -55,7 +56,7 @@ pub fn grant(
     })
 }
 
-/// A client revokes a lease.
+/// Revokes a lease at a client's request.
 pub fn revoke(
     write: &mut Write<'_>,
     request: &LeaseRevokeRequest,
@@ -69,7 +70,7 @@ pub fn revoke(
     })
 }
 
-/// The leader's clock expires a lease.
+/// Revokes a lease that has expired according to the leader's clock.
 pub fn expire(
     write: &mut Write<'_>,
     request: &LeaseExpire,
@@ -85,7 +86,7 @@ pub fn expire(
     Ok(())
 }
 
-/// The leader's clock reports the remaining time of leases.
+/// Records the remaining TTLs of leases, as measured by the leader.
 pub fn checkpoint(
     write: &mut Write<'_>,
     request: &LeaseCheckpoint,
@@ -126,7 +127,7 @@ pub fn exists(write: &Write<'_>, id: i64) -> bool {
     write.record(&keys::lease(id)).is_some()
 }
 
-/// All leases, by id.
+/// Returns all leases, sorted by id.
 pub fn all(store: &Store) -> storage::Result<Vec<Lease>> {
     let records = store.records(keys::leases());
     records
@@ -140,7 +141,7 @@ fn get(write: &Write<'_>, id: i64) -> storage::Result<Option<Lease>> {
     record.map(|value| decode(id, value.clone())).transpose()
 }
 
-/// The lease of this id, if this entry granted it.
+/// Returns the lease `id` if it was granted at the log index `granted_at`.
 fn granted(write: &Write<'_>, id: i64, granted_at: u64) -> storage::Result<Option<Lease>> {
     Ok(get(write, id)?.filter(|lease| lease.granted_at == granted_at))
 }

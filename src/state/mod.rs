@@ -1,26 +1,26 @@
 //! The replicated state machine: synchronous and deterministic.
 //!
-//! [`State::apply`] takes one committed command and returns its response. The outcome depends on the
-//! command and the state alone, never on which member received it, on the time, or on how far this member has persisted
-//! or collected garbage. So all members decide alike. (etcd rejects some transactions only on the member that received
-//! them, and members then diverge: etcd-io/etcd#18667.)
+//! [`State::apply`] takes one committed command and returns its response. The outcome depends only on the
+//! command and the state. It never depends on which member received the request, on the time, or on how far
+//! this member has persisted or collected garbage. All members therefore reach the same result. (etcd rejects
+//! some transactions only on the member that received them, and members then diverge: etcd-io/etcd#18667.)
 //!
-//! There are two kinds of failure. An [`Error`](crate::error::Error) is the command's response, the same on every member. A
-//! [`storage::Error`] is local, and stops the member.
+//! There are two kinds of failure. An [`Error`](crate::error::Error) is the command's response and is the
+//! same on every member. A [`storage::Error`] is local and stops the member.
 //!
 //! A [`Reader`] sees changes once they are published, together with the log position that they belong to
 //! (`raft/apply/state_machine.rs`).
 //!
 //! | file | content |
 //! |---|---|
-//! | `outcome` | what a command results in: response, lease changes, errors |
-//! | `apply` | runs one command |
+//! | `outcome` | the result of a command: response, lease changes, errors |
+//! | `apply` | applies one command |
 //! | `reader` | reads of the published state |
-//! | `range` | range requests, whole and streamed, and their sizes |
+//! | `range` | unary and streamed range requests, and read size classes |
 //! | `txn` | put, delete and transactions |
-//! | `check`, `intervals` | validation of requests without the state; sets of keys |
+//! | `check`, `intervals` | stateless request validation; key sets |
 //! | `lease`, `alarm`, `cluster`, [`auth`] | leases, alarms, members, users and roles |
-//! | `feature_level` | which kinds of commands all members know |
+//! | `feature_level` | the command types that all members support |
 //! | `counts` | operation counts for metrics |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -78,18 +78,19 @@ pub struct State {
     store: Arc<Store>,
     auth: Arc<Auth>,
     current: Arc<ArcSwap<Store>>,
-    /// The published version, for readers.
+    /// The published auth state, for readers.
     current_auth: Arc<ArcSwap<Auth>>,
 }
 
 impl State {
-    /// Opens the engine's state, with Raft's metadata if any state was persisted.
+    /// Opens the state in `engine`. Also returns Raft's metadata, if any state was persisted.
     pub fn open(engine: Arc<dyn Engine>, options: Options) -> storage::Result<(State, Option<Bytes>)> {
         let (store, raft_meta) = Store::open(engine, options)?;
         Ok((State::from_store(store)?, raft_meta))
     }
 
-    /// Rebuilds the state in an empty engine from the records of a [`SnapshotSource`]. Also returns Raft's metadata.
+    /// Rebuilds the state in an empty engine from the records of a [`SnapshotSource`]. Also returns Raft's
+    /// metadata.
     pub fn restore(
         engine: Arc<dyn Engine>,
         options: Options,
@@ -99,7 +100,7 @@ impl State {
         Ok((State::from_store(store)?, raft_meta))
     }
 
-    /// The same for a snapshot on this disk ([`Store::restore_linked`]).
+    /// Like `restore`, for a snapshot on the local disk ([`Store::restore_linked`]).
     pub fn restore_linked(
         engine: Arc<dyn Engine>,
         options: Options,
@@ -121,7 +122,7 @@ impl State {
         })
     }
 
-    /// Applies one committed command. Readers see nothing of it before [`State::publish`].
+    /// Applies one committed command. Its effects are invisible to readers until [`State::publish`].
     ///
     /// An error means that this member must stop.
     pub fn apply(&mut self, position: EntryPosition, command: &Command) -> storage::Result<ApplyOutcome> {
@@ -131,7 +132,8 @@ impl State {
 
     /// Like `apply`, but returns `None` and changes nothing if the command exhausts `budget`.
     ///
-    /// Unless `is_answered`, nobody waits for the response, and the pairs that it would return are not read.
+    /// If `is_answered` is false, no client is waiting for the response on this member, so the key-value
+    /// pairs that the response would contain are not read.
     pub fn try_apply(
         &mut self,
         position: EntryPosition,
@@ -157,7 +159,8 @@ impl State {
         let response = match result {
             Ok(response) => Ok(response),
             Err(ApplyError::Refused(error)) => {
-                // Commands are checked before they change anything: half a change must not become a revision.
+                // Commands are validated before they change anything, because a partial change must not
+                // become a revision.
                 assert!(
                     write.is_untouched(),
                     "command {position:?} was rejected after it changed something: {error}"
@@ -179,7 +182,7 @@ impl State {
         }))
     }
 
-    /// Updates the member records to a new Raft membership.
+    /// Updates the member records to match a new Raft membership.
     pub fn set_membership(&mut self, members: &[MemberSpec]) {
         let mut write = self.store.write();
         cluster::set_membership(&mut write, members);
@@ -189,14 +192,15 @@ impl State {
     /// Publishes everything applied so far to readers, as one consistent state with Raft's metadata.
     pub fn publish(&mut self, raft_meta: Bytes) {
         self.store.publish(raft_meta);
-        // A batch ends with a change of permissions. So this data was written before it, and what is written after it is
-        // published later: nobody reads either with the permissions of the other time.
+        // A permission change always ends an apply batch. So the data published here was written before the
+        // change, and data written after it is published later. Neither is read with the permissions from the
+        // other side of the change.
         if !Arc::ptr_eq(&self.auth, &self.current_auth.load()) {
             self.current_auth.store(self.auth.clone());
         }
     }
 
-    /// A reader of the published state, also after a snapshot replaces it.
+    /// Returns a reader of the published state. It remains valid when a snapshot replaces the state.
     pub fn reader(&self) -> Reader {
         Reader {
             current: self.current.clone(),
@@ -205,7 +209,7 @@ impl State {
         }
     }
 
-    /// For the one thread that persists the state.
+    /// Creates the persister. Only one thread may persist the state.
     pub fn persister(&self) -> Persister {
         self.store.persister()
     }
@@ -215,13 +219,13 @@ impl State {
         self.store.flush()
     }
 
-    /// The published state, for a snapshot. Writes go on meanwhile.
+    /// Captures the published state for a snapshot. Writes continue while the snapshot is read.
     pub fn snapshot(&self) -> SnapshotSource {
         self.store.snapshot()
     }
 
-    /// Replaces the state by another one, as a snapshot was installed. Reads in progress finish on the old one, which is
-    /// returned: dropping it takes as long as it is large.
+    /// Replaces the state with `other` after a snapshot was installed. Reads in progress finish on the old
+    /// state. The old state is returned because dropping it takes time proportional to its size.
     pub fn replace(&mut self, other: State) -> State {
         let old = std::mem::replace(
             self,
@@ -232,13 +236,14 @@ impl State {
             },
         );
         old.discard();
-        // Permissions first: the new data may be from after a right was revoked.
+        // Publish the permissions first, because the new data may have been written after a permission was
+        // revoked.
         self.current_auth.store(self.auth.clone());
         self.current.store(self.store.clone());
         old
     }
 
-    /// Removes the engine's files once the last reader is done.
+    /// Removes the engine's files when the last reader finishes.
     pub fn discard(&self) {
         self.store.discard();
     }

@@ -1,4 +1,4 @@
-//! What applying a command takes and returns.
+//! The input and output types of applying a command.
 
 use super::counts::OpCounts;
 use crate::error::Error;
@@ -10,7 +10,7 @@ use crate::storage;
 /// Position of a command in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryPosition {
-    /// Term of the leader that appended it.
+    /// The term of the leader that appended the entry.
     pub term: u64,
     pub index: u64,
 }
@@ -18,23 +18,24 @@ pub struct EntryPosition {
 /// The result of one command.
 #[derive(Debug)]
 pub struct ApplyOutcome {
-    /// For the proposer, if it waits on this member.
+    /// The response for the proposer, if it is waiting on this member.
     pub response: Result<Response, Error>,
-    /// Keys put and deleted, all at `revision`.
+    /// The number of keys put and deleted, all at `revision`.
     pub change_count: usize,
     pub revision: i64,
-    /// For this member's token table.
+    /// The change to apply to this member's token table.
     pub tokens: Option<TokenChange>,
-    /// For the lease clock.
+    /// The lease changes, for the lessor.
     pub leases: LeaseChanges,
-    /// For metrics.
+    /// The operation counts, for metrics.
     pub counts: OpCounts,
 }
 
-/// Auth tokens are not part of the state: each member keeps them in memory, and learns of them from the log.
+/// A change to the set of valid auth tokens. Tokens are not part of the replicated state: each member keeps
+/// them in memory and updates them from the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenChange {
-    /// A user logged in and got this token.
+    /// A user authenticated and received this token.
     Granted(Authenticated),
     /// All tokens of a user are invalid.
     Revoked(String),
@@ -45,15 +46,16 @@ pub enum TokenChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     pub id: i64,
-    /// Seconds, as granted.
+    /// The granted TTL in seconds.
     pub ttl: i64,
-    /// Seconds left at the last checkpoint, if there was one since the grant or the last renewal.
+    /// The remaining seconds at the last checkpoint, if there has been one since the grant or the last
+    /// renewal.
     pub remaining: Option<i64>,
-    /// Log index of the grant: distinguishes leases of the same id.
+    /// The log index of the grant, which distinguishes leases that have the same id.
     pub granted_at: u64,
 }
 
-/// A change of one lease.
+/// A change to one lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaseChange {
     Granted(Lease),
@@ -63,19 +65,19 @@ pub enum LeaseChange {
         /// See [`Lease::granted_at`].
         granted_at: u64,
     },
-    /// Its remaining time was set or cleared.
+    /// The lease's remaining TTL was set or cleared.
     Checkpointed(Lease),
 }
 
-/// Changes of leases by one command, in order.
+/// The lease changes made by one command, in order.
 pub type LeaseChanges = Vec<LeaseChange>;
 
 /// Why a command failed.
 #[derive(Debug)]
 pub(super) enum ApplyError {
-    /// It was rejected, alike on every member.
+    /// The command was rejected, identically on every member.
     Refused(Error),
-    /// This member can't continue.
+    /// A local failure. This member must stop.
     Local(storage::Error),
 }
 
@@ -91,7 +93,7 @@ impl From<storage::Error> for ApplyError {
     }
 }
 
-/// The state knows only the revision; the service fills in the rest.
+/// Builds a response header with only the revision. The service fills in the other fields.
 pub(super) fn header(revision: i64) -> Option<ResponseHeader> {
     Some(ResponseHeader {
         revision,

@@ -1,7 +1,7 @@
 //! Reads of the published state.
 //!
-//! A [`Reader`] does not care whether a request must be linearizable: the server first waits until this member has
-//! applied enough (`server/read_barrier.rs`).
+//! A [`Reader`] does not enforce linearizability. For a linearizable read, the server first waits until this
+//! member has applied the read index (`server/read_barrier.rs`).
 
 use std::sync::Arc;
 
@@ -31,7 +31,8 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// A reader whose reads are refused with [`Error::ResponseTooLarge`] once they have spent this, each for itself.
+    /// Returns a reader whose reads fail with [`Error::ResponseTooLarge`] when they exceed `budget`. The
+    /// budget applies to each read separately.
     pub fn with_budget(&self, budget: ReadBudget) -> Reader {
         Reader {
             budget,
@@ -39,12 +40,13 @@ impl Reader {
         }
     }
 
-    /// The store at the present revision, which is pinned while the view exists.
+    /// Returns a view of the store at the current revision, which stays pinned while the view exists.
     pub fn view(&self) -> View {
         self.current.load_full().view().with_budget(self.budget.clone())
     }
 
-    /// Users and roles. Call it after taking the view that it protects: then it is as new as the data, or newer.
+    /// Returns the users and roles. Call this after taking the view to be authorized, so that the permissions
+    /// are at least as new as the data.
     pub fn auth(&self) -> Arc<Auth> {
         self.auth.load_full()
     }
@@ -53,17 +55,17 @@ impl Reader {
         self.current.load().published_revision()
     }
 
-    /// Older revisions can't be read; −1 before any compaction.
+    /// The compacted revision, or −1 before any compaction. Older revisions cannot be read.
     pub fn compacted(&self) -> i64 {
         self.view().compacted()
     }
 
-    /// The size at which the read of a range begins.
+    /// Returns the initial size class of a range request.
     pub fn range_size(&self, request: &RangeRequest) -> ReadSize {
         read_size::of_range(&self.current.load(), request)
     }
 
-    /// The same of a read-only transaction.
+    /// Returns the initial size class of a read-only transaction.
     pub fn txn_size(&self, request: &TxnRequest) -> ReadSize {
         read_size::of_txn(&self.current.load(), request)
     }
@@ -78,7 +80,8 @@ impl Reader {
         Ok(response)
     }
 
-    /// The same right after a change, even if that was compacted since `pinned` was taken. The response has no header.
+    /// Reads a range as it was immediately after the change `upto`, even if that revision has been compacted
+    /// since `pinned` was taken. The response has no header.
     pub fn pinned_range(
         &self,
         pinned: &View,
@@ -91,7 +94,8 @@ impl Reader {
         Ok(range::range(&view, request, upto.main)?)
     }
 
-    /// A range in encoded form, with its pairs appended to `kvs`; also returns the revision for the header.
+    /// Reads a range and appends its encoded key-value pairs to `kvs`. Also returns the revision for the
+    /// header.
     pub fn encoded_range(
         &self,
         request: &RangeRequest,
@@ -103,7 +107,8 @@ impl Reader {
         Ok((view.revision(), range::encode_range(&view, request, at, kvs)?))
     }
 
-    /// The same as a stream of responses, for a request that passes [`is_in_key_order`](super::is_in_key_order).
+    /// Reads a range as a stream of responses. The request must satisfy
+    /// [`is_in_key_order`](super::is_in_key_order).
     pub fn range_chunks(&self, request: &RangeRequest) -> Result<RangeChunks, ReadError> {
         self.check_trusted()?;
         RangeChunks::new(self.clone(), request)
@@ -120,7 +125,7 @@ impl Reader {
         (result, counts)
     }
 
-    /// A state that is known to be corrupt is not read.
+    /// Rejects reads while the CORRUPT alarm is active.
     fn check_trusted(&self) -> Result<(), Error> {
         match self.has_alarm(AlarmType::Corrupt) {
             true => Err(Error::Corrupt),
@@ -128,8 +133,8 @@ impl Reader {
         }
     }
 
-    /// Checksum of everything that can be read at `revision` (0: the present one), the compacted revision, and the
-    /// revision.
+    /// Computes a checksum of everything that is readable at `revision` (0 means the current revision).
+    /// Returns the checksum, the compacted revision and the revision that was hashed.
     pub fn hash_kv(&self, revision: i64) -> Result<(u32, i64, i64), ReadError> {
         let view = self.view();
         let request = RangeRequest {
@@ -140,7 +145,8 @@ impl Reader {
         Ok((view.hash(at)?, view.compacted(), at))
     }
 
-    /// Checksum of the whole replicated state: keys, values, earlier versions and unversioned records. Never 0.
+    /// Computes a checksum of the whole replicated state: keys, values, earlier versions and unversioned
+    /// records. The result is never 0.
     pub fn hash(&self) -> Result<u32, ReadError> {
         let view = self.view();
         let mut crc = view.hash(view.revision())?;
@@ -157,7 +163,7 @@ impl Reader {
         feature_level::current(&self.current.load())
     }
 
-    /// All alarms, by kind, then by member.
+    /// Returns all alarms, sorted by type and then by member.
     pub fn alarms(&self) -> Vec<AlarmMember> {
         alarm::alarms(&self.current.load())
     }
@@ -166,22 +172,23 @@ impl Reader {
         alarm::is_active(&self.current.load(), alarm)
     }
 
-    /// Whether the present alarms would reject a command. Checked before it is proposed.
+    /// Rejects a command that an active alarm forbids. Called before the command is proposed.
     pub fn admit(&self, op: &Op) -> Result<(), Error> {
         alarm::admit_proposal(&self.current.load(), op)
     }
 
-    /// The members, by id.
+    /// Returns all members, sorted by id.
     pub fn members(&self) -> Vec<MemberRecord> {
         cluster::members(&self.current.load())
     }
 
-    /// All leases, by id.
+    /// Returns all leases, sorted by id.
     pub fn leases(&self) -> storage::Result<Vec<Lease>> {
         lease::all(&self.current.load())
     }
 
-    /// The keys attached to a lease, in key order, and the revision at which they are, which may not be published yet.
+    /// Returns the keys attached to a lease, in key order, and the revision at which they were read, which
+    /// may not be published yet.
     pub fn lease_keys(&self, lease: i64) -> (Vec<Bytes>, i64) {
         self.current.load().lease_keys(lease)
     }
@@ -195,12 +202,12 @@ impl Reader {
         cluster::is_removed(&self.current.load(), id)
     }
 
-    /// Bytes on disk, and those applied but not persisted yet.
+    /// The size on disk, plus the bytes that are applied but not persisted yet.
     pub fn size(&self) -> u64 {
         self.size_on_disk() + self.unsaved_bytes()
     }
 
-    /// Bytes of all keys and values of all retained versions.
+    /// Total size of the keys and values of all retained versions.
     pub fn size_in_use(&self) -> u64 {
         self.current.load().logical_bytes().min(self.size())
     }
@@ -219,7 +226,7 @@ impl Reader {
         self.current.load().unsaved_bytes() as u64
     }
 
-    /// Bytes on disk; 0 if the engine can't say.
+    /// The size on disk in bytes, or 0 if the engine fails to report it.
     fn size_on_disk(&self) -> u64 {
         self.current.load().size_on_disk().unwrap_or(0)
     }
@@ -229,7 +236,8 @@ impl Reader {
         self.current.load().gc_revision()
     }
 
-    /// Asks the persist thread to collect garbage at least at this pace. To be repeated while somebody waits for it.
+    /// Requests that the persist thread collect garbage at least at this pace. A caller that waits for the
+    /// collection must keep repeating the request.
     pub fn request_gc(&self, pace: GcPace) {
         self.current.load().request_gc(pace);
     }
@@ -244,12 +252,12 @@ impl Reader {
         self.current.load().scrub(from, budget)
     }
 
-    /// The first damage that any read of the state has met.
+    /// The first corruption that any read of the state has detected.
     pub fn damage(&self) -> Option<String> {
         self.current.load().damage()
     }
 
-    /// How full the store's caches are.
+    /// Returns the current size of each of the store's caches.
     pub fn cache_usage(&self) -> CacheUsage {
         self.current.load().cache_usage()
     }
@@ -259,7 +267,7 @@ impl Reader {
         self.current.load().open_views()
     }
 
-    /// How many keys exist.
+    /// The number of keys that currently exist.
     pub fn key_count(&self) -> usize {
         self.current.load().key_count()
     }

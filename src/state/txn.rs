@@ -1,12 +1,13 @@
 //! Put, delete and transactions.
 //!
-//! A transaction runs in three steps. First all compares, those of nested transactions included, are evaluated against
-//! the state before the transaction, which determines the branches. Then the operations of those branches are checked
-//! for everything that could fail. Only then is anything changed. So a rejected transaction has no effect, and all
-//! members agree on the result.
+//! A transaction runs in three steps. First, all compares, including those of nested transactions, are
+//! evaluated against the state before the transaction, which determines the branches. Next, the operations of
+//! those branches are checked for every possible failure. Only then is anything changed. A rejected
+//! transaction therefore has no effect, and all members agree on the result.
 //!
-//! Where nobody waits for the response (`is_answered` is false) the pairs that it would return are not read. Neither are
-//! the `prev_kvs` of a range of keys, which may be the whole store: see [`defers_prev_kvs`].
+//! If no client is waiting for the response (`is_answered` is false), the key-value pairs that the response
+//! would contain are not read. The `prev_kvs` of a range delete are never read here, because they may be the
+//! whole store: see [`defers_prev_kvs`].
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, VecDeque};
@@ -76,7 +77,7 @@ pub fn txn(
     Ok(response)
 }
 
-/// Runs a transaction of ranges only.
+/// Runs a read-only transaction.
 pub fn read_txn(
     source: &impl Versions,
     request: &TxnRequest,
@@ -120,7 +121,7 @@ fn branch(request: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     }
 }
 
-/// For the transaction, and each nested one that runs, whether its compares succeeded, in order of execution.
+/// The compare results of a transaction and of each nested transaction that runs, in execution order.
 type Path = VecDeque<bool>;
 
 fn path(source: &impl Versions, request: &TxnRequest, counts: &mut OpCounts) -> storage::Result<Path> {
@@ -148,8 +149,8 @@ fn compares_succeed(
     Ok(true)
 }
 
-/// With a range, the compare must hold for every key in it. An empty range counts as a missing key: its numbers are 0,
-/// and no compare of its value holds.
+/// Evaluates a compare. For a range, the compare must hold for every key in it. An empty range is treated as
+/// a missing key: its numeric fields are 0, and every value compare fails.
 fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result<bool> {
     let mut metas = Vec::new();
     let keys = KeyRange::new(&compare.key, &compare.range_end);
@@ -188,12 +189,12 @@ fn ordering_matches(compare: &Compare, ordering: Ordering) -> bool {
         Ok(CompareResult::NotEqual) => ordering.is_ne(),
         Ok(CompareResult::Greater) => ordering.is_gt(),
         Ok(CompareResult::Less) => ordering.is_lt(),
-        // As etcd does.
+        // An unknown operator matches, as in etcd.
         Err(_) => true,
     }
 }
 
-/// The key's number to compare; an unknown target counts as equal.
+/// Returns the key's numeric field that the compare targets. An unknown target compares as equal.
 fn actual_number(meta: Option<&VersionMeta>, compare: &Compare) -> i64 {
     match CompareTarget::try_from(compare.target) {
         Ok(CompareTarget::Version) => meta.map_or(0, |meta| meta.version),
@@ -204,7 +205,7 @@ fn actual_number(meta: Option<&VersionMeta>, compare: &Compare) -> i64 {
     }
 }
 
-/// The number to compare with; 0 if the union's field does not match the target.
+/// Returns the number to compare with, or 0 if the union's field does not match the target.
 fn expected_number(compare: &Compare) -> i64 {
     match (CompareTarget::try_from(compare.target), &compare.target_union) {
         (Ok(CompareTarget::Version), Some(TargetUnion::Version(number)))
@@ -222,7 +223,7 @@ fn expected_value(compare: &Compare) -> Bytes {
     }
 }
 
-/// The operations that run, in order.
+/// Collects the operations that will run, in order.
 fn collect_ops<'a>(request: &'a TxnRequest, path: &mut Path, ops: &mut Vec<&'a Request>) {
     let succeeded = path.pop_front().unwrap_or_default();
     for request in branch(request, succeeded)
@@ -236,7 +237,7 @@ fn collect_ops<'a>(request: &'a TxnRequest, path: &mut Path, ops: &mut Vec<&'a R
     }
 }
 
-/// Checks everything that the operations could fail for: puts first, then ranges, as etcd does.
+/// Checks the operations for every possible failure: puts first, then ranges, as etcd does.
 fn check_taken_ops(
     write: &Write<'_>,
     request: &TxnRequest,
@@ -271,11 +272,11 @@ fn check_taken_ops(
     Ok(())
 }
 
-/// The effects of some operations on keys, computed without running them.
+/// The effects of a sequence of operations on keys, computed without running them.
 #[derive(Default)]
 struct Effects<'a> {
     put: BTreeSet<&'a Bytes>,
-    /// Some of these may have been put again since.
+    /// The deleted keys. Some of them may have been put again since.
     deleted: Intervals,
 }
 
@@ -305,7 +306,7 @@ impl<'a> Effects<'a> {
     }
 }
 
-/// Whether the range ends before it starts, and deletes nothing.
+/// Whether the range ends at or before its start, and therefore deletes nothing.
 fn is_inverted(DeleteRangeRequest { key, range_end, .. }: &DeleteRangeRequest) -> bool {
     !range_end.is_empty() && range_end[..] != [0] && range_end <= key
 }
@@ -435,13 +436,14 @@ fn do_delete_range(
     })
 }
 
-/// Whether the member that serves the client reads the `prev_kvs` of this delete after it is applied, so that other
-/// requests need not wait for the read. Until then the response has a placeholder: one pair with an empty key.
+/// Whether the `prev_kvs` of this delete are deferred. The member that serves the client reads them after the
+/// delete is applied, so that other requests need not wait for the read. Until then the response holds a
+/// placeholder: one key-value pair with an empty key.
 pub fn defers_prev_kvs(request: &DeleteRangeRequest) -> bool {
     request.prev_kv && !request.range_end.is_empty()
 }
 
-/// Whether a response has such a placeholder.
+/// Whether a response holds a placeholder for deferred `prev_kvs`.
 pub fn has_deferred_prev_kvs(response: &reply::Response) -> bool {
     fn in_delete(response: &DeleteRangeResponse) -> bool {
         response.prev_kvs.first().is_some_and(|pair| pair.key.is_empty())

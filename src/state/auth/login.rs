@@ -1,4 +1,4 @@
-//! What users log in with: a password, public keys, or both.
+//! User credentials: a password, public keys, or both.
 
 use bytes::Bytes;
 
@@ -9,10 +9,10 @@ use crate::pb::authpb::{PublicKey, User};
 use crate::pb::pontoon::command::{Authenticate, Authenticated, KeyLogin, UserKey};
 use crate::storage::keys;
 
-/// Public keys of one user.
+/// Maximum number of public keys per user.
 const MAX_KEYS: usize = 64;
 
-/// What a user could log in with at some time. A login lasts until some of it is taken away.
+/// A user's credentials at one point in time. A login stays valid until one of them is changed or revoked.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LoginMeans {
     password_hash: Bytes,
@@ -20,7 +20,7 @@ pub struct LoginMeans {
 }
 
 impl std::fmt::Debug for LoginMeans {
-    /// Hashes do not belong into logs.
+    /// Omits the fields, to keep password hashes out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("LoginMeans").finish_non_exhaustive()
     }
@@ -34,14 +34,14 @@ impl LoginMeans {
         }
     }
 
-    /// Whether all of `earlier` still counts.
+    /// Whether all credentials in `earlier` are still valid.
     pub fn include(&self, earlier: &LoginMeans) -> bool {
         self.password_hash == earlier.password_hash && earlier.keys.iter().all(|key| self.keys.contains(key))
     }
 }
 
 impl Auth {
-    /// The hash of a user's password; none if there is no such user, or it has no password.
+    /// Returns a user's password hash, or `None` if the user does not exist or has no password.
     pub fn password_hash(&self, name: &str) -> Option<&[u8]> {
         let user = self.users.get(name)?;
         (!has_no_password(user)).then_some(&user.password[..])
@@ -52,12 +52,12 @@ impl Auth {
         Ok(&user.public_keys)
     }
 
-    /// None if there is no such user.
+    /// Returns a user's current credentials, or `None` if the user does not exist.
     pub fn login_means(&self, name: &str) -> Option<LoginMeans> {
         self.users.get(name).map(LoginMeans::of)
     }
 
-    /// A token for a user whose password or signature was verified at the auth revision of the command.
+    /// Issues a token for a user whose password or signature was verified at the command's auth revision.
     pub(in crate::state) fn authenticate(
         &self,
         index: u64,
@@ -73,14 +73,15 @@ impl Auth {
         if !self.users.contains_key(&request.name) {
             return Err(Error::AuthFailed);
         }
-        // etcd's format: the suffix is the log index that a member must have applied to know the token.
+        // etcd's token format: the suffix is the log index that a member must have applied to recognize the
+        // token.
         Ok(Authenticated {
             user: request.name.clone(),
             token: format!("{}.{index}", request.secret),
         })
     }
 
-    /// Adds a key, or replaces the comment of one that is there.
+    /// Adds a public key to a user, or replaces its comment if the user already has the key.
     pub(super) fn add_key(&mut self, write: &mut Write<'_>, request: &UserKey) -> Result<(), Error> {
         let (mut user, key) = self.user_and_key(request)?;
         match user.public_keys.iter().position(|own| own.blob == key.blob) {
@@ -112,12 +113,13 @@ impl Auth {
     }
 }
 
-/// Forgets when a key was used last.
+/// Deletes the record of a public key's last login.
 pub(super) fn forget_key_login(write: &mut Write<'_>, user: &str, key: &PublicKey) {
     write.set_record(keys::key_login(user, &key.blob), None);
 }
 
-/// Accepts a login by key once, by its own time: members need no common clock for it.
+/// Rejects a replayed public-key login. The signed timestamp must be later than that of the key's previous
+/// login, so members need no synchronized clocks for this check.
 pub(in crate::state) fn accept_key_login(
     write: &mut Write<'_>,
     user: &str,

@@ -1,14 +1,15 @@
-//! Role-based access control: users, their roles, and the key ranges that roles grant.
+//! Role-based access control (RBAC): users, their roles, and the key ranges that roles grant access to.
 //!
-//! [`Auth`] has all of it in decoded form. Only commands change it; passwords are hashed and tokens generated before
-//! they are proposed. Each change increments the auth revision. A command carries its user's name and the auth revision
-//! at which the user was authenticated. If the revision has changed when the command is applied, the user may have been
-//! deleted, or replaced by another one of the same name: the command is rejected, and the proposer authenticates again.
+//! [`Auth`] holds this state in decoded form. Only commands change it; passwords are hashed and tokens are
+//! generated before a command is proposed. Each change increments the auth revision. A command carries its
+//! user's name and the auth revision at which the user was authenticated. If the revision has changed by the
+//! time the command is applied, the user may have been deleted or replaced by another user of the same name.
+//! The command is then rejected, and the proposer authenticates the user again.
 //!
-//! The stored records are etcd's own (`authpb`), so backups can contain them unchanged.
+//! The stored records use etcd's format (`authpb`), so backups can contain them unchanged.
 //!
-//! [`permit`] checks what each command needs; [`login`] has what users prove their identity with; `intervals` merges the
-//! key ranges of several roles.
+//! [`permit`] authorizes commands, [`login`] manages credentials, and `intervals` merges the key ranges of
+//! several roles.
 
 mod login;
 mod permit;
@@ -39,15 +40,16 @@ pub use login::LoginMeans;
 pub(super) use login::accept_key_login;
 pub use permit::{Access, Principal};
 
-/// The user and the role that may do everything.
+/// The name of the superuser, and of the role that has all permissions.
 const ROOT: &str = "root";
 /// The auth revision of a new cluster, as in etcd.
 const INITIAL_REVISION: u64 = 1;
 
-/// Each change makes a copy of [`Auth`], as readers have the last one. Copies of this map share what is not changed.
+/// A persistent map whose clones share unchanged nodes. Each change clones [`Auth`], because readers still
+/// hold the previous version.
 type ByName<T> = rpds::RedBlackTreeMapSync<String, T>;
 
-/// Users, roles, and whether access control is enabled. Immutable once shared.
+/// Users, roles, and whether authentication is enabled. Immutable once shared.
 #[derive(Clone)]
 pub struct Auth {
     enabled: bool,
@@ -66,7 +68,8 @@ struct MergedPermissions {
     write: Intervals,
 }
 
-/// The same for the same contents. The maps would print their shape, which depends on the order of changes.
+/// Prints the same output for the same contents. The maps' own `Debug` output includes their tree shape,
+/// which depends on the order of changes.
 impl fmt::Debug for Auth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Auth")
@@ -95,7 +98,7 @@ impl Auth {
     pub(super) fn load(store: &Store) -> storage::Result<Auth> {
         let mut auth = Auth::default();
         if let Some(status) = store.record(&keys::auth_status()) {
-            // To go on without it would switch access control off.
+            // Ignoring a corrupt record would disable authentication.
             let status = AuthStatus::decode(status)
                 .map_err(|error| storage::Error::Corrupt(format!("the status of access control: {error}")))?;
             auth.enabled = status.enabled;
@@ -108,12 +111,12 @@ impl Auth {
         Ok(auth)
     }
 
-    /// Whether access control is enabled.
+    /// Whether authentication is enabled.
     pub fn enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Incremented by every change.
+    /// The auth revision, which every change increments.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -133,7 +136,8 @@ impl Auth {
             .ok_or(Error::UserNotFound)
     }
 
-    /// The permissions of a role. Those of root are not stored, but reported only if the role was created, as in etcd.
+    /// Returns the permissions of a role. The root role's permissions are implicit, and are reported only if
+    /// the role was created, as in etcd.
     pub fn role(&self, name: &str) -> Result<Vec<Permission>, Error> {
         let everything = || Permission {
             perm_type: Type::Readwrite as i32,
@@ -178,7 +182,7 @@ impl Auth {
         self.merged.insert_mut(name.to_string(), merged);
     }
 
-    /// Changes users, roles, or whether access control is enabled. A rejected change has no effect.
+    /// Changes users or roles, or enables or disables authentication. A rejected change has no effect.
     pub(super) fn change(&mut self, write: &mut Write<'_>, change: &AuthChange) -> Result<(), ApplyError> {
         match change.change.as_ref() {
             Some(Change::Enable(_)) => self.enable(write)?,
@@ -194,7 +198,7 @@ impl Auth {
             Some(Change::RoleRevokePermission(request)) => self.revoke_permission(write, request)?,
             Some(Change::UserAddKey(request)) => self.add_key(write, request)?,
             Some(Change::UserRevokeKey(request)) => self.revoke_key(write, request)?,
-            // Of a newer version: apply has stopped the member before it gets here.
+            // A change from a newer version. Apply stops the member before reaching this point.
             None => {}
         }
         Ok(())
@@ -424,8 +428,8 @@ impl Auth {
     }
 }
 
-/// Stores a record, and returns a copy that shares the stored bytes. The original has slices of a log entry, and would
-/// keep that entry's whole buffer in memory.
+/// Stores a record, and returns a copy that shares the stored bytes. The original holds slices of a log
+/// entry, and would keep that entry's whole buffer in memory.
 fn store_record<T: Message + Default>(write: &mut Write<'_>, key: Bytes, record: &T) -> T {
     let encoded = Bytes::from(record.encode_to_vec());
     write.set_record(key, Some(encoded.clone()));
@@ -437,7 +441,7 @@ fn decode_all<T: Message + Default>(records: Vec<(Bytes, Bytes)>, name: impl Fn(
     messages.map(|record| (text(name(&record)), record)).collect()
 }
 
-/// Names are strings in requests, and bytes in records.
+/// Converts a name from bytes, as stored in records, to a string, as used in requests.
 fn text(name: &Bytes) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
@@ -446,7 +450,7 @@ fn has_no_password(user: &User) -> bool {
     user.options.as_ref().is_some_and(|options| options.no_password)
 }
 
-/// Requires a key, and an end that is not before it.
+/// A valid permission has a non-empty key, and its range end, if bounded, is greater than the key.
 fn is_valid(permission: &Permission) -> bool {
     let end = &permission.range_end[..];
     !permission.key.is_empty() && (end.is_empty() || end == [0] || end > &permission.key[..])

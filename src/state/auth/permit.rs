@@ -1,4 +1,4 @@
-//! What each request needs: keys to read and write, or the role root.
+//! Authorization: checks that a request's user has the required key permissions or the root role.
 
 use bytes::Bytes;
 
@@ -9,14 +9,15 @@ use crate::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, Requ
 use crate::pb::pontoon::command::command::Op;
 use crate::state::intervals::interval;
 
-/// Who sends a request.
+/// The identity that a request runs as.
 #[derive(Debug, Clone, Copy)]
 pub struct Principal<'a> {
-    /// The user's name; empty without authentication.
+    /// The user's name, or empty if the request is not authenticated.
     pub user: &'a str,
     /// The auth revision at which the user was authenticated.
     pub revision: u64,
-    /// Not a client but the cluster itself, for example when a lease expires.
+    /// Whether the request comes from the cluster itself rather than a client, for example when a lease
+    /// expires.
     pub system: bool,
 }
 
@@ -32,7 +33,7 @@ pub enum Access {
 pub type LeaseKeys<'a> = &'a dyn Fn(i64, &[u8]) -> Option<Bytes>;
 
 impl Auth {
-    /// Rejects a command that its user may not run.
+    /// Rejects a command that its user is not authorized to run.
     pub fn permit(
         &self,
         principal: &Principal<'_>,
@@ -46,11 +47,11 @@ impl Auth {
             Some(Op::Put(request)) => self.permit_put(principal, request, lease_keys),
             Some(Op::DeleteRange(request)) => self.permit_delete_range(principal, request),
             Some(Op::Txn(request)) => self.permit_txn(principal, request, lease_keys),
-            // It needs no permission: the user is about to authenticate.
+            // No permission is needed, because the user is not authenticated yet.
             Some(Op::Authenticate(_)) => Ok(()),
             Some(Op::LeaseGrant(_)) => self.permit_user(principal),
             Some(Op::LeaseRevoke(request)) => self.permit_lease_keys(principal, request.id, lease_keys),
-            // The lease clock's commands come from the system itself.
+            // The lessor's commands normally run as the system principal, which is allowed above.
             Some(
                 Op::Compact(_)
                 | Op::Alarm(_)
@@ -66,7 +67,7 @@ impl Auth {
         }
     }
 
-    /// Rejects unknown users, and those authenticated at an older auth revision.
+    /// Rejects unknown users, and users who were authenticated at an older auth revision.
     pub fn permit_user(&self, principal: &Principal<'_>) -> Result<(), Error> {
         if !self.enabled || principal.system {
             return Ok(());
@@ -83,7 +84,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Rejects users without the role root.
+    /// Rejects users without the root role.
     pub fn permit_root(&self, principal: &Principal<'_>) -> Result<(), Error> {
         self.permit_user(principal)?;
         match !self.enabled || principal.system || self.is_root(principal.user) {
@@ -92,7 +93,7 @@ impl Auth {
         }
     }
 
-    /// Rejects users without this access to all of the keys.
+    /// Rejects users who lack `access` to any key in the range.
     pub fn permit_keys(
         &self,
         principal: &Principal<'_>,
@@ -115,7 +116,7 @@ impl Auth {
         self.permit_keys(principal, Access::Read, &request.key, &request.range_end)
     }
 
-    /// Checks every compare, and the operations of both branches, whichever will run.
+    /// Checks every compare and the operations of both branches, regardless of which branch will run.
     pub fn permit_txn(
         &self,
         principal: &Principal<'_>,
@@ -145,7 +146,8 @@ impl Auth {
         }
     }
 
-    /// The end of a lease deletes its keys, so attaching a key requires write access to all keys of the lease.
+    /// Revoking a lease deletes its keys, so attaching a key to a lease requires write access to all keys of
+    /// that lease.
     fn permit_put(
         &self,
         principal: &Principal<'_>,
@@ -163,10 +165,10 @@ impl Auth {
         Ok(())
     }
 
-    /// Ending or renewing a lease requires write access to all its keys.
+    /// Revoking or renewing a lease requires write access to all of its keys.
     ///
-    /// One lookup skips all keys within a permitted interval. So the cost depends on the user's permissions, and not on
-    /// the number of keys.
+    /// A single lookup skips all keys within a permitted interval, so the cost depends on the user's
+    /// permissions and not on the number of keys.
     pub fn permit_lease_keys(
         &self,
         principal: &Principal<'_>,
@@ -187,7 +189,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Whether a caller may know that a lease is there: it may read or write each of its keys.
+    /// Whether a lease is visible to a caller, which requires read or write access to each of its keys.
     pub fn may_see_lease(&self, principal: &Principal<'_>, keys: &[Bytes]) -> bool {
         let may = |access, key| self.permit_keys(principal, access, key, &Bytes::new()).is_ok();
         keys.iter()

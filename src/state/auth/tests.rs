@@ -49,7 +49,7 @@ impl Script {
         }
     }
 
-    /// A change by root.
+    /// Applies an auth change as root.
     fn change(&mut self, change: Change) -> Result<(), Error> {
         let op = Op::Auth(AuthChange { change: Some(change) });
         self.apply(self.header("root"), op).map(drop)
@@ -110,7 +110,8 @@ fn put(key: &'static str) -> PutRequest {
     }
 }
 
-/// The user root, and alice, who may read and write [a, c) by one role, and read [c, e) by another.
+/// Creates the users root and alice. One role lets alice read and write [a, c), and another lets her read [c,
+/// e).
 fn script_with_users() -> Script {
     let mut script = Script::new();
     for name in ["root", "alice"] {
@@ -367,7 +368,7 @@ fn users_and_roles_are_restored_from_the_engine() {
 }
 
 #[test]
-fn a_login_by_key_counts_once_and_goes_with_the_key() {
+fn key_login_rejects_replay_and_is_revoked_with_the_key() {
     let mut script = script_with_users();
     let key = |blob: &'static str| PublicKey {
         blob: Bytes::from_static(blob.as_bytes()),
@@ -419,7 +420,7 @@ fn a_login_by_key_counts_once_and_goes_with_the_key() {
 }
 
 #[test]
-fn the_check_of_a_lease_looks_up_one_key_per_permitted_interval() {
+fn lease_check_looks_up_one_key_per_permitted_interval() {
     let mut script = script_with_users();
     script
         .grant_permission("writer", Type::Write, "x", "\0")

@@ -1,4 +1,5 @@
-//! Streams a range in chunks, all at one revision: memory is bounded by a chunk, not by the range.
+//! Streams a range in chunks, all at one revision, so that memory use is bounded by the chunk size rather
+//! than the range size.
 
 use std::collections::VecDeque;
 
@@ -13,14 +14,14 @@ use crate::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::state::Reader;
 use crate::state::outcome::header;
 
-/// Target size of a chunk in bytes; one more pair may exceed it.
+/// Target size of a chunk in bytes. The last key-value pair of a chunk may exceed it.
 const CHUNK_BYTES: usize = 512 << 10;
-/// Keys taken from the index at a time.
+/// Number of keys to fetch from the index at a time.
 const PAGE: usize = 1000;
 
-/// Whether a range can be streamed: it must be in key order, without filters.
+/// Whether a range can be streamed, which requires key order and no filters.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
-    // A target without an order means nothing.
+    // A sort target without a sort order is ignored here.
     let is_as_stored = match request.sort_order {
         order if order == SortOrder::None as i32 => true,
         order => order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32,
@@ -28,19 +29,19 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
     is_as_stored && !has_filter(request)
 }
 
-/// The chunks of one range. Between two of them nothing is retained: if the revision is compacted meanwhile, the next
-/// one is an error.
+/// The chunks of one range. No view is pinned between chunks, so if the revision is compacted in the
+/// meantime, the next chunk fails.
 pub struct RangeChunks {
     reader: Reader,
-    /// The store's revision at the start.
+    /// The store's revision when the stream started.
     revision: i64,
     request: RangeRequest,
     at: i64,
-    /// The part of the range that is not looked up yet.
+    /// The part of the range that has not been looked up yet.
     rest: Option<KeyRange>,
-    /// Keys looked up, but not loaded yet.
+    /// Keys that have been looked up but not loaded yet.
     page: VecDeque<(Bytes, VersionMeta)>,
-    /// Number of pairs returned so far.
+    /// Number of key-value pairs returned so far.
     returned: i64,
     is_finished: bool,
 }
@@ -60,7 +61,7 @@ impl RangeChunks {
         })
     }
 
-    /// The next chunk. The last one has the count, `more`, and a header with only the revision.
+    /// Returns the next chunk. The last chunk carries the count, `more`, and a header with only the revision.
     pub fn next_chunk(&mut self) -> Result<Option<RangeResponse>, ReadError> {
         if self.is_finished {
             return Ok(None);
@@ -94,7 +95,7 @@ impl RangeChunks {
         self.request.count_only || (limit > 0 && self.returned >= limit)
     }
 
-    /// Whether another pair follows; looks up the next page if needed.
+    /// Whether another key follows. Fetches the next page if necessary.
     fn has_more(&mut self, view: &View) -> bool {
         while self.page.is_empty()
             && let Some(range) = self.rest.take()

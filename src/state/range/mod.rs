@@ -1,4 +1,4 @@
-//! Range requests: selection, order and limit.
+//! Range requests: selection, sorting and limits.
 
 pub mod chunks;
 pub mod read_size;
@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 #[derive(Debug)]
 pub enum ReadError {
     Refused(Error),
-    /// This member can't read its state, and must stop.
+    /// This member cannot read its state and must stop.
     Local(storage::Error),
 }
 
@@ -51,8 +51,8 @@ pub fn revision_of(request: &RangeRequest, source: &impl Versions) -> Result<i64
     }
 }
 
-/// The same for a range in a transaction. Only there does etcd compare a negative revision with the compacted one
-/// instead of reading the latest.
+/// Like `revision_of`, for a range in a transaction. In transactions only, etcd compares a negative revision
+/// with the compacted revision instead of reading the latest.
 pub fn revision_in_txn(request: &RangeRequest, source: &impl Versions) -> Result<i64, Error> {
     if request.revision < 0 && request.revision < source.compacted() {
         return Err(Error::Compacted);
@@ -67,20 +67,20 @@ struct Found {
     meta: VersionMeta,
 }
 
-/// The selected keys, in order, cut to the limit.
+/// The selected keys, sorted and truncated to the limit.
 struct Selection<T = Found> {
     found: Vec<T>,
     more: bool,
     count: i64,
 }
 
-/// The response to a range with its pairs encoded, without a header.
+/// A range response whose key-value pairs are already encoded. It has no header.
 pub struct EncodedRange {
-    /// After the initial content, the repeated field `kvs` of a `RangeResponse`.
+    /// The buffer's initial contents, followed by the repeated field `kvs` of a `RangeResponse`.
     pub kvs: BytesMut,
-    /// Of a bulk read: the rest of that field.
+    /// For a bulk read, the rest of the `kvs` field.
     pub pieces: Vec<Bytes>,
-    /// Whether the limit cut anything off.
+    /// Whether the limit truncated the result.
     pub more: bool,
     /// Number of keys in the range.
     pub count: i64,
@@ -101,7 +101,7 @@ pub fn range(source: &impl Versions, request: &RangeRequest, at: i64) -> storage
     })
 }
 
-/// The same, encoded without an intermediate copy, and appended to `kvs`.
+/// Like `range`, but encodes the key-value pairs directly into `kvs`, without an intermediate copy.
 pub fn encode_range(
     view: &View,
     request: &RangeRequest,
@@ -135,7 +135,7 @@ fn is_by_value(request: &RangeRequest) -> bool {
     request.sort_target == SortTarget::Value as i32
 }
 
-/// Selects the keys. A range sorted by value is neither sorted nor cut here.
+/// Selects the keys. A range that is sorted by value is neither sorted nor truncated here.
 fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection> {
     let needs_key = request.keys_only && !is_by_value(request);
     let (mut found, count) = collect(source, request, at, |name, meta| Found {
@@ -155,7 +155,7 @@ fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::R
     Ok(Selection { found, more, count })
 }
 
-/// The same for those who need only the revisions: by key, that takes a quarter of the memory.
+/// Like `select`, but returns only the revisions. When sorting by key, this takes a quarter of the memory.
 fn select_revisions(view: &View, request: &RangeRequest, at: i64) -> storage::Result<Selection<Revision>> {
     if request.sort_target != SortTarget::Key as i32 {
         let Selection { found, more, count } = select(view, request, at)?;
@@ -170,7 +170,8 @@ fn select_revisions(view: &View, request: &RangeRequest, at: i64) -> storage::Re
     Ok(Selection { found, more, count })
 }
 
-/// What is kept of each key that may be returned, in key order, and the number of keys in the range.
+/// Applies `keep` to each key that may be returned, in key order. Returns the results and the number of keys
+/// in the range.
 fn collect<T>(
     source: &impl Versions,
     request: &RangeRequest,
@@ -199,7 +200,7 @@ fn collect<T>(
     Ok((found, count))
 }
 
-/// Sorting by value requires all pairs to be loaded.
+/// Sorts by value, which requires loading all key-value pairs.
 fn sorted_by_value(
     source: &impl Versions,
     request: &RangeRequest,
@@ -219,8 +220,9 @@ fn limit(request: &RangeRequest) -> usize {
     usize::try_from(request.limit).unwrap_or(0)
 }
 
-/// How many keys to collect before sorting. All versions of etcd do this, and clients can see it: with a limit but no
-/// explicit order or filter, the range is cut in key order first, one key after the limit, and then sorted.
+/// Returns how many keys to collect before sorting. With a limit but no explicit order or filter, the range
+/// is first truncated to `limit + 1` keys in key order, and then sorted. All versions of etcd do this, and
+/// clients can observe it.
 fn keys_to_collect(request: &RangeRequest, limit: usize) -> Option<usize> {
     let needs_all = request.sort_order != SortOrder::None as i32 || has_filter(request);
     (limit > 0 && !needs_all).then_some(limit.saturating_add(1))
@@ -238,7 +240,7 @@ pub fn has_filter(request: &RangeRequest) -> bool {
     .any(|bound| *bound != 0)
 }
 
-/// Bounds are inclusive, and 0 means none.
+/// Bounds are inclusive, and 0 means unbounded.
 fn matches_filter(request: &RangeRequest, meta: &VersionMeta) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(
@@ -261,7 +263,7 @@ fn sort_field(meta: &VersionMeta, target: SortTarget) -> i64 {
     }
 }
 
-/// Sorts items that are in key order. No order, with another target than the key, means ascending.
+/// Sorts items that are initially in key order. If the target is not the key, the default order is ascending.
 fn sort<T>(items: &mut [T], request: &RangeRequest, compare: impl Fn(&T, &T, SortTarget) -> Ordering) {
     let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
     let order = SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None);
@@ -273,7 +275,7 @@ fn sort<T>(items: &mut [T], request: &RangeRequest, compare: impl Fn(&T, &T, Sor
     }
 }
 
-/// Cuts to the limit; true if anything was cut off.
+/// Truncates to the limit. Returns `true` if any items were removed.
 fn apply_limit<T>(items: &mut Vec<T>, limit: usize) -> bool {
     let more = limit > 0 && items.len() > limit;
     if more {
@@ -298,7 +300,7 @@ fn revisions(found: &[Found]) -> Vec<Revision> {
     found.iter().map(|found| found.meta.revision).collect()
 }
 
-/// The pair of a selected key, without its value if only keys are requested.
+/// Loads the key-value pair of a selected key, omitting the value if `keys_only` is set.
 pub fn load_pair(
     source: &impl Versions,
     key: &Bytes,

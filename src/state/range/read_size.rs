@@ -1,18 +1,19 @@
-//! The sizes of reads. The server runs reads of each size separately, so that none waits for a larger one.
+//! Size classes for reads. The server runs each class separately, so that small reads never wait for larger
+//! ones.
 //!
-//! Before a read begins, the index shows whether it visits only a few entries. It does not show how many of them are
-//! deleted or filtered out, nor how large the values are. So no read begins as a bulk read. A read that finds more keys or
-//! bytes than its size allows gives up, and is repeated at the next size.
+//! Before a read starts, the index shows whether it visits only a few entries. The index does not show how
+//! many of them are deleted or filtered out, or how large the values are, so no read starts as a bulk read. A
+//! read that finds more keys or bytes than its class allows aborts, and is retried in the next class.
 
 use crate::mvcc::{KeyRange, Store};
 use crate::pb::etcdserverpb::request_op::Request;
 use crate::pb::etcdserverpb::{RangeRequest, TxnRequest};
 
-/// Visiting more index entries than this takes longer than some tens of microseconds.
+/// Visiting more index entries than this takes longer than a few tens of microseconds.
 const MAX_SHORT_KEYS: usize = 64;
-/// Loading or sorting more keys than this takes longer than some milliseconds.
+/// Loading or sorting more keys than this takes longer than a few milliseconds.
 const MAX_LONG_KEYS: usize = 10_000;
-/// The length of a gRPC message has four bytes.
+/// The length prefix of a gRPC message is four bytes, which limits a response to 4 GiB.
 const MAX_RESPONSE_GIB: u64 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub enum ReadSize {
 }
 
 impl ReadSize {
-    /// The bytes that a read of this size may load.
+    /// The maximum number of bytes that a read of this class may load.
     pub const fn max_bytes(self) -> u64 {
         match self {
             ReadSize::Short => 512 << 10,
@@ -35,7 +36,7 @@ impl ReadSize {
         }
     }
 
-    /// The keys that a read of this size may load, sort or compare.
+    /// The maximum number of keys that a read of this class may load, sort or compare.
     pub fn max_keys(self) -> Option<usize> {
         (self != ReadSize::Bulk).then_some(MAX_LONG_KEYS)
     }
@@ -49,7 +50,8 @@ impl ReadSize {
     }
 }
 
-/// The size at which a read of these ranges begins. A scan visits every index entry of its range, whatever the limit.
+/// Returns the initial size class for a read of these ranges. A scan visits every index entry in its range,
+/// regardless of the limit.
 fn initial_size(store: &Store, ranges: impl IntoIterator<Item = KeyRange>) -> ReadSize {
     let mut entries = 0;
     for range in ranges {
@@ -68,7 +70,7 @@ pub fn of_range(store: &Store, request: &RangeRequest) -> ReadSize {
     initial_size(store, [KeyRange::new(&request.key, &request.range_end)])
 }
 
-/// Of a read-only transaction. Both branches count, as it is not known yet which one runs.
+/// Returns the initial size class of a read-only transaction. Both branches count, because either may run.
 pub fn of_txn(store: &Store, request: &TxnRequest) -> ReadSize {
     let compares = request.compare.iter();
     let compares = compares.map(|compare| KeyRange::new(&compare.key, &compare.range_end));

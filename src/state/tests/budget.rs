@@ -1,4 +1,4 @@
-//! What a command costs: its work under a budget, and the memory that it retains.
+//! Tests of the cost of a command: its work under a budget, and the memory that it retains.
 
 use super::*;
 use crate::pb::etcdserverpb::Compare;
@@ -48,7 +48,7 @@ fn delete_until(range_end: &'static str) -> DeleteRangeRequest {
 }
 
 #[test]
-fn the_same_command_fits_the_budget_or_not_by_what_it_finds() {
+fn command_cost_depends_on_the_stored_data() {
     let compare = Compare {
         key: "k".into(),
         range_end: "l".into(),
@@ -79,7 +79,7 @@ fn the_same_command_fits_the_budget_or_not_by_what_it_finds() {
 }
 
 #[test]
-fn a_read_from_the_engine_exceeds_any_budget() {
+fn engine_read_exhausts_a_limited_budget() {
     let mut member = filled();
     let replace = |key: &'static str| {
         Op::Put(PutRequest {
@@ -94,7 +94,7 @@ fn a_read_from_the_engine_exceeds_any_budget() {
 }
 
 #[test]
-fn apply_reads_the_previous_pair_of_one_key_but_not_of_a_range() {
+fn prev_kvs_are_deferred_only_for_range_deletes() {
     let one = DeleteRangeRequest {
         key: "k00000".into(),
         ..delete_until("")
@@ -106,7 +106,7 @@ fn apply_reads_the_previous_pair_of_one_key_but_not_of_a_range() {
 }
 
 #[test]
-fn the_state_retains_no_part_of_a_log_entry() {
+fn state_does_not_retain_log_entry_buffers() {
     use crate::pb::authpb::Permission;
     use crate::pb::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
     use crate::pb::pontoon::command::AuthChange;

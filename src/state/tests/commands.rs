@@ -1,4 +1,4 @@
-//! What single commands do: compaction, leases, alarms and feature levels.
+//! Tests of individual commands: compaction, leases, alarms and feature levels.
 
 use super::*;
 
@@ -28,7 +28,7 @@ fn garbage_collection_frees_compacted_versions() {
         revision: 1000,
         physical: true,
     };
-    // An older view retains what it may read.
+    // An older view pins the versions that it may read.
     let view = member.state.reader().view();
     member.apply(
         1001,
@@ -53,7 +53,7 @@ fn garbage_collection_frees_compacted_versions() {
 }
 
 #[test]
-fn lease_end_deletes_its_keys_in_one_revision() {
+fn lease_revoke_deletes_its_keys_in_one_revision() {
     let mut member = Member::blank();
     let responses = applied(
         &mut member,
@@ -85,7 +85,7 @@ fn lease_end_deletes_its_keys_in_one_revision() {
 }
 
 #[test]
-fn lease_ids_are_unique_and_must_exist() {
+fn duplicate_and_unknown_lease_ids_are_rejected() {
     use crate::error::Error;
     let mut member = Member::blank();
     let responses = applied(
@@ -134,7 +134,7 @@ fn set_alarm(action: AlarmAction, member_id: u64, alarm: AlarmType) -> Op {
     })
 }
 
-/// The alarms of a response, as (member, kind).
+/// The alarms of a response, as (member, type).
 fn response_alarms(response: &Result<Response, Error>) -> Vec<(u64, AlarmType)> {
     match response {
         Ok(Response::Alarm(response)) => response
@@ -200,7 +200,7 @@ fn alarms_reject_the_documented_commands() {
         revision: 2,
         physical: false,
     });
-    // The put is in the branch that does not run: the transaction is rejected nevertheless, as in etcd.
+    // The put is in the branch that does not run, but the transaction is still rejected, as in etcd.
     let ops = || {
         vec![
             Op::Put(put.clone()),
@@ -228,7 +228,7 @@ fn alarms_reject_the_documented_commands() {
 }
 
 #[test]
-fn a_command_that_nobody_waits_for_has_the_same_effect() {
+fn skipping_the_response_does_not_change_the_effect() {
     let (mut answered, mut other) = (Member::blank(), Member::blank());
     let put = PutRequest {
         key: Bytes::from_static(b"a"),
@@ -287,13 +287,13 @@ fn a_command_that_nobody_waits_for_has_the_same_effect() {
 }
 
 #[test]
-fn an_unknown_command_stops_the_member_and_the_feature_level_never_falls() {
+fn feature_level_never_decreases_and_unknown_command_is_fatal() {
     let mut member = Member::blank();
     let level = |level| Op::SetFeatureLevel(SetFeatureLevel { level });
     assert_eq!(member.state.reader().feature_level(), FIRST_LEVEL);
     applied(&mut member, vec![level(3), level(2)]);
     assert_eq!(member.state.reader().feature_level(), 3);
-    // Field 999 is a kind of command that this version doesn't know.
+    // Field 999 is a command type that this version does not support.
     let unknown = Command::decode(&[0xba, 0x3e, 0x00][..]).expect("well formed");
     let position = EntryPosition { term: 1, index: 9 };
     let error = member

@@ -1,4 +1,5 @@
-//! Members that persist, collect garbage, restart and install snapshots at different times must always respond alike.
+//! Members must return identical responses even if they persist, collect garbage, restart and install
+//! snapshots at different times.
 
 use super::*;
 use crate::mvcc::unversioned_record;
@@ -17,7 +18,7 @@ fn put(rng: &mut StdRng) -> PutRequest {
     }
 }
 
-/// Mostly none: few of the leases exist at a given time, and a lease that does not exist rejects the put.
+/// Usually chooses no lease, because few leases exist at any time and a put with a missing lease is rejected.
 fn lease_of_put(rng: &mut StdRng) -> PutRequest {
     let (lease, ignore_lease) = match rng.random_range(0..10) {
         0..5 => (0, false),
@@ -35,7 +36,8 @@ fn lease_id(rng: &mut StdRng) -> i64 {
     [-5, 1, 2, i64::MAX][rng.random_range(0..4)]
 }
 
-/// A lease with its grant, mostly an existing one, and a term, mostly the present one.
+/// Returns a term, a lease id and a grant index. The term is usually the current one, and the lease usually
+/// exists.
 fn lease_decision(rng: &mut StdRng, state: &State, index: u64) -> (u64, i64, u64) {
     let leases = state.reader().leases().expect("readable");
     let (id, granted_at) = match leases.get(rng.random_range(0..4)) {
@@ -99,7 +101,8 @@ fn range(rng: &mut StdRng, revision: i64) -> RangeRequest {
     }
 }
 
-/// Any action on any kind, unknown ones included; but not CORRUPT, after which nothing can be read.
+/// A random action on a random alarm type, including unknown ones. CORRUPT is excluded because it blocks all
+/// reads.
 fn alarm(rng: &mut StdRng) -> AlarmRequest {
     AlarmRequest {
         action: rng.random_range(0..4),
@@ -138,7 +141,7 @@ fn op(rng: &mut StdRng, state: &State, index: u64) -> Op {
     }
 }
 
-/// Each lease with its keys, from the lease index and from the pairs.
+/// Returns each lease with its keys, and checks the lease index against the stored key-value pairs.
 fn leases_with_keys(reader: &Reader) -> Vec<(Lease, Vec<Bytes>)> {
     let everything = RangeRequest {
         key: Bytes::from_static(b"\0"),
@@ -163,7 +166,8 @@ fn leases_with_keys(reader: &Reader) -> Vec<(Lease, Vec<Bytes>)> {
     with_keys.collect()
 }
 
-/// A range in every order, whole or limited, is the same decoded and encoded, wherever its pairs are.
+/// Checks that decoded and encoded range results match for every sort order, with and without a limit,
+/// wherever the data is stored.
 fn check_ranges(one: &Reader, other: &Reader, rng: &mut StdRng) {
     for (target, order) in (0..5).flat_map(|target| (0..3).map(move |order| (target, order))) {
         let request = RangeRequest {
@@ -192,7 +196,7 @@ fn check_ranges(one: &Reader, other: &Reader, rng: &mut StdRng) {
 }
 
 #[test]
-fn members_respond_alike_whatever_they_persist() {
+fn responses_do_not_depend_on_persistence_timing() {
     for seed in 0..30 {
         let mut rng = StdRng::seed_from_u64(seed);
         let (mut steady, mut restarting) = (Member::blank(), Member::blank());
@@ -241,7 +245,7 @@ fn members_respond_alike_whatever_they_persist() {
 }
 
 #[test]
-fn rolled_back_commands_leave_no_trace() {
+fn rolled_back_commands_have_no_effect() {
     let mut rollbacks = 0;
     for seed in 0..20 {
         println!("seed {seed}");
@@ -290,9 +294,9 @@ fn rolled_back_commands_leave_no_trace() {
     assert!(rollbacks > 500, "only {rollbacks} rollbacks");
 }
 
-/// As if the checksums of the snapshot's file were right.
+/// Restores corrupt records directly, bypassing the checksums of the snapshot file.
 #[test]
-fn damaged_records_of_a_snapshot_are_refused_or_read() {
+fn damaged_snapshot_records_do_not_panic() {
     let (mut rng, mut member) = (StdRng::seed_from_u64(1), Member::blank());
     for index in 1..=40 {
         let op = Some(op(&mut rng, &member.state, index));
@@ -317,7 +321,7 @@ fn damaged_records_of_a_snapshot_are_refused_or_read() {
 }
 
 #[test]
-fn a_state_whose_members_or_access_control_cannot_be_decoded_is_corrupt() {
+fn undecodable_member_or_auth_record_fails_restore() {
     let blank = Member::blank().state.snapshot();
     for key in [keys::member(1), keys::auth_status()] {
         let records = blank.records().map(|record| record.expect("readable"));

@@ -1,4 +1,5 @@
-//! The state as a whole, on an engine in memory: a member, and commands that the tests share.
+//! Tests of the whole state machine on an in-memory engine. This file has the shared test member and command
+//! helpers.
 
 mod budget;
 mod commands;
@@ -32,7 +33,7 @@ use crate::pb::pontoon::command::{
 };
 use crate::storage::{Engine, MemoryEngine};
 
-/// The term of an index: leaders change sometimes.
+/// The term for a log index. The leader changes every 100 entries.
 fn term(index: u64) -> u64 {
     1 + index / 100
 }
@@ -86,7 +87,7 @@ impl Member {
         response
     }
 
-    /// The events of a published revision, which has so many changes.
+    /// Returns the events of a published revision, and checks that there are `change_count` of them.
     fn events(&self, revision: i64, change_count: usize) -> Vec<Event> {
         if change_count == 0 {
             return Vec::new();
@@ -97,7 +98,7 @@ impl Member {
         events
     }
 
-    /// Kills and restarts the member: the log replays what the engine lacks.
+    /// Kills and restarts the member, and replays the log entries that the engine lacks.
     fn restart(self, log: &[Command]) -> Member {
         let engine = self.engine;
         let (state, raft_meta) = State::open(engine.clone(), options()).expect("opened");
@@ -114,7 +115,7 @@ impl Member {
         member
     }
 
-    /// One step of a defragmentation, which is started if none is in progress.
+    /// Runs one step of a defragmentation, or starts one if none is in progress.
     fn defragment(&mut self) {
         if !self.persister.is_defragmenting() {
             self.copy = Arc::new(MemoryEngine::default());
@@ -124,7 +125,7 @@ impl Member {
         }
     }
 
-    /// Loses the disk, and installs a snapshot of the same state.
+    /// Simulates losing the disk and installing a snapshot of the same state.
     fn reinstall(mut self) -> Member {
         let records: Vec<_> = self
             .state
@@ -145,7 +146,7 @@ impl Member {
     }
 }
 
-/// So little memory that most reads go to the engine.
+/// Small caches, so that most reads go to the engine.
 fn options() -> Options {
     Options {
         recent_bytes: 1000,
@@ -154,7 +155,7 @@ fn options() -> Options {
     }
 }
 
-/// Applies commands one by one, each in an entry of its own, all in the first term.
+/// Applies commands one by one, each in its own entry, all in term 1.
 fn applied(member: &mut Member, ops: Vec<Op>) -> Vec<Result<Response, crate::error::Error>> {
     let apply = |(at, op): (usize, Op)| {
         let position = EntryPosition {

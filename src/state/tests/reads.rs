@@ -1,4 +1,4 @@
-//! Reads: their sizes, and what they retain.
+//! Tests of read size classes, and of the data that reads pin.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::state::{ReadBudget, SLICE_BYTES};
 
 #[test]
-fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
+fn pinned_view_keeps_later_revisions_readable_after_compaction() {
     let mut member = Member::blank();
     let reader = member.state.reader();
     let pinned = reader.view();
@@ -41,7 +41,8 @@ fn a_pin_keeps_later_revisions_readable_through_a_compaction() {
     assert!(read(&too_late, Revision { main: 4, sub: 0 }).is_err());
 }
 
-/// Whether a read is served below the bulk size: it does not begin there, and stays within the budget of a long read.
+/// Whether a read avoids the bulk class: it starts in a smaller class and stays within the budget of a long
+/// read.
 fn is_served_as_long(reader: &Reader, ranges: &[RangeRequest]) -> bool {
     let op = |range: &RangeRequest| RequestOp {
         request: Some(Request::RequestRange(range.clone())),
@@ -62,7 +63,7 @@ fn is_served_as_long(reader: &Reader, ranges: &[RangeRequest]) -> bool {
 }
 
 #[test]
-fn bulk_reads_are_those_that_find_very_many_live_keys() {
+fn read_of_very_many_live_keys_is_bulk() {
     let mut member = Member::blank();
     let put = |at: usize| {
         Op::Put(PutRequest {
@@ -119,7 +120,7 @@ fn bulk_reads_are_those_that_find_very_many_live_keys() {
 }
 
 #[test]
-fn long_ranges_are_those_with_many_keys() {
+fn range_with_many_keys_starts_as_long() {
     let mut member = Member::blank();
     let put = |at: usize| {
         Op::Put(PutRequest {
@@ -145,7 +146,7 @@ fn long_ranges_are_those_with_many_keys() {
 }
 
 #[test]
-fn chunks_of_a_range_retain_nothing_between_them() {
+fn streamed_range_pins_no_view_between_chunks() {
     let mut member = Member::blank();
     let put = |at: usize| {
         Op::Put(PutRequest {
@@ -186,7 +187,7 @@ fn chunks_of_a_range_retain_nothing_between_them() {
     ));
 }
 
-/// A member with so many values of this size, and the range of them.
+/// Returns a member with `count` values of `size` bytes, and a range request for all of them.
 fn with_values(count: usize, size: usize) -> (Member, RangeRequest) {
     let put = |at: usize| {
         Op::Put(PutRequest {
@@ -207,7 +208,7 @@ fn with_values(count: usize, size: usize) -> (Member, RangeRequest) {
 }
 
 #[test]
-fn a_read_gives_up_when_its_budget_is_spent() {
+fn read_fails_when_its_budget_is_exhausted() {
     let (member, all) = with_values(10, SLICE_BYTES);
     let reader = member.state.reader().with_budget(ReadBudget {
         max_bytes: Some(4 * SLICE_BYTES as u64),
@@ -231,7 +232,7 @@ fn a_read_gives_up_when_its_budget_is_spent() {
 }
 
 #[test]
-fn a_bulk_read_comes_in_pieces_and_writes_go_on_in_its_pauses() {
+fn bulk_read_returns_pieces_and_allows_writes_between_them() {
     let (member, all) = with_values(3000, 500);
     let expected = member.state.reader().range(&all).expect("readable").kvs;
     let (store, pauses) = (member.state.store.clone(), Arc::new(AtomicUsize::new(0)));
