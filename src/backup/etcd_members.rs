@@ -1,8 +1,8 @@
-//! Reconstructs the members of an etcd cluster from one member's files, as etcd does when it starts: it loads the newest
-//! `.snap` file, and applies the configuration changes that follow in the WAL.
+//! Reconstructs the membership of an etcd cluster from one member's files, as etcd does at startup: by
+//! loading the newest `.snap` file and applying the configuration changes that follow it in the WAL.
 //!
-//! The `members` bucket of the database is not used. Before etcd 3.5.20 it misses promotions and replacements, and in 3.4
-//! it keeps the old members after a restore.
+//! The `members` bucket of the database is not used. Before etcd 3.5.20 it misses promotions and
+//! replacements, and in 3.4 it keeps the old members after a restore.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,7 +24,7 @@ pub struct EtcdMember {
     pub is_learner: bool,
 }
 
-/// A log entry that concerns a member.
+/// A log entry that affects a member.
 #[derive(Debug, Clone)]
 pub(super) struct Change {
     id: u64,
@@ -44,7 +44,7 @@ enum Action {
     Publish(String),
 }
 
-/// The JSON of a member, or of a part of it.
+/// The JSON representation of a member, or of some of its attributes.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct MemberJson {
@@ -65,7 +65,7 @@ struct ConfChange {
     context: Bytes,
 }
 
-/// The two forms of a publish request: a v2 `PUT` up to etcd 3.5, and a v3 request since.
+/// The two forms of a publish request: a v2 `PUT` up to etcd 3.5, and a v3 request in later versions.
 #[derive(Clone, PartialEq, Message)]
 struct Request {
     #[prost(bytes = "bytes", tag = "2")]
@@ -127,7 +127,7 @@ struct ConfState {
 
 /// Returns the members by id, as of the end of the WAL.
 pub fn read(snap_dir: &Path, wal: &EtcdWal) -> io::Result<BTreeMap<u64, EtcdMember>> {
-    // Like etcd, fall back to an older snapshot, and at last to the whole log.
+    // Like etcd, fall back to older snapshots, and finally to replaying the whole log.
     let mut problem = "no .snap file matches the WAL".to_string();
     let newest_first = wal.snapshots.iter().rev().copied().chain([Position::default()]);
     for Position { term, index } in newest_first.filter(|at| at.index >= wal.complete_after) {
@@ -176,13 +176,14 @@ fn parse_snapshot(bytes: Bytes) -> io::Result<BTreeMap<u64, EtcdMember>> {
     Ok(members)
 }
 
-/// Applies the changes that etcd accepted. It validates a change only after logging it, so the WAL has rejected ones too.
+/// Applies the changes that etcd accepted. etcd validates a change only after logging it, so the WAL also
+/// contains rejected changes.
 fn replay<'a>(
     mut members: BTreeMap<u64, EtcdMember>,
     changes: impl Iterator<Item = &'a Change>,
 ) -> BTreeMap<u64, EtcdMember> {
-    // Whether etcd accepted a second learner depends on its `--max-learners` at that time. Such a learner counts only
-    // once a later entry shows that it was a member.
+    // Whether etcd accepted a second learner depends on its `--max-learners` setting at the time. Include
+    // such a learner only once a later entry shows that it was a member.
     let mut unconfirmed: BTreeMap<u64, EtcdMember> = BTreeMap::new();
     for Change { id, action } in changes {
         if matches!(action, Action::Promote | Action::Publish(_)) {
@@ -247,7 +248,7 @@ impl Change {
         Ok(Change { id, action })
     }
 
-    /// None unless the request publishes a member's name.
+    /// Parses a request that publishes a member's name. Returns `None` for any other request.
     pub(super) fn from_request(data: Bytes) -> Option<Change> {
         let request = Request::decode(data).ok()?;
         let (id, name) = match request.set_attributes {
@@ -277,7 +278,7 @@ mod tests {
         }
     }
 
-    /// The members as `id=url`, learners with a `+`.
+    /// Replays `actions` and formats the members as `id=url`, prefixing learners with `+`.
     fn replayed(actions: &[(u64, Action)]) -> String {
         let changes = actions.iter().cloned().map(|(id, action)| Change { id, action });
         let members = replay(BTreeMap::new(), changes.collect::<Vec<_>>().iter());
@@ -303,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn second_learner_counts_once_it_has_run() {
+    fn second_learner_is_included_once_it_has_started() {
         let actions = [
             (1, add("a", false)),
             (2, add("b", true)),

@@ -1,15 +1,18 @@
-//! Reads etcd's WAL: which member wrote it, where it ends, its membership changes, and the writes that the database lacks.
+//! Reads etcd's WAL to find the member that wrote it, its last entry, its membership changes, and any writes
+//! that are missing from the database.
 //!
-//! etcd writes to its WAL first, and to the database in batches. After a graceful shutdown the database has everything.
-//! After a crash the WAL ends with writes that the database lacks, and a restore must not drop them.
+//! etcd writes to its WAL first, and to the database in batches. After a graceful shutdown the database is
+//! complete. After a crash the WAL ends with writes that are missing from the database, and a restore must
+//! not drop them.
 //!
-//! etcd 3.4 stores the applied index in its database only when keys, users or roles change. So even after a graceful
-//! shutdown a final lease grant, or a delete that matched nothing, looks like such a write. A later put removes the doubt.
+//! etcd 3.4 stores the applied index in its database only when keys, users or roles change. So even after a
+//! graceful shutdown, a final lease grant or a delete that matched nothing looks like a missing write. A
+//! later put resolves the ambiguity.
 //!
 //! ```text
-//! file   = record …, then zeros           named SEQUENCE-INDEX.wal, hexadecimal; INDEX: that of its first entry
+//! file   = record …, then zeros           named SEQUENCE-INDEX.wal in hexadecimal; INDEX is its first entry
 //! record = length i64 | protobuf | padding to 8 bytes
-//! length = 56 bits, little-endian; the topmost byte is 0x80 + the length of the padding, if there is any
+//! length = 56 bits, little-endian; if there is padding, the top byte is 0x80 + the padding length
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +31,7 @@ const ENTRY: i64 = 2;
 const CRC: i64 = 4;
 const SNAPSHOT: i64 = 5;
 
-/// Fields of requests that log in, or read users and roles. They go through the log too.
+/// Field numbers of the requests that authenticate, or read users and roles. etcd logs these requests too.
 const AUTH_READS: [u32; 6] = [1012, 1013, 1102, 1106, 1107, 1202];
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -52,7 +55,7 @@ struct Metadata {
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Entry {
-    /// 0 for a request; others change the membership.
+    /// 0 for a request. Other kinds are membership changes.
     #[prost(int32, tag = "1")]
     kind: i32,
     #[prost(uint64, tag = "2")]
@@ -71,14 +74,15 @@ struct SnapshotRecord {
     term: u64,
 }
 
-/// A position in etcd's log. The greater one is more up to date, as in a Raft election.
+/// A position in etcd's log. A greater position is more up to date, as in a Raft election.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     pub term: u64,
     pub index: u64,
 }
 
-/// A summary of etcd's WAL. Committed and uncommitted entries count alike, as etcd does not always store the commit index.
+/// A summary of etcd's WAL. Committed and uncommitted entries are treated alike, because etcd does not always
+/// store the commit index.
 #[derive(Default)]
 pub struct EtcdWal {
     pub member_id: u64,
@@ -89,7 +93,7 @@ pub struct EtcdWal {
     pub(super) complete_after: u64,
     /// The snapshots that the WAL refers to. etcd ignores other `.snap` files.
     pub(super) snapshots: BTreeSet<Position>,
-    /// By index.
+    /// The membership changes, by log index.
     pub(super) changes: BTreeMap<u64, Change>,
     /// The last index that the database has applied.
     applied: u64,
@@ -115,7 +119,7 @@ impl EtcdWal {
         Ok(wal)
     }
 
-    /// Fails unless the database has every write in the WAL.
+    /// Fails unless the database contains every write in the WAL.
     pub fn check_applied(&self) -> io::Result<()> {
         let problem = if self.applied > self.last.index {
             "etcd's WAL ends before the last entry that its database applied".to_string()
@@ -175,7 +179,7 @@ impl EtcdWal {
         if index.saturating_sub(1) > self.last.index {
             self.complete_after = index - 1;
         }
-        // A new leader may overwrite the end.
+        // A new leader may overwrite the tail of the log.
         self.truncate(index);
         self.last = Position { term, index };
         let change = if entry.kind == 0 {
@@ -200,14 +204,14 @@ impl EtcdWal {
         }
     }
 
-    /// Drops the entries from `index` on.
+    /// Drops the entries at and after `index`.
     fn truncate(&mut self, index: u64) {
         self.changes.split_off(&index);
         self.unapplied.split_off(&index);
     }
 }
 
-/// The WAL directory, if this is the database file in an etcd data directory.
+/// Returns the WAL directory, if `database` is the database file of an etcd data directory.
 pub fn directory_for(database: &Path) -> Option<PathBuf> {
     let directory = database.parent()?;
     let is_etcds = directory.ends_with("member/snap") && database.file_name()? == "db";
@@ -216,7 +220,7 @@ pub fn directory_for(database: &Path) -> Option<PathBuf> {
         .filter(|log| log.is_dir())
 }
 
-/// Whether a directory contains a WAL of etcd.
+/// Whether a directory contains an etcd WAL.
 pub fn exists(dir: &Path) -> bool {
     segments(dir).is_ok_and(|files| !files.is_empty())
 }
@@ -242,7 +246,8 @@ fn is_zeroed(bytes: &[u8]) -> bool {
         .all(|chunk| *chunk == ZEROS[..chunk.len()])
 }
 
-/// Whether a request changes keys, leases, users or roles. Which field it has says what it does.
+/// Whether a request changes keys, leases, users or roles. The request type is determined by which field is
+/// set.
 fn is_write(mut request: &[u8]) -> bool {
     let mut does = Vec::new();
     while request.has_remaining() {
@@ -252,13 +257,13 @@ fn is_write(mut request: &[u8]) -> bool {
         if skip_field(wire_type, tag, &mut request, DecodeContext::default()).is_err() {
             return true;
         }
-        // Its id and its header.
+        // Skip the request's id and header.
         if !matches!(tag, 1 | 100) {
             does.push(tag);
         }
     }
-    // 3 is a range, 10 an alarm, 11 a checkpoint of leases; from 1300 on it is about the members and their version. A
-    // request of API v2 has many fields.
+    // Field 3 is a range, 10 an alarm and 11 a lease checkpoint. Fields from 1300 up concern members and
+    // their versions. A v2 API request has several fields set.
     matches!(does[..], [tag @ (4..=9 | 1000..=1299)] if !AUTH_READS.contains(&tag))
 }
 
@@ -287,7 +292,7 @@ mod tests {
         file
     }
 
-    /// A request with one field of this number.
+    /// Builds a request entry that has only the field with this number.
     fn request(index: u64, field: u32) -> Entry {
         let mut data = Vec::new();
         prost::encoding::bytes::encode(field, &vec![1_u8; 3], &mut data);
@@ -324,13 +329,13 @@ mod tests {
             [0, 2, 3, 6, 7].map(|index| after(&segments, index)),
             [5, 3, 2, 1, 0]
         );
-        // A new leader had another entry for 6, and none for 7.
+        // A new leader overwrote entry 6 and has no entry 7.
         segments.push(segment(&[entry(6, RANGE)]));
         assert_eq!([2, 3].map(|index| after(&segments, index)), [1, 0]);
     }
 
     #[test]
-    fn database_must_lie_within_the_wal() {
+    fn applied_index_outside_the_wal_is_rejected() {
         let snapshot = SnapshotRecord { index: 9, term: 1 };
         let records = [
             entry(1, PUT),
@@ -357,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn logins_and_lists_of_users_are_no_writes() {
+    fn authenticate_and_user_list_are_not_writes() {
         let (login, list, add) = (1012, 1106, 1100);
         assert_eq!(
             [login, list, add].map(|field| is_write(&request(1, field).data)),
@@ -366,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_of_api_v2_are_none_of_ours() {
+    fn v2_requests_are_not_writes() {
         let mut fields = request(1, 4).data.to_vec();
         assert!(is_write(&fields));
         prost::encoding::bytes::encode(2, &vec![0_u8; 3], &mut fields);
@@ -374,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_data_directory_has_a_log_beside_the_database() {
+    fn wal_is_found_only_in_an_etcd_data_directory() {
         let dir = tempfile::TempDir::new().expect("a directory");
         std::fs::create_dir_all(dir.path().join("member/wal")).expect("made");
         let log = directory_for(&dir.path().join("member/snap/db"));

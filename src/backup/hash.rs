@@ -1,4 +1,4 @@
-//! Checksums by which members compare their keys and values, computed from a backup.
+//! Computes, from a backup, the checksums that members use to compare their keys and values.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -11,7 +11,7 @@ use super::Backup;
 use crate::error::Error;
 use crate::mvcc::index::key_versions::{VersionMeta, readable};
 
-/// What a member with the same keys answers to HashKV.
+/// The HashKV response of a member that has the same data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct KvHash {
     pub hash: u32,
@@ -28,8 +28,9 @@ struct Hashed {
 }
 
 impl Backup {
-    /// A digest of the current keys, which is equal on all etcd members at the same revision. It leaves out what differs
-    /// between healthy members: the progress of a compaction, lease checkpoints, and the password salts of etcd 3.4.
+    /// Computes a digest of the current keys, which is the same on all etcd members at the same revision. It
+    /// excludes data that differs between healthy members: compaction progress, lease checkpoints, and the
+    /// password salts of etcd 3.4.
     pub fn digest(&self) -> io::Result<u64> {
         let mut current: HashMap<[u8; 32], u32> = HashMap::new();
         for version in self.versions()? {
@@ -44,8 +45,8 @@ impl Backup {
         Ok(current.into_values().map(u64::from).fold(0, u64::wrapping_add))
     }
 
-    /// The checksum at a revision; 0 is the newest one. Members hash in the order of keys, a backup has that of revisions: so
-    /// each version is hashed alone, and the sums are combined.
+    /// Computes the HashKV checksum at a revision, where 0 means the newest. Members hash in key order, but a
+    /// backup is in revision order, so each version is hashed separately and the checksums are then combined.
     pub fn hash_kv(&self, revision: i64) -> io::Result<KvHash> {
         let compacted = self.compacted()?;
         let mut newest = compacted.max(1);
@@ -76,7 +77,7 @@ impl Backup {
         });
         let hash = sums.fold(0, |hash, (sum, len)| crc32c::crc32c_combine(hash, *sum, *len));
         Ok(KvHash {
-            // As members answer it: see `api::maintenance`.
+            // Members never report a hash of 0: see `api::maintenance`.
             hash: hash.max(1),
             revision,
             compacted,

@@ -1,4 +1,4 @@
-//! Reads backups: ours, etcd's, and the database file of an etcd data directory.
+//! Reads Pontoon backups, etcd snapshots, and the database file of an etcd data directory.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,23 +22,23 @@ use crate::storage::keys;
 
 type Pair = (Bytes, Bytes);
 
-/// Log index of a restored state: that of later grants is higher.
+/// The log index of a restored state. Leases that are granted later have a higher index.
 pub const RESTORED_LOG_INDEX: u64 = 1;
 /// Bytes read at a time to compute the checksum.
 const CHUNK: usize = 1 << 20;
 
-/// Why a backup can't be read.
+/// An error from opening a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Without a checksum: the file is not a snapshot.
+    /// The file has no checksum, so it is not a snapshot.
     #[error(
         "it carries no checksum: a file copied out of an etcd's data directory has none (--skip-hash-check takes it)"
     )]
     NoChecksum,
-    /// The contents are not what was written.
+    /// The contents do not match the checksum.
     #[error("its checksum is wrong: the file is damaged, or cut short")]
     Checksum,
-    /// It can't be read, or is not a valid database.
+    /// The file cannot be read, or is not a valid database.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
@@ -49,9 +49,9 @@ pub struct Status {
     /// CRC-32C of all names, keys and values, as etcd's tools compute it.
     pub hash: u32,
     pub revision: i64,
-    /// Number of pairs in all buckets.
+    /// Number of key-value pairs in all buckets.
     pub total_key: u64,
-    /// Bytes of the database.
+    /// Size of the database in bytes.
     pub total_size: u64,
 }
 
@@ -61,7 +61,7 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Opens a file. With `skip_hash_check` its checksum is not verified, and may be missing.
+    /// Opens a backup file. With `skip_hash_check`, the checksum is not verified and may be missing.
     pub fn open(path: &Path, skip_hash_check: bool) -> Result<Backup, OpenError> {
         let file = File::open(path)?;
         let size = file.metadata()?.len();
@@ -81,7 +81,7 @@ impl Backup {
         Ok(Backup { database, buckets })
     }
 
-    /// The entry of the log up to which the database has everything; 0 if it does not say.
+    /// Returns the index of the last log entry applied to the database, or 0 if none is recorded.
     pub fn consistent_index(&self) -> io::Result<u64> {
         for pair in self.pairs(META)? {
             let (key, value) = pair?;
@@ -114,8 +114,8 @@ impl Backup {
         })
     }
 
-    /// The newest revision, and the number of versions. Compaction may have removed all versions of the newest
-    /// revision.
+    /// Returns the newest revision and the number of versions. Compaction may have removed all versions of
+    /// the newest revision.
     pub fn revision(&self) -> io::Result<(i64, u64)> {
         let (mut newest, mut count) = (self.compacted()?.max(1), 0);
         for version in self.versions()? {
@@ -125,14 +125,14 @@ impl Backup {
         Ok((newest, count))
     }
 
-    /// Older revisions can't be read; −1 before any compaction. A compaction that was only scheduled counts as
-    /// finished.
+    /// Returns the compacted revision, or −1 before any compaction. Older revisions cannot be read. A
+    /// compaction that was only scheduled is treated as finished.
     pub fn compacted(&self) -> io::Result<i64> {
         let mut compacted = NEVER_COMPACTED;
         for pair in self.pairs(META)? {
             let (key, value) = pair?;
             if key == SCHEDULED || key == FINISHED {
-                // Unlike the revision of a version, it can be 0.
+                // Unlike the revision of a version, the compacted revision can be 0.
                 let main = value.first_chunk().map(|main| i64::from_be_bytes(*main));
                 let main = main.filter(|main| *main == 0 || parse_revision_key(&value).is_some());
                 compacted = compacted.max(main.ok_or_else(|| corrupt("the compacted revision is invalid"))?);
@@ -148,7 +148,7 @@ impl Backup {
                 "there is no bucket of keys: this is not a database of etcd",
             ));
         }
-        // `etcdutl snapshot restore --bump-revision` leaves a revision with an empty value, without even a key.
+        // `etcdutl snapshot restore --bump-revision` leaves a revision whose value is empty and has no key.
         let is_bump = |key: &Bytes| parse_revision_key(key).is_some_and(|(_, tombstone)| !tombstone);
         let pairs = self
             .pairs(KEY)?
@@ -181,7 +181,7 @@ impl Backup {
         Ok(records)
     }
 
-    /// None if no user was ever created.
+    /// Returns the auth status record, or nothing if no user was ever created.
     fn auth(&self) -> io::Result<Vec<Pair>> {
         let mut status = AuthStatus::default();
         for pair in self.pairs(AUTH)? {
@@ -198,7 +198,7 @@ impl Backup {
         Ok(is_known.then_some(record).into_iter().collect())
     }
 
-    /// A bucket's pairs; none if there is no such bucket.
+    /// Iterates over a bucket's key-value pairs. A missing bucket is treated as empty.
     fn pairs(&self, name: &str) -> io::Result<impl Iterator<Item = io::Result<(Bytes, Bytes)>> + '_> {
         let pairs = self
             .buckets
@@ -209,7 +209,7 @@ impl Backup {
     }
 }
 
-/// Verifies the checksum after the first `size` bytes.
+/// Verifies the checksum that follows the first `size` bytes.
 fn verify_checksum(file: &File, size: u64) -> Result<(), OpenError> {
     let mut hash = Sha256::new();
     let mut chunk = vec![0; CHUNK];

@@ -1,28 +1,11 @@
 //! Backups: the whole store in one file, in etcd's format.
 //!
-//! A backup is what etcd calls a snapshot: a bbolt database ([`bolt`]) with etcd's buckets ([`save`](mod@save) writes them,
-//! [`load`] reads them), followed by its SHA-256. So etcd's tools read our backups, and we read etcd's: data can be
-//! moved in both directions. (Raft snapshots are something else: `raft/snapshot/`.)
+//! A backup is what etcd calls a snapshot: a bbolt database ([`bolt`]) with etcd's buckets, followed by its
+//! SHA-256. [`save`](mod@save) writes the buckets and [`load`] reads them. etcd's tools can read Pontoon's
+//! backups and Pontoon can read etcd's, so data can be migrated in both directions. (Raft snapshots are
+//! unrelated: see `raft/snapshot/`.)
 //!
-//! ```text
-//! file = database, a multiple of 512 bytes | SHA-256 of it, 32 bytes
-//!
-//! bucket           key                                       value
-//! key              main u64, '_', sub u64 (, 't': deleted)   KeyValue; of a tombstone the key only
-//! lease            id u64                                    id, TTL, remaining TTL
-//! meta             scheduledCompactRev, finishedCompactRev   main u64, '_', sub u64
-//!                  consistent_index, term, confState         position in the Raft log, and the voters
-//! alarm            AlarmMember                               nothing
-//! members          id, hexadecimal                           name and URLs, as JSON
-//! cluster          clusterVersion                            3.5.0
-//! auth             authEnabled, authRevision                 a byte, u64
-//! authUsers        user name                                 authpb.User
-//! authRoles        role name                                 authpb.Role
-//! members_removed  id, hexadecimal                           "removed"
-//! ```
-//!
-//! Numbers are big-endian. A restore takes keys, revisions, leases, users, roles and the compacted revision. It ignores
-//! members, log position and alarms, as they belong to the old cluster.
+//! `docs/internals/formats.md` describes the file layout, the buckets, and which of them a restore uses.
 
 pub mod bolt;
 pub mod etcd_members;
@@ -58,7 +41,8 @@ const FINISHED: &str = "finishedCompactRev";
 const TOMBSTONE: u8 = b't';
 /// Length of the checksum after the database.
 pub const CHECKSUM: usize = 32;
-/// The database's length is a multiple of this: the remainder shows whether a checksum follows.
+/// The database's length is a multiple of this, so the remainder of the file size shows whether a checksum
+/// follows.
 pub const SECTOR: u64 = 512;
 
 /// A lease as etcd stores it.
@@ -66,10 +50,10 @@ pub const SECTOR: u64 = 512;
 pub struct Lease {
     #[prost(int64, tag = "1")]
     pub id: i64,
-    /// Seconds, as granted.
+    /// The granted TTL in seconds.
     #[prost(int64, tag = "2")]
     pub ttl: i64,
-    /// Seconds left at the last checkpoint; 0 if there was none.
+    /// The remaining seconds at the last checkpoint, or 0 if there was none.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
 }
@@ -82,7 +66,7 @@ fn revision_key(revision: Revision) -> BytesMut {
     key
 }
 
-/// The revision, and whether it is a tombstone.
+/// Parses a key of the `key` bucket. Returns the revision and whether the version is a tombstone.
 fn parse_revision_key(key: &[u8]) -> Option<(Revision, bool)> {
     let (main, rest) = key.split_at_checked(8)?;
     let (sub, rest) = rest.strip_prefix(b"_")?.split_at_checked(8)?;

@@ -20,7 +20,7 @@ use crate::storage::keys;
 /// The etcd version whose format is written.
 const CLUSTER_VERSION: &str = "3.5.0";
 
-/// The cluster that a backup comes from: for etcd's tools, ignored by a restore.
+/// The cluster that a backup was taken from. It is recorded for etcd's tools and ignored by a restore.
 #[derive(Debug, Clone, Default)]
 pub struct Origin {
     pub term: u64,
@@ -31,8 +31,8 @@ pub struct Origin {
 
 type Pair = (Bytes, Bytes);
 
-/// Writes the database of a backup, without its checksum, and returns its length in bytes. `out` should be buffered, as
-/// pages have 4 KiB. Only a few pages are in memory at a time.
+/// Writes the database of a backup, without its checksum, and returns its length in bytes. `out` should be
+/// buffered, because each page is only 4 KiB. Only a few pages are in memory at a time.
 pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) -> io::Result<u64> {
     let mut writer = Writer::new(out)?;
     let alarms = source
@@ -79,7 +79,7 @@ fn pair(version: Version) -> Pair {
     (key.freeze(), kv.encode_to_vec().into())
 }
 
-/// Records whose keys are a prefix and a name.
+/// Returns the records of a key space whose keys are a prefix and a name, with the prefix removed.
 fn named(source: &SnapshotSource, space: Range<Bytes>) -> impl Iterator<Item = io::Result<Pair>> + '_ {
     source
         .unversioned_records(space)
@@ -150,7 +150,7 @@ fn meta(source: &SnapshotSource, origin: &Origin) -> Vec<Pair> {
             sub: 0,
         };
         let compacted = revision_key(compacted).freeze();
-        // Compacted versions are left out, so the compaction is finished.
+        // Compacted versions are omitted, so mark the compaction as finished.
         pairs.extend([(text(SCHEDULED), compacted.clone()), (text(FINISHED), compacted)]);
     }
     pairs

@@ -1,4 +1,4 @@
-//! A restored backup equals the store it was taken from.
+//! Tests that a restored backup equals the store it was taken from.
 
 use std::io::BufWriter;
 use std::os::unix::fs::FileExt;
@@ -38,7 +38,7 @@ fn store() -> Arc<Store> {
         .0
 }
 
-/// Leases, a user and a role.
+/// Adds leases, a user and a role.
 fn add_records(store: &Store) {
     let mut write = store.write();
     for id in [-5, 7, i64::MAX] {
@@ -59,7 +59,7 @@ fn add_records(store: &Store) {
     write.finish();
 }
 
-/// Random changes; some persisted, some collected, some only in memory.
+/// Applies random changes. Some are persisted, some are garbage-collected, and some stay only in memory.
 fn fill(store: &Arc<Store>, rng: &mut StdRng) {
     let persister = store.persister();
     add_records(store);
@@ -142,8 +142,8 @@ fn restored_store_equals_the_original() {
             assert_eq!(store.records(space.clone()), again.records(space));
         }
         assert_eq!(backup.status().expect("read").revision, view.revision());
-        // A backup of the restored store is the same file: nothing is lost, and it depends on nothing local to the
-        // member.
+        // A backup of the restored store is byte-identical, so nothing is lost and nothing depends on
+        // member-local state.
         let twice = dir.path().join("twice");
         write(&again, &twice);
         assert!(std::fs::read(&path).expect("read") == std::fs::read(&twice).expect("read"));
@@ -151,7 +151,7 @@ fn restored_store_equals_the_original() {
 }
 
 #[test]
-fn backup_has_tombstones_at_the_compacted_revision() {
+fn backup_keeps_tombstones_at_the_compacted_revision() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("backup");
     let store = store();
@@ -174,7 +174,7 @@ fn backup_has_tombstones_at_the_compacted_revision() {
 }
 
 #[test]
-fn damage_and_missing_checksums_are_distinguished() {
+fn corruption_and_missing_checksum_give_different_errors() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("backup");
     let store = store();
@@ -240,14 +240,15 @@ fn inconsistent_versions_are_rejected() {
     assert!(read(at(5), kv(b"", 5, 5, 1)).is_err());
     assert!(read(at(0), kv(b"k", 0, 0, 1)).is_err());
     assert!(read(Bytes::from_static(b"strange"), kv(b"k", 5, 5, 1)).is_err());
-    // `etcdutl` leaves this where it raised the revision; but a tombstone without a key would bring the key back.
+    // `etcdutl` leaves an empty version when it bumps the revision. A tombstone without a key must be
+    // rejected, because skipping it would restore the deleted key.
     assert_eq!(read(at(5), Default::default()).expect("nothing"), []);
     assert!(read(Bytes::from([&at(5)[..], b"t"].concat()), Default::default()).is_err());
 }
 
-/// As with `--skip-hash-check`, and with the database of an etcd, which has no checksum.
+/// Skips the checksum, as happens with `--skip-hash-check` and with an etcd database file, which has none.
 #[test]
-fn damaged_backups_are_refused_or_can_be_read_once_restored() {
+fn damaged_backups_are_rejected_or_readable_after_restore() {
     let (store, file) = (store(), tempfile::NamedTempFile::new().expect("a file"));
     add_records(&store);
     for key in ["a", "b", "a", "c", "a"].map(Bytes::from) {

@@ -1,5 +1,5 @@
-//! Reads files that may be damaged or malicious: every number is checked before it is used, no traversal visits more
-//! pages than the file has, and no page larger than [`MAX_PAGE`] is read.
+//! Reads bbolt files that may be corrupt or malicious. Every number is checked before it is used, no
+//! traversal visits more pages than the file has, and no page larger than [`MAX_PAGE`] is read.
 
 use std::fs::File;
 use std::io;
@@ -9,9 +9,9 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use super::{BRANCH, ELEMENT, IS_BUCKET, LEAF, MAGIC, META, META_FLAG, PAGE_HEAD, VERSION, fnv1a};
 
-/// Largest page with its overflow pages: far above etcd's largest request.
+/// Maximum size of a page including its overflow pages. This is far above etcd's largest request.
 const MAX_PAGE: u64 = 512 << 20;
-/// Levels of a tree: nearly all pages have at least two children.
+/// Maximum depth of a tree. This is ample, because nearly all branch pages have at least two children.
 const MAX_DEPTH: usize = 40;
 /// Page sizes of the supported systems.
 const PAGE_SIZES: [u64; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 15, 1 << 16];
@@ -20,7 +20,7 @@ const PAGE_SIZES: [u64; 7] = [1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 << 14, 1 << 
 pub trait Source {
     fn size(&self) -> u64;
 
-    /// Reads exactly these bytes; the caller has checked the bounds.
+    /// Reads exactly `length` bytes at `offset`. The caller must have checked the bounds.
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes>;
 }
 
@@ -34,7 +34,7 @@ impl Source for Bytes {
     }
 }
 
-/// The first bytes of a file.
+/// A file, limited to a prefix of the given length.
 impl Source for (File, u64) {
     fn size(&self) -> u64 {
         self.1
@@ -75,10 +75,11 @@ pub struct Bucket {
 }
 
 impl<S: Source> Database<S> {
-    /// Opens a file by its newest valid meta page.
+    /// Opens a file using its newest valid meta page.
     pub fn open(source: S) -> io::Result<Self> {
         let mut newest: Option<Meta> = None;
-        // The first meta is at 0; the position of the second is the page size, which only the metas contain.
+        // The first meta page is at offset 0. The second is one page later, but the page size is stored only
+        // in the meta pages, so try every supported size.
         for offset in [0].into_iter().chain(PAGE_SIZES) {
             let meta = read_meta(&source, offset)?.filter(|meta| offset == 0 || offset == meta.page_size);
             if let Some(meta) = meta
@@ -159,7 +160,7 @@ impl<S: Source> Database<S> {
     }
 }
 
-/// The meta at an offset, if it is valid.
+/// Returns the meta record at an offset, if it is valid.
 fn read_meta(source: &impl Source, offset: u64) -> io::Result<Option<Meta>> {
     if offset + ((PAGE_HEAD + META) as u64) > source.size() {
         return Ok(None);
@@ -214,19 +215,19 @@ impl Page {
         }
     }
 
-    /// The child page of a branch's element.
+    /// Returns the child page of a branch element.
     fn child(&self, at: usize) -> io::Result<u64> {
         let mut element = self.element(at);
         element.advance(8);
         Ok(element.get_u64_le())
     }
 
-    /// Flags, key and value of a leaf's element.
+    /// Returns the flags, key and value of a leaf element.
     fn pair(&self, at: usize) -> io::Result<(u32, Bytes, Bytes)> {
         let mut element = self.element(at);
         let flags = element.get_u32_le();
         let [position, key, value] = [(); 3].map(|()| element.get_u32_le() as usize);
-        // These are 32-bit numbers: their sum does not overflow.
+        // These are 32-bit numbers, so their sum cannot overflow.
         let start = PAGE_HEAD + at * ELEMENT + position;
         if start + key + value > self.bytes.len() || key == 0 {
             return Err(corrupt("a pair lies outside its page"));
@@ -248,9 +249,10 @@ impl Page {
 /// Traversal of one tree.
 struct Elements<'a, S> {
     database: &'a Database<S>,
-    /// The pages from the root to the present leaf, each with its next element.
+    /// The pages from the root to the current leaf, each with the index of its next element.
     stack: Vec<(Page, usize)>,
-    /// No page is visited twice, which bounds the traversal of a file with a loop.
+    /// The number of pages that may still be visited. A valid traversal visits no page twice, so this bounds
+    /// the traversal of a file that has a cycle.
     pages_left: u64,
     last: Bytes,
     failed: bool,
@@ -293,7 +295,7 @@ impl<S: Source> Elements<'_, S> {
 impl<S: Source> Iterator for Elements<'_, S> {
     type Item = io::Result<(u32, Bytes, Bytes)>;
 
-    /// Ends after an error.
+    /// Stops after the first error.
     fn next(&mut self) -> Option<Self::Item> {
         if self.failed {
             return None;
@@ -304,7 +306,7 @@ impl<S: Source> Iterator for Elements<'_, S> {
     }
 }
 
-/// The pairs of a bucket, in key order.
+/// An iterator over the key-value pairs of a bucket, in key order.
 pub struct Pairs<'a, S>(Elements<'a, S>);
 
 impl<S: Source> Iterator for Pairs<'_, S> {

@@ -1,4 +1,4 @@
-//! Round trips, and files with every kind of damage.
+//! Tests of round trips and of corrupt files.
 
 use std::collections::BTreeMap;
 use std::io::{self, Cursor};
@@ -103,14 +103,14 @@ fn truncated_files_are_rejected() {
     }
 }
 
-/// A flipped bit in a value is not detected here (the checksum after the file does that), and leaves the rest
-/// unchanged. It never causes a panic or an endless traversal.
+/// A flipped bit in a value is not detected here (the backup's trailing checksum detects it), and does not
+/// affect the rest of the file. No flipped bit may cause a panic or an endless traversal.
 #[test]
 fn flipped_bits_never_panic() {
     let file = write(&example());
     let pairs = |contents: &Contents| contents.values().map(BTreeMap::len).sum::<usize>();
     let whole = pairs(&example());
-    // Every byte of the headers, where the numbers are, and some of the others.
+    // Cover every byte of the headers, which hold the offsets and lengths, and a sample of the other bytes.
     let heads = (0..file.len()).filter(|at| at % PAGE < 400);
     for at in heads.chain((0..file.len()).step_by(17)) {
         let mut flipped = file.to_vec();
@@ -128,14 +128,14 @@ fn random_changes_never_panic() {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut changed = file.to_vec();
         for _ in 0..rng.random_range(1..20) {
-            // Mostly headers of pages and elements, where the numbers are.
+            // Mostly hit page and element headers, which hold the offsets and lengths.
             let page = rng.random_range(2..changed.len() / PAGE) * PAGE;
             let at = page + rng.random_range(0..64);
             changed[at] = *[0, 1, 2, 3, 4, 255, rng.random()]
                 .get(rng.random_range(0..7))
                 .expect("there");
         }
-        // Any result is fine, as long as it returns.
+        // Any result is acceptable, as long as the call returns.
         let _ = read(changed.into());
     }
 }
@@ -144,7 +144,7 @@ fn random_changes_never_panic() {
 fn page_loops_are_rejected() {
     let contents = example();
     let mut file = write(&contents).to_vec();
-    // A branch page becomes its own child.
+    // Make a branch page its own child.
     let branch = (2..file.len() / PAGE)
         .map(|page| page * PAGE)
         .find(|at| file[at + 8] == BRANCH as u8)
@@ -165,7 +165,7 @@ fn one_valid_meta_suffices() {
 }
 
 #[test]
-fn damaged_files_are_refused_or_read_in_part() {
+fn damaged_files_do_not_panic() {
     let whole = write(&example());
     crate::fuzz::fuzz(&[whole], |bytes| {
         let _ = read(Bytes::copy_from_slice(bytes));

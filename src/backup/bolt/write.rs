@@ -1,7 +1,8 @@
-//! Writes a file in one pass: pairs arrive in key order, and each page is written when it is full.
+//! Writes a bbolt file in one pass. Key-value pairs arrive in key order, and each page is written when it is
+//! full.
 //!
-//! A tree is built bottom-up, with one unfinished page per level in memory. When a page is written, its first key and
-//! its number are added to the level above:
+//! A tree is built bottom-up, with one unfinished page per level in memory. When a page is written, its first
+//! key and its number are added to the level above:
 //!
 //! ```text
 //! level 1   [a→3 d→4 …          unfinished
@@ -17,9 +18,9 @@ use crate::storage::keys::MAX_NAME_BYTES;
 use super::{BRANCH, ELEMENT, FREE_LIST, IS_BUCKET, LEAF, MAGIC, META_FLAG, PAGE, PAGE_HEAD, VERSION, fnv1a};
 
 const MAX_KEY: usize = MAX_NAME_BYTES;
-/// bbolt's limit.
+/// bbolt's limit on the size of a value.
 const MAX_VALUE: usize = (1 << 31) - 2;
-/// The first page after metas and free list.
+/// The first page after the meta pages and the free list.
 const FIRST_PAGE: u64 = 3;
 const FREE_LIST_PAGE: u64 = 2;
 
@@ -32,7 +33,7 @@ pub struct Writer<W> {
 impl<W: Write + Seek> Writer<W> {
     /// Starts at the beginning of `out`, which should be buffered.
     pub fn new(mut out: W) -> io::Result<Self> {
-        // The metas are known only at the end.
+        // Reserve space for the meta pages, whose contents are known only at the end.
         out.write_all(&[0; PAGE * FIRST_PAGE as usize])?;
         Ok(Writer {
             out,
@@ -41,7 +42,7 @@ impl<W: Write + Seek> Writer<W> {
         })
     }
 
-    /// Writes a bucket. Buckets must come in the order of their names, pairs in key order.
+    /// Writes a bucket. Buckets must be written in name order, and their key-value pairs in key order.
     pub fn bucket(
         &mut self,
         name: &str,
@@ -61,7 +62,7 @@ impl<W: Write + Seek> Writer<W> {
         Ok(())
     }
 
-    /// Writes the root and the metas; returns the file's length in bytes.
+    /// Writes the root and the meta pages. Returns the file's length in bytes.
     pub fn finish(mut self) -> io::Result<u64> {
         let mut tree = Tree::default();
         for (name, root) in std::mem::take(&mut self.buckets) {
@@ -129,7 +130,7 @@ fn page_head(id: u64, flags: u16, count: usize, overflow: u32) -> BytesMut {
     head
 }
 
-/// Both metas have the same contents, as after a transaction without changes.
+/// Builds a meta page. Both meta pages have the same contents, as they would after an empty transaction.
 fn meta_page(number: u64, root: u64, pages: u64) -> BytesMut {
     let mut page = page_head(number, META_FLAG, 0, 0);
     page.put_u32_le(MAGIC);
