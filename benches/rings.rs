@@ -1,6 +1,7 @@
-//! Benchmarks of the inner layers, each alone: the codec of log entries, an append to the log, apply, and a range.
+//! Microbenchmarks of the inner layers: the log entry codec, WAL appends, apply and range reads.
 //!
-//! `cargo bench` runs all, `cargo bench apply` some. Values have 256 bytes.
+//! `cargo bench` runs all of them, and `cargo bench apply` runs those whose name matches. Values are 256
+//! bytes.
 
 use std::cell::RefCell;
 use std::hint::black_box;
@@ -21,16 +22,16 @@ use pontoon::pb::pontoon::command::Command;
 use pontoon::pb::pontoon::command::command::Op;
 use prost::Message;
 
-/// Keys in the store.
+/// Number of keys in the store.
 const KEYS: u64 = 100_000;
-/// Commands that are published together.
+/// Number of commands that are published together.
 const BATCH: u64 = 100;
 
 fn key(number: u64) -> Bytes {
     format!("/bench/{number:025}").into()
 }
 
-/// A put; keys come in random order.
+/// Builds a put. Consecutive numbers map to keys in pseudo-random order.
 fn put(number: u64) -> Command {
     let put = PutRequest {
         key: key(number.wrapping_mul(2_654_435_761) % KEYS),
@@ -48,7 +49,7 @@ fn entry(index: u64) -> Entry {
     Entry::new(new_log_id(1, 1, index), EntryPayload::Normal(command))
 }
 
-/// A state that grows by puts, and the log index of the last one.
+/// A state machine, and the log index of the last applied command.
 struct Store {
     state: State,
     index: u64,
@@ -74,7 +75,8 @@ impl Store {
         self.state.publish(Bytes::new());
     }
 
-    /// The work of a member's persist thread: saves the published state and sometimes collects garbage.
+    /// Does the work of a member's persist thread: saves the published state, and periodically compacts and
+    /// collects garbage.
     fn persist(&mut self, persister: &Persister) {
         persister.save().expect("memory does not fail");
         if self.index % KEYS < BATCH {
@@ -127,7 +129,7 @@ fn decode_an_entry(bencher: Bencher) {
     });
 }
 
-/// Appends of one caller, which waits until they are durable.
+/// Appends from a single caller that waits for each append to be durable.
 #[divan::bench(args = [1, BATCH])]
 fn append_and_sync(bencher: Bencher, count: u64) {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory on a disk");
@@ -149,12 +151,12 @@ fn append_and_sync(bencher: Bencher, count: u64) {
     wal.close().expect("it closes");
 }
 
-/// Puts, published in batches of 100. What a member does in the background is done between the batches.
+/// Puts, published in batches of 100. A member's background work runs between the batches.
 #[divan::bench]
 fn apply_puts(bencher: Bencher) {
     let store = RefCell::new(Store::filled());
     let persister = store.borrow().state.persister();
-    // All keys in turn, so that none is in the processor's caches from its last write.
+    // Cycle through all keys, so that no key is still in the CPU cache from its previous write.
     let commands: Vec<Command> = (0..KEYS).map(put).collect();
     let mut batches = commands.chunks(BATCH as usize).cycle();
     bencher
