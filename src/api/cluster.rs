@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_urls_are_a_scheme_and_an_address() {
+    fn peer_url_requires_scheme_and_address() {
         for good in [
             "http://10.0.0.1:2380",
             "https://n1.example:1",

@@ -1,4 +1,4 @@
-//! The Discovery service: what clients and new members need before they can log in.
+//! The Discovery service: the information that clients and new members need before they can authenticate.
 
 use tonic::{Request, Response, Status};
 

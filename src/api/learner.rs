@@ -1,7 +1,7 @@
-//! What a learner serves: its status, serializable reads, and backups.
+//! Restricts a learner to status requests, serializable reads and backups.
 //!
-//! It may lag behind without limit, as no quorum waits for it. All other requests are refused, and etcd's clients retry them at a voter.
-//! `kv.rs` checks whether a read is serializable.
+//! A learner may lag arbitrarily far behind, as it is not part of any quorum. It rejects all other requests,
+//! and etcd's clients retry them on a voter. `kv/mod.rs` checks whether a read is serializable.
 
 use http::{HeaderMap, Response};
 use tonic::Status;
@@ -30,8 +30,8 @@ fn needs_voter(path: &str) -> bool {
     PACKAGES.iter().any(|package| path.starts_with(package)) && !SERVED.contains(&path)
 }
 
-/// A learner's error. etcd's Go client tries another endpoint only if the code is that of its own release: UNAVAILABLE up to
-/// 3.5, and FAILED_PRECONDITION from 3.6.
+/// The error that a learner returns. etcd's Go client tries another endpoint only if the code matches its own
+/// release: UNAVAILABLE up to 3.5, and FAILED_PRECONDITION from 3.6.
 pub(super) fn not_supported(headers: &HeaderMap) -> Status {
     let error = Error::LearnerNotSupported;
     let version = headers.get("client-api-version");
@@ -42,14 +42,14 @@ pub(super) fn not_supported(headers: &HeaderMap) -> Status {
     }
 }
 
-/// Refuses requests that only voters serve, if this member is a learner.
+/// Rejects requests that only voters serve, if this member is a learner.
 #[derive(Clone)]
 pub struct VotersOnly {
     replica: Replica,
 }
 
 impl VotersOnly {
-    /// Checks the role of `replica` at each request.
+    /// Creates a filter that checks the role of `replica` on each request.
     pub fn new(replica: Replica) -> Self {
         VotersOnly { replica }
     }
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_learner_serves_status_backup_and_reads() {
+    fn learner_serves_only_status_backup_and_reads() {
         for path in SERVED
             .into_iter()
             .chain(["/grpc.health.v1.Health/Check", "/pontoon.peer.Peer/Append"])

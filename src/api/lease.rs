@@ -1,4 +1,5 @@
-//! The Lease service. Leases are granted and revoked through Raft; renewals are answered by the leader, without a log entry.
+//! The Lease service. Leases are granted and revoked through Raft. The leader handles renewals without a log
+//! entry.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
-//! Rewrites the error for messages over the size limit to the form that etcd's clients recognise.
+//! Rewrites the error for messages over the size limit to the form that etcd's clients recognize.
 //!
-//! tonic reports OUT_OF_RANGE with its own text. Clients match grpc-go's: RESOURCE_EXHAUSTED and "received message larger than max".
+//! tonic reports OUT_OF_RANGE with its own text. Clients match grpc-go's error: RESOURCE_EXHAUSTED and
+//! "received message larger than max".
 
 use http::{HeaderMap, HeaderValue};
 use tonic::{Code, Status};
@@ -30,7 +31,7 @@ pub fn rewrite_limit_error(headers: &mut HeaderMap) {
     }
 }
 
-/// Rewrites a status, if it is tonic's size error: for request streams, where it comes as a value.
+/// Rewrites a status if it is tonic's size error. Used for request streams, which yield the error as a value.
 pub fn rewrite_limit_status(status: Status) -> Status {
     match sizes(status.message()) {
         Some((size, limit)) if status.code() == Code::OutOfRange => Status::resource_exhausted(format!(
@@ -40,7 +41,8 @@ pub fn rewrite_limit_status(status: Status) -> Status {
     }
 }
 
-/// The message's size and the limit, if this is the text of tonic's size error. It may be percent-encoded, as in a header.
+/// Parses the message size and the limit from the text of tonic's size error. The text may be
+/// percent-encoded, as in a header.
 fn sizes(message: &str) -> Option<(u64, u64)> {
     let message = message.replace("%20", " ");
     let rest = message.split_once("message length too large: found ")?.1;

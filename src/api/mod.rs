@@ -1,16 +1,17 @@
-//! etcd's v3 gRPC services. Each method checks the request, calls [`Server`], and fills the response header.
+//! etcd's v3 gRPC services. Each method validates the request, calls [`Server`], and fills in the response
+//! header.
 //!
-//! The services make no decisions about data: that is left to the state machine. Errors are mapped to etcd's gRPC codes and
-//! texts by [`status`]. Methods that are not implemented return UNIMPLEMENTED with their name.
+//! The services make no decisions about data; the state machine does. [`status`] maps errors to etcd's gRPC
+//! codes and texts. Methods that are not implemented return UNIMPLEMENTED with their name.
 //!
-//! | file | |
+//! | module | purpose |
 //! |---|---|
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth` | one etcd service each |
 //! | `concurrency` | the Lock and Election services |
 //! | `auth::user_keys`, `discovery` | Pontoon's own services |
-//! | `policy` | who may call which method |
-//! | `services` | all of them as one service |
-//! | `learner`, `require_leader` | refuse requests that a learner, or a member without a leader, can't serve |
+//! | `policy` | the authorization policy of each method |
+//! | `services` | combines all services into one |
+//! | `learner`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
 //! | `message_size_error`, `terminable_body` | helpers for responses |
 
 mod auth;
@@ -67,21 +68,23 @@ pub use terminable_body::terminate_on;
 pub type ResponseFuture =
     Pin<Box<dyn Future<Output = Result<::http::Response<tonic::body::Body>, Infallible>> + Send>>;
 
-/// The version reported to clients. They choose features by it, so it is the etcd version that this server is compatible with.
+/// The version reported to clients. Clients use it to select features, so it is the etcd version that this
+/// server is compatible with.
 pub const ETCD_VERSION: &str = "3.5.24";
 /// The compatible etcd version of the cluster as a whole.
 pub const CLUSTER_VERSION: &str = "3.5.0";
 
-/// Implements every service but Watch, each in its own file. Cheap to clone.
+/// Implements every service except Watch, each in its own file. Cheap to clone.
 ///
-/// They share a type because the compiler proves for each type anew that what its methods await may change threads.
+/// The services share one type to reduce compile time: the compiler proves again for each type that the
+/// futures its methods await are `Send`.
 #[derive(Clone)]
 pub struct Api {
     server: Server,
 }
 
 impl Api {
-    /// The response header as of now.
+    /// The response header for the current revision.
     fn header(&self) -> Option<ResponseHeader> {
         Some(header(&self.server, self.server.reader().revision()))
     }
@@ -92,12 +95,12 @@ impl Api {
     }
 }
 
-/// The longest message from a client, in bytes.
+/// The maximum size of a client message, in bytes.
 pub fn message_limit(server: &Server) -> usize {
     server.limits().request_bytes + GRPC_OVERHEAD_BYTES
 }
 
-/// Every service of the client port.
+/// Builds all services of the client port.
 pub fn services(server: &Server) -> anyhow::Result<Services> {
     let limit = message_limit(server);
     let api = Arc::new(Api {
@@ -131,7 +134,7 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
         .add_service(DiscoveryServer::from_arc(api.clone()))
         .add_service(health)
         .add_service(reflection().build_v1()?)
-        // Older tools know only this version.
+        // Older tools support only this version.
         .add_service(reflection().build_v1alpha()?);
     Ok(Services {
         api,
@@ -140,32 +143,33 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
     })
 }
 
-/// Reports NOT_SERVING to health watchers when the member stops, and closes their streams, which would otherwise delay the shutdown.
+/// Reports NOT_SERVING to health watchers when the member stops, and closes their streams, which would
+/// otherwise delay the shutdown.
 async fn report_shutdown_to_health(server: Server, mut health: HealthReporter) {
     server.wait_stopping().await;
     health.set_service_status("", ServingStatus::NotServing).await;
     health.clear_service_status("").await;
 }
 
-/// The response for services that do not exist here, in the words of grpc-go.
+/// The response for an unknown service, with grpc-go's error text.
 async fn unknown_service(uri: http::Uri) -> http::Response<tonic::body::Body> {
     let (service, _) = split_path(uri.path());
     Status::unimplemented(format!("unknown service {service}")).into_http()
 }
 
-/// The status for a method that its service does not have.
+/// The status for an unknown method of a known service.
 pub fn unknown_method(path: &str) -> Status {
     let (service, method) = split_path(path);
     Status::unimplemented(format!("unknown method {method} for service {service}"))
 }
 
-/// `/service/method`
+/// Splits `/service/method` into its two parts.
 fn split_path(path: &str) -> (&str, &str) {
     let path = path.trim_start_matches('/');
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// An error as gRPC status, with etcd's code and text.
+/// Converts an error to a gRPC status with etcd's code and text.
 pub fn status(error: Error) -> Status {
     Status::new(Code::from(error.code() as i32), error.text())
 }
@@ -176,7 +180,8 @@ fn credentials<T>(request: &tonic::Request<T>) -> Credentials {
     credentials_in(request.metadata().as_ref(), request.extensions())
 }
 
-/// The caller's token and certificate name. etcd's clients send the token as `token`, newer ones as `authorization`.
+/// The caller's token and certificate name. etcd's clients send the token as `token`, newer ones as
+/// `authorization`.
 fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credentials {
     let text = |name| {
         headers
@@ -192,7 +197,7 @@ fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credent
     }
 }
 
-/// The status of a failed read. If the local storage failed, this member stops.
+/// Converts a failed read to a status. Stops this member if the local storage failed.
 fn read_error(server: &Server, error: ReadError) -> Status {
     match error {
         ReadError::Refused(error) => status(error),
@@ -203,7 +208,8 @@ fn read_error(server: &Server, error: ReadError) -> Status {
     }
 }
 
-/// The reply does not match the request: it can only come from a leader of a newer version.
+/// The status for a reply that does not match its request. Only a leader running a newer version can send
+/// one.
 fn unexpected() -> Status {
     Status::internal("the leader sent an unexpected reply")
 }

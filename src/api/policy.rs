@@ -1,4 +1,4 @@
-//! Who may call which method. A method without a row here does not compile.
+//! The authorization policy of each method. Adding a method without a policy is a compile error.
 
 use self::Method::*;
 use crate::error::Error;
@@ -7,17 +7,18 @@ use crate::server::auth::Credentials;
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
-/// Who may call a method while access control is enabled.
+/// The callers that may use a method while authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
-    /// Also those who cannot log in yet.
+    /// Any caller, including unauthenticated ones.
     Anybody,
-    /// Every user.
+    /// Any authenticated user.
     User,
-    /// Users with the role root.
+    /// Users with the root role.
     Root,
-    /// It depends on the request. Writes are decided by the log (`state::auth::permit`), so that a right that is taken away
-    /// meanwhile counts; reads together with the data ([`Server::read_as`]).
+    /// Depends on the request. Writes are authorized when they are applied (`state::auth::permit`), so that a
+    /// concurrent revocation takes effect. Reads are authorized together with reading the data
+    /// ([`Server::read_as`]).
     ByRequest,
 }
 
@@ -37,7 +38,7 @@ const fn policy(method: Method) -> Policy {
         | MaintenanceSnapshot
         | MaintenanceMoveLeader
         | MaintenanceDowngrade
-        // Passwords are hashed before they get to the log, which is expensive.
+        // These hash a password before they reach the log, which is expensive.
         | AuthUserAdd
         | AuthUserChangePassword => Policy::Root,
 
@@ -80,14 +81,15 @@ const fn policy(method: Method) -> Policy {
     }
 }
 
-/// What the caller of `path` needs before the method is called. None if the method decides, or there is no such method.
+/// Returns the policy to enforce before the method at `path` is called. Returns `None` if the method does its
+/// own authorization or does not exist.
 pub fn required_role(path: &str) -> Option<Policy> {
     let method = METHODS.iter().find(|(own, _)| *own == path);
     let policy = method.map(|(_, method)| policy(*method));
     policy.filter(|policy| matches!(policy, Policy::User | Policy::Root))
 }
 
-/// Refuses callers that a policy excludes.
+/// Rejects callers that the policy excludes.
 pub async fn permit(server: &Server, policy: Policy, credentials: &Credentials) -> Result<(), Error> {
     match policy {
         Policy::Anybody | Policy::ByRequest => Ok(()),
@@ -101,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_those_of_grpc() {
+    fn policy_paths_match_grpc_methods() {
         let root = [
             "/etcdserverpb.Maintenance/Snapshot",
             "/etcdserverpb.Cluster/MemberAdd",

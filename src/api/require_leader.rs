@@ -1,7 +1,7 @@
-//! Requests with the metadata `hasleader: true` require a leader.
+//! Enforces the request metadata `hasleader: true`.
 //!
-//! They are refused while this member knows of no leader. A stream that is already open is closed once the leader has been lost for a while
-//! ([`Replica::wait_leader_lost`]), and its client can continue at another member.
+//! Such requests are rejected while this member has no leader. An open stream is closed once the leader has
+//! been lost for a while ([`Replica::wait_leader_lost`]), so that the client can continue on another member.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -24,7 +24,7 @@ pub struct RequireLeader {
 }
 
 impl RequireLeader {
-    /// Asks this replica for its leader.
+    /// Creates a layer that checks whether `replica` has a leader.
     pub fn new(replica: Replica) -> Self {
         RequireLeader { replica }
     }
@@ -41,7 +41,7 @@ impl<S> Layer<S> for RequireLeader {
     }
 }
 
-/// The service that [`RequireLeader`] wraps around another one.
+/// The service that [`RequireLeader`] produces.
 #[derive(Clone)]
 pub struct RequireLeaderService<S> {
     inner: S,

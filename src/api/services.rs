@@ -1,4 +1,4 @@
-//! Every service of the client port as one, with the [`policy`] of each method before it.
+//! Combines all services of the client port into one, and enforces the [`policy`] of each method.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn is_compressed(headers: &HeaderMap) -> bool {
         .is_some_and(|encoding| encoding != "identity")
 }
 
-/// The status for a caller who may not call a method. For some of them etcd returns the bare error of its access control.
+/// The status for an unauthorized call. For some methods, etcd returns the unwrapped error of its auth store.
 fn refusal(path: &str, refused: Error) -> Status {
     let method = path.strip_prefix("/etcdserverpb.Maintenance/");
     let is_bare = matches!(method, Some("Defragment" | "Hash" | "HashKV" | "Snapshot"));
@@ -36,10 +36,10 @@ fn refusal(path: &str, refused: Error) -> Status {
     }
 }
 
-/// Cheap to clone.
+/// The combined service. Cheap to clone.
 #[derive(Clone)]
 pub struct Services {
-    /// For the Range method, which has its own path.
+    /// Used by the fast path of the Range method.
     pub(super) api: Arc<Api>,
     /// The maximum size of a request, in bytes.
     pub(super) limit: usize,
@@ -59,7 +59,8 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> ResponseFuture {
-        // As in etcd, the response to a plain request is plain, though many clients could read a compressed one.
+        // As in etcd, an uncompressed request gets an uncompressed response, even if the client accepts
+        // compression.
         let is_compressed = is_compressed(request.headers());
         if !is_compressed {
             request.headers_mut().remove(&ACCEPT_ENCODING);

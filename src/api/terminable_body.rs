@@ -1,6 +1,7 @@
 //! A response body that can be ended early with a gRPC status.
 //!
-//! It is used for streams whose leader is lost or whose deadline passes. Frames that were already sent stay valid.
+//! It is used for streams whose leader is lost or whose deadline passes. Frames that were already sent stay
+//! valid.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,7 +13,8 @@ use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 
-/// Forwards `body` until it ends, or until `end` resolves: then the body ends with that status.
+/// Forwards `body` until it ends or `end` resolves. In the second case, the body ends with the status from
+/// `end`.
 pub fn terminate_on(body: Body, end: impl Future<Output = Status> + Send + 'static) -> Body {
     Body::new(TerminableBody {
         body: Some(body),
@@ -21,7 +23,7 @@ pub fn terminate_on(body: Body, end: impl Future<Output = Status> + Send + 'stat
 }
 
 struct TerminableBody {
-    /// None after the end.
+    /// `None` once the body has been terminated.
     body: Option<Body>,
     end: Pin<Box<dyn Future<Output = Status> + Send>>,
 }

@@ -1,7 +1,8 @@
-//! The Watch service: connects a gRPC stream to a stream of the watch hub ([`server::watches`](crate::server::watches)).
+//! The Watch service: connects a gRPC stream to a stream of the watch hub
+//! ([`server::watches`](crate::server::watches)).
 //!
-//! Events are encoded once and shared by all the streams that send them. Therefore this service builds the response body itself
-//! ([`WatchResponseBody`]) from encoded messages, and tonic only decodes the requests.
+//! Events are encoded once and shared by all the streams that send them. Therefore this service builds the
+//! response body itself ([`WatchResponseBody`]) from encoded messages, and tonic only decodes the requests.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -27,8 +28,8 @@ use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 use crate::transport::codec::ProtobufCodec;
 use crate::transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix, write_prefix_before};
 
-/// A larger message is sent in pieces of about this size. One revision can have gigabytes of events, and copying them at
-/// once would block the worker.
+/// A larger message is sent in pieces of about this size. One revision can have gigabytes of events, and
+/// copying them at once would block the worker.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// The Watch service.
@@ -38,7 +39,7 @@ pub struct WatchServer {
 }
 
 impl WatchServer {
-    /// Serves `server`.
+    /// Creates the Watch service for `server`.
     pub fn new(server: Server) -> Self {
         WatchServer {
             server: Arc::new(server),
@@ -65,7 +66,8 @@ impl WatchServer {
     }
 }
 
-/// Forwards requests until the client resets the stream, and returns the status to end with. A half-close does not end a watch.
+/// Forwards requests until the client resets the stream, and returns the status to end with. A half-close
+/// does not end a watch.
 async fn forward_requests(
     authenticator: &Authenticator,
     who: &Credentials,
@@ -106,7 +108,7 @@ impl Drop for WatchResponseBody {
 }
 
 impl WatchResponseBody {
-    /// The messages that are ready, in one buffer. An error ends the stream.
+    /// Encodes all ready messages into one buffer. An error ends the stream.
     fn poll_messages(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
         if !self.unsent.is_empty() {
             return Poll::Ready(Ok(self.next_piece()));
@@ -130,7 +132,7 @@ impl WatchResponseBody {
         let mut framed = BytesMut::with_capacity(room.sum());
         let mut newest = None;
         for message in messages {
-            // Most batches have a single revision: its header is encoded once.
+            // Most batches have a single revision, so its header is encoded only once.
             let header = match newest.take() {
                 Some((revision, header)) if revision == message.revision => header,
                 _ => EncodedHeader::new(&header(&self.server, message.revision)),
@@ -233,7 +235,8 @@ where
     }
 }
 
-/// The method as tonic calls it. The response body is left in `answers`, as tonic would encode messages itself.
+/// The method as tonic calls it. The response body is returned through `answers`, as tonic would otherwise
+/// encode the messages itself.
 struct Watch<'a> {
     service: &'a WatchServer,
     answers: &'a OnceLock<WatchResponseBody>,

@@ -1,4 +1,4 @@
-//! The Auth service: users, roles and login.
+//! The Auth service: users, roles and authentication.
 
 pub mod user_keys;
 
@@ -26,7 +26,8 @@ impl Api {
         Ok(self.header())
     }
 
-    /// The current users and roles, by a linearizable read. The caller needs the role `root`, unless `or_if` permits it.
+    /// Returns the current users and roles after a linearizable read. The caller needs the `root` role,
+    /// unless `or_if` permits the request.
     async fn read_auth(
         &self,
         credentials: &Credentials,
@@ -49,8 +50,8 @@ impl Api {
         permitted.map(|()| auth).map_err(status)
     }
 
-    /// The hash that is written to the log instead of the password. A hash sent by the client is ignored, as in etcd. An empty
-    /// password has none: nobody can log in by it.
+    /// Returns the hash that is written to the log instead of the password. A hash sent by the client is
+    /// ignored, as in etcd. An empty password has no hash, so it cannot be used to authenticate.
     async fn hash_password(&self, password: String) -> Result<String, Status> {
         if password.is_empty() {
             return Ok(String::new());
@@ -63,7 +64,7 @@ impl Api {
     }
 }
 
-/// Refuses names that no backup could hold.
+/// Rejects names that are too long to be stored in a backup.
 fn check_name(name: &str) -> Result<(), Status> {
     match name.len() > MAX_NAME_BYTES {
         true => Err(status(Error::NameTooLong)),
@@ -71,7 +72,7 @@ fn check_name(name: &str) -> Result<(), Status> {
     }
 }
 
-/// Permits nobody besides `root`.
+/// Permits only the `root` role.
 fn root_only(_: &state::auth::Auth, _: &str) -> bool {
     false
 }

@@ -1,4 +1,4 @@
-//! The UserKeys service: the public keys that users log in with.
+//! The UserKeys service: manages the public keys that users authenticate with.
 
 use tonic::{Request, Response, Status};
 
@@ -54,7 +54,7 @@ impl Service for Api {
         Ok(Response::new(RevokeKeyResponse { header }))
     }
 
-    /// For root, and for the user whose keys they are.
+    /// Permitted for root and for the owner of the keys.
     async fn list(&self, request: Request<ListKeysRequest>) -> Result<Response<ListKeysResponse>, Status> {
         self.server.barrier().wait_linearizable().await.map_err(status)?;
         let who = credentials(&request);

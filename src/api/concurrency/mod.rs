@@ -1,23 +1,26 @@
 //! The Lock and Election services, built on KV, Lease and Watch.
 //!
-//! Both keep a queue of keys under the prefix `name/`. Each participant has one key, `name/` followed by its lease id in hexadecimal. The key
-//! with the lowest create revision is first: its owner holds the lock, or is the leader. Every other participant waits for the deletion of
-//! the key just before its own, so that a change wakes only one of them.
+//! Both keep a queue of keys under the prefix `name/`. Each participant has one key: `name/` followed by its
+//! lease id in hexadecimal. The key with the lowest create revision is first, and its owner holds the lock or
+//! is the leader. Every other participant waits for the deletion of the key just before its own, so that a
+//! change wakes only one waiter.
 //!
 //! ```text
 //! job/7  created at 12    first
 //! job/9  created at 15    waits for job/7
-//! job/8  created at 20    waits for job/9; if that is deleted first, it looks again, finds job/7, and waits for that
+//! job/8  created at 20    waits for job/9; if job/9 is deleted first, rereads the queue and waits for job/7
 //! ```
 //!
-//! A key is deleted by unlock or resign, when its lease expires, or when its caller stops waiting. A caller whose member does not answer may
-//! ask another one with the same lease, and goes on waiting by the same key. That puts the key again, and the first member deletes it
-//! only as it has put it: what a request leaves behind is bound to that request. A member that stops leaves the keys, so that
-//! nobody loses the place.
+//! A key is deleted by unlock or resign, when its lease expires, or when its caller stops waiting. If a
+//! member does not respond, the caller may retry on another member with the same lease and keep waiting on
+//! the same key. The retry puts the key again. The first member deletes the key only if it is unchanged since
+//! its own put, so a request never cleans up after a different request. A member that shuts down leaves the
+//! keys in place, so that no participant loses its position.
 //!
 //! Errors have the code UNKNOWN and etcd's text, as in etcd.
 //!
-//! [`queue`] has the queue operations, [`lock_queue`](crate::lock_queue) its keys and requests.
+//! [`queue`] implements the queue operations, and [`lock_queue`](crate::lock_queue) builds the keys and
+//! requests.
 
 mod queue;
 
@@ -40,7 +43,8 @@ use crate::pb::v3electionpb::{
 use crate::pb::v3lockpb::lock_server::Lock as LockService;
 use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-/// Leader changes buffered for a slow observer. While the buffer is full, further ones wait in the watch.
+/// The number of leader changes buffered for a slow observer. While the buffer is full, further changes wait
+/// in the watch.
 const OBSERVE_BUFFER: usize = 16;
 
 #[tonic::async_trait]
@@ -150,7 +154,7 @@ impl ElectionService for Api {
                 () = leaders.closed() => return,
             };
             if let Err(status) = end {
-                // If this fails, the observer is gone.
+                // The send fails only if the observer has disconnected.
                 let _ = leaders.send(Err(status)).await;
             }
         });
@@ -175,7 +179,8 @@ fn not_leader() -> Status {
     Status::unknown("election: not leader")
 }
 
-/// etcd implements these services as a client of itself, and loses the codes of errors on the way.
+/// Converts the code of an error to UNKNOWN. etcd implements these services as a client of itself, which
+/// loses the original codes.
 fn refused(status: Status) -> Status {
     match status.code() {
         Code::InvalidArgument

@@ -1,4 +1,4 @@
-//! The queue operations that Lock and Election share: join, wait to become first, and observe who is first.
+//! The queue operations that Lock and Election share: join, wait to become first, and observe the first key.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ use crate::transport::tls::CommonName;
 
 /// The TTL of the lease for callers without one, in seconds.
 const SESSION_TTL: i64 = 60;
-/// Pause before a transaction with an unknown outcome is retried.
+/// The delay before a transaction with an unknown outcome is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Api {
@@ -60,19 +60,20 @@ pub(super) struct QueueClient {
     metadata: MetadataMap,
     /// The common name in the connection's certificate.
     common_name: Option<CommonName>,
-    /// Who it is, if access control was on when the call began.
+    /// The authenticated user, if authentication was enabled when the call began.
     user: Option<VerifiedUser>,
 }
 
-/// A participant's key in a queue. It is deleted on drop, unless [`keep`](Self::keep) was called: a caller that stops waiting must not block
-/// those behind it. If another request of the same participant has put the key since, it is that one's.
+/// A participant's key in a queue. The key is deleted on drop, unless [`keep`](Self::keep) was called,
+/// because a caller that stops waiting must not block later waiters. If another request of the same
+/// participant has put the key since, that request owns the key and it is not deleted.
 pub(super) struct QueuePosition {
     caller: QueueClient,
     prefix: Bytes,
     pub(super) key: Bytes,
-    /// Its create revision.
+    /// The create revision of the key.
     pub(super) created: i64,
-    /// The revision at which this request put it.
+    /// The revision at which this request put the key.
     put_at: i64,
     /// See [`Session::is_own`].
     has_own_lease: bool,
@@ -106,7 +107,7 @@ impl Drop for QueuePosition {
 #[derive(Clone, Copy)]
 pub(super) struct Session {
     pub(super) lease: i64,
-    /// Whether the participant named it: then it can come back with it, at another member.
+    /// Whether the participant supplied the lease. If so, it can retry with the same lease on another member.
     is_own: bool,
 }
 
@@ -136,7 +137,7 @@ impl QueueClient {
         Ok(answer.map_err(refused)?.into_inner())
     }
 
-    /// Executes an idempotent transaction. It is retried while there is no leader, or its outcome is unknown.
+    /// Executes an idempotent transaction, and retries it while there is no leader or its outcome is unknown.
     async fn retry_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let deadline = Instant::now() + self.api.server.limits().timeout;
         loop {
@@ -154,7 +155,7 @@ impl QueueClient {
         Ok(answer.map_err(refused)?.into_inner())
     }
 
-    /// The given lease, or a new one for 0.
+    /// Uses the given lease, or grants a new one if `lease` is 0.
     pub(super) async fn session(&self, lease: i64) -> Result<Session, Status> {
         if lease != 0 {
             return Ok(Session { lease, is_own: true });
@@ -167,9 +168,10 @@ impl QueueClient {
         })
     }
 
-    /// Appends a key for the lease, or takes over the one that exists already.
+    /// Appends a key for the lease to the queue, or takes over the existing key.
     ///
-    /// This runs in its own task: if the request is cancelled meanwhile, the key is still deleted afterwards.
+    /// This runs in its own task, so that the key is still deleted if the request is cancelled in the
+    /// meantime.
     pub(super) async fn join_queue(
         &self,
         name: &Bytes,
@@ -213,14 +215,14 @@ impl QueueClient {
                 created,
                 put_at: revision,
                 has_own_lease: session.is_own,
-                // The participant may own the lock already.
+                // The participant may already hold the lock.
                 is_kept: is_first && before.is_some(),
             },
         })
     }
 
-    /// Waits until the key is first in the queue. Returns None if the key itself was deleted. If this member can't serve the
-    /// caller any more, the key stays for when it asks another one.
+    /// Waits until the key is first in the queue. Returns `None` if the key itself was deleted. If this
+    /// member can no longer serve the caller, the key is kept so that the caller can retry on another member.
     pub(super) async fn wait_until_first(
         &self,
         position: &mut QueuePosition,
@@ -377,7 +379,7 @@ impl QueueClient {
         leaders.send(Ok(response)).await.is_ok()
     }
 
-    /// Watches with the caller's permissions: if they are revoked, the watch is cancelled.
+    /// Watches with the caller's permissions. The watch is cancelled if they are revoked.
     async fn watch<const N: usize>(&self, wanted: [WatchCreateRequest; N]) -> Result<WatchEvents, Status> {
         let (requests, responses) = self.api.server.watches().open();
         let who = credentials(&self.request(()));
@@ -395,7 +397,7 @@ struct WatchEvents {
 }
 
 impl WatchEvents {
-    /// The next events. Empty if a watcher was cancelled, because of a compaction or of lost permissions.
+    /// Returns the next events, or none if a watcher was cancelled by a compaction or a loss of permissions.
     pub(super) async fn next(&mut self) -> Result<Vec<Event>, Status> {
         loop {
             let response = self.responses.next().await.map_err(status)?.into_response();

@@ -1,4 +1,4 @@
-//! Sends a bulk response in pieces, with the pauses that the [throttle](crate::server::runtimes::bulk_throttle) asks for.
+//! Sends a bulk response in pieces, paced by the [throttle](crate::server::runtimes::bulk_throttle).
 
 use std::time::Duration;
 
@@ -13,14 +13,15 @@ use crate::api::status;
 use crate::server::runtimes::LongWork;
 use crate::state::SLICE_BYTES;
 
-/// About what it takes to write [`SLICE_BYTES`] to a connection. That happens elsewhere, so it is not measured.
+/// The approximate time to write [`SLICE_BYTES`] to a connection. The write happens elsewhere, so it is not
+/// measured.
 const SEND_TIME: Duration = Duration::from_micros(100);
 
-/// Marks a response, as one of its extensions.
+/// A response extension that marks the response as bulk.
 #[derive(Clone)]
 pub struct Bulk(pub LongWork);
 
-/// Replaces the body of a response that is marked.
+/// Replaces the body of a bulk response with a paced body.
 pub fn pace_if_bulk(mut response: http::Response<Body>) -> http::Response<Body> {
     match response.extensions_mut().remove() {
         Some(Bulk(long_work)) => response.map(|body| paced(body, long_work)),
@@ -28,7 +29,7 @@ pub fn pace_if_bulk(mut response: http::Response<Body>) -> http::Response<Body> 
     }
 }
 
-/// `body` has one message, and waits for nothing.
+/// `body` must contain one message and be ready immediately.
 fn paced(body: Body, long_work: LongWork) -> Body {
     let frames = async move {
         // tonic encodes a message when its body is first polled.

@@ -1,9 +1,10 @@
-//! Ranges that a write returns are read after it is applied, as every other request waits during apply. These are the
-//! ranges of a transaction that also writes, and the `prev_kvs` of a deleted range.
+//! Reads the ranges that a write returns after the write is applied, because apply blocks every other
+//! request. This covers the ranges of a transaction that also writes, and the `prev_kvs` of a deleted range.
 //!
-//! In the log such a range only counts its keys, which checks permissions and the revision. The response then shows what
-//! the operation saw: a revision, or the first so many changes of the transaction's own. Versions never change, so the
-//! pairs are read later, like those of any other range. A single key is read during apply.
+//! The log entry only counts the keys of such a range, which checks permissions and the revision. The
+//! response then identifies the state that the operation saw: either a revision, or the first N changes of
+//! the transaction itself. Versions are immutable, so the key-value pairs can be read later, like those of
+//! any other range. A single key is read during apply.
 
 use std::sync::Arc;
 
@@ -21,14 +22,15 @@ use crate::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs}
 
 /// The deferred reads of a transaction.
 pub struct DeferredRanges {
-    /// As the client sent it.
+    /// The request as the client sent it.
     request: TxnRequest,
-    /// From before the transaction: what that sees is retained, whatever is compacted next.
+    /// A view from before the transaction. It retains the versions that the transaction sees, even if a
+    /// compaction follows.
     pinned: Arc<View>,
 }
 
 impl DeferredRanges {
-    /// Takes them out of a request, if it has any.
+    /// Extracts the deferred reads from a request. Returns `None` if there are none.
     pub fn take(reader: &Reader, request: &mut TxnRequest) -> Option<DeferredRanges> {
         let mut has_any = false;
         for_each_deferred(request, &mut |_| has_any = true);
@@ -44,7 +46,7 @@ impl DeferredRanges {
         })
     }
 
-    /// Reads them into the response.
+    /// Reads the deferred ranges into the response.
     pub async fn read(self, server: &Server, response: &mut TxnResponse) -> Result<(), ReadError> {
         let mut pending = PendingReads::default();
         pending.add_txn(&self.request, response);
@@ -60,7 +62,7 @@ pub struct DeferredPrevKvs {
 }
 
 impl DeferredPrevKvs {
-    /// Returns `None` if the response of apply is complete.
+    /// Returns `None` if apply already produces the complete response.
     pub fn of(reader: &Reader, request: &DeleteRangeRequest) -> Option<DeferredPrevKvs> {
         defers_prev_kvs(request).then(|| DeferredPrevKvs {
             request: request.clone(),
@@ -68,7 +70,7 @@ impl DeferredPrevKvs {
         })
     }
 
-    /// Reads the deleted pairs into the response.
+    /// Reads the deleted key-value pairs into the response.
     pub async fn read(self, server: &Server, response: &mut DeleteRangeResponse) -> Result<(), ReadError> {
         let mut pending = PendingReads::default();
         pending.add_delete(&self.request, response);
@@ -95,10 +97,10 @@ fn for_each_deferred(txn: &mut TxnRequest, visit: &mut impl FnMut(&mut Request))
 /// A range to read, and its place in the response.
 struct PendingRead<'a> {
     request: RangeRequest,
-    /// The last change that it sees.
+    /// The last change that is visible to the read.
     upto: Revision,
     kvs: &'a mut Vec<KeyValue>,
-    /// A delete has no such field.
+    /// `None` for a delete, whose response has no `more` field.
     more: Option<&'a mut bool>,
 }
 
@@ -106,7 +108,7 @@ struct PendingRead<'a> {
 #[derive(Default)]
 struct PendingReads<'a> {
     reads: Vec<PendingRead<'a>>,
-    /// Keys that the command has put or deleted so far.
+    /// The number of keys that the command has put or deleted so far.
     changes: u32,
 }
 
@@ -159,7 +161,7 @@ impl<'a> PendingReads<'a> {
 
     fn add_delete(&mut self, request: &DeleteRangeRequest, response: &'a mut DeleteRangeResponse) {
         if defers_prev_kvs(request) && response.deleted > 0 {
-            // It has deleted something, so the header has the command's own revision.
+            // The command deleted something, so the header has the command's own revision.
             let main = response.header.unwrap_or_default().revision;
             self.reads.push(PendingRead {
                 request: RangeRequest {
@@ -216,7 +218,8 @@ async fn read_range(
             Err(ReadError::Refused(Error::ResponseTooLarge)) => {
                 size = size.next().ok_or(Error::ResponseTooLarge)?
             }
-            // A snapshot took the revision away. The writes were made, so this must not look like a refusal.
+            // An installed snapshot removed the revision. The writes were applied, so the error must not look
+            // like a rejection.
             Err(ReadError::Refused(_)) => return Err(Error::Timeout.into()),
             read => return read,
         }

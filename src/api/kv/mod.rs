@@ -1,10 +1,12 @@
 //! The KV service.
 //!
-//! Writes are proposed to Raft. Reads wait for the read barrier, unless they are serializable, and then read a view of the local store. Reads
-//! that may take long run apart from small requests ([`LongWork`](crate::server::runtimes::LongWork)).
+//! Writes are proposed to Raft. Reads wait for the read barrier, unless they are serializable, and then read
+//! a view of the local store. Potentially slow reads run separately from small requests
+//! ([`LongWork`](crate::server::runtimes::LongWork)).
 //!
-//! [`range`] is the fast path of the most frequent method, [`range_stream`] is RangeStream, and [`deferred_ranges`] keeps
-//! the ranges that writes return out of apply. [`bulk_response`] sends what is very large.
+//! [`range`] is the fast path for Range, the most frequent method. [`range_stream`] implements RangeStream,
+//! [`deferred_ranges`] moves the ranges that writes return out of apply, and [`bulk_response`] sends very
+//! large responses.
 
 pub mod bulk_response;
 pub mod deferred_ranges;
@@ -39,22 +41,23 @@ use crate::transport::grpc_frame::PREFIX_LEN;
 /// How often a physical compaction checks whether the space is reclaimed.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Larger responses are not compressed, though the client asks for it: other clients would wait for that.
+/// Larger responses are not compressed even if the client requests it, because compressing them would delay
+/// other clients.
 const MAX_COMPRESSED_BYTES: usize = 1 << 20;
 
-/// A read, which may have to be made more than once.
+/// A read, which may have to be retried.
 struct Read<R, T> {
     who: Credentials,
     request: R,
     permit: fn(&Auth, &Principal<'_>, &R) -> Result<(), Error>,
-    /// With the operations that it has run, also if it fails.
+    /// Performs the read. Returns the counts of the operations that ran, even on failure.
     run: fn(&Reader, &R) -> Counted<T>,
 }
 
 type Counted<T> = (Result<T, ReadError>, OpCounts);
 
 impl Api {
-    /// The response with a message of `len` bytes.
+    /// Builds the response for a message of `len` bytes.
     fn response<T>(&self, message: T, len: usize) -> Result<Response<T>, Status> {
         if len as u64 > ReadSize::Bulk.max_bytes() {
             return Err(status(Error::ResponseTooLarge));
@@ -76,7 +79,7 @@ impl Api {
         self.response(message, len)
     }
 
-    /// Runs a read with those of its size, which is at least `size`.
+    /// Runs a read in the size class `size`, and retries it in larger classes while it exceeds their budget.
     async fn read<R, T>(&self, mut size: ReadSize, read: Read<R, T>) -> Result<T, Status>
     where
         R: Send + Sync + 'static,
@@ -143,7 +146,7 @@ impl Api {
         .await
     }
 
-    /// An encoded range, behind room for the length prefix, and the response header.
+    /// Returns the response header and the encoded range, with space reserved for the length prefix.
     pub async fn encoded_range(
         &self,
         request: Request<RangeRequest>,
@@ -185,7 +188,7 @@ impl Api {
     }
 }
 
-/// The revision of the read, and the encoded range behind room for the length prefix.
+/// Returns the revision of the read and the encoded range, with space reserved for the length prefix.
 fn encoded_range(reader: &Reader, request: &RangeRequest) -> Counted<(i64, EncodedRange)> {
     (
         reader.encoded_range(request, BytesMut::zeroed(PREFIX_LEN)),

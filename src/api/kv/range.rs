@@ -1,8 +1,9 @@
-//! The Range method of the KV service, without the intermediate structures.
+//! A fast path for the Range method of the KV service that skips the intermediate structs.
 //!
-//! The generated service would copy each key-value pair out of the store into a structure, encode it, and drop it: for a thousand pairs,
-//! thousands of allocations. Here the store writes the pairs in their encoded form into one buffer, or for a bulk read into pieces, which
-//! become the gRPC message. tonic still decodes the request and handles errors.
+//! The generated service would copy each key-value pair out of the store into a struct, encode it and drop
+//! it, which costs thousands of allocations for a thousand keys. Here the store encodes the key-value pairs
+//! directly into one buffer (or, for a bulk read, into pieces), which becomes the gRPC message. tonic still
+//! decodes the request and handles errors.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
@@ -23,7 +24,7 @@ use crate::state::EncodedRange;
 use crate::transport::codec::ProtobufCodec;
 use crate::transport::grpc_frame::{ok_trailers, write_prefix_before};
 
-/// Whether `path` is that of the Range method.
+/// Whether `path` is the path of the Range method.
 pub fn is_range(path: &str) -> bool {
     let path = path.strip_prefix('/');
     let method = path.and_then(|path| path.strip_prefix(KvServer::<Api>::NAME));
@@ -53,11 +54,12 @@ where
 /// A message with its length prefix.
 struct Encoded {
     first: Bytes,
-    /// Of a bulk read.
+    /// The remaining pieces of a bulk read.
     rest: Vec<Bytes>,
 }
 
-/// The method as tonic calls it. The encoded response is left in `message`, as tonic would copy it otherwise.
+/// The method as tonic calls it. The encoded response is returned through `message`, as tonic would otherwise
+/// copy it.
 struct Range<'a> {
     api: &'a Api,
     message: &'a OnceLock<Encoded>,
@@ -79,7 +81,8 @@ impl<'a> UnaryService<RangeRequest> for Range<'a> {
     }
 }
 
-/// Appends the other fields and writes the length prefix. Protobuf allows fields in any order, so they can stand among the pairs.
+/// Appends the other fields and writes the length prefix. Protobuf allows fields in any order, so they can
+/// appear between the key-value pairs.
 fn complete(header: ResponseHeader, range: EncodedRange) -> Result<Encoded, Status> {
     let rest = RangeResponse {
         header: Some(header),
@@ -140,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_response_equals_that_of_tonic() {
+    async fn encoded_response_decodes_with_tonic() {
         let pairs: Vec<KeyValue> = (1..4)
             .map(|number| KeyValue {
                 key: Bytes::from(format!("key {number}")),

@@ -1,7 +1,7 @@
-//! The RangeStream method of the KV service: a range in chunks, all at one revision.
+//! The RangeStream method of the KV service: returns a range in chunks, all at one revision.
 //!
-//! Chunks are read as the client takes them, off the thread that serves small requests. A client that takes none for a
-//! while would hold its chunk in memory for as long as it likes, so its stream is ended.
+//! Chunks are read as the client consumes them, off the thread that serves small requests. A stalled client
+//! would keep its chunk in memory indefinitely, so its stream is aborted after a timeout.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use crate::server::runtimes::bulk_throttle::timed;
 use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};
 use crate::state::RangeChunks;
 
-/// How long a client may take none of the data.
+/// How long a client may stall without reading any data.
 const MAX_STALL: Duration = Duration::from_secs(60);
 
 type Chunk = Result<RangeStreamResponse, Status>;
 
-/// Starts to read the chunks, and returns them as they come.
+/// Starts reading the chunks, and returns them as a stream.
 pub fn stream(server: Server, mut chunks: RangeChunks) -> impl Stream<Item = Chunk> {
     let (to, from) = mpsc::channel(1);
     let long_work = server.long_work().clone();
@@ -46,7 +46,7 @@ async fn send_chunks(
     max_stall: Duration,
 ) {
     let mut sent = 0;
-    // An error means that the client is gone or takes nothing.
+    // An error means that the client has disconnected or stalled.
     while let Ok(Ok(room)) = timeout(max_stall, to.reserve()).await {
         let (Some(chunk), took) = timed(&mut next) else {
             return;
@@ -65,7 +65,7 @@ async fn send_chunks(
     }
 }
 
-/// The chunks up to the last, or to an error.
+/// Yields chunks up to and including the last chunk or the first error.
 fn receive(from: mpsc::Receiver<Chunk>) -> impl Stream<Item = Chunk> {
     let is_last = |chunk: &Chunk| match chunk {
         Ok(chunk) => chunk
@@ -94,10 +94,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_client_that_takes_nothing_is_hung_up_on() {
+    async fn stalled_client_stream_is_aborted() {
         let (to, from) = mpsc::channel(1);
         let endless = || Some(Ok(RangeResponse::default()));
-        // Returns, though nobody has taken anything.
+        // Returns even though no chunk has been consumed.
         send_chunks(
             LongWork::start(100).expect("threads"),
             endless,
