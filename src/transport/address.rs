@@ -1,4 +1,4 @@
-//! Where a URL leads: to a host and a port, or to a Unix socket; and connections to either.
+//! Parses a URL into a host and port or a Unix socket path, and connects to it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -21,7 +21,7 @@ pub struct Address {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Place {
-    /// The name or address has no brackets.
+    /// An IPv6 `host` is stored without brackets.
     Host {
         uri: Uri,
         host: String,
@@ -31,7 +31,7 @@ enum Place {
 }
 
 impl Address {
-    /// Reads a URL. Fails if it has another scheme, or is malformed.
+    /// Parses a URL. Fails if it is malformed or has an unsupported scheme.
     pub fn parse(url: &str) -> io::Result<Address> {
         if let Some((is_encrypted, path)) = socket_path(url) {
             let place = Place::Socket(path.to_path_buf());
@@ -40,7 +40,7 @@ impl Address {
         url.parse::<Uri>().map_err(io::Error::other)?.try_into()
     }
 
-    /// The scheme and the authority of requests to it. A request to a Unix socket is for `localhost`.
+    /// The scheme and authority for requests to this address. A Unix socket uses `localhost`.
     pub fn origin(&self) -> Uri {
         match &self.place {
             Place::Host { uri, .. } => uri.clone(),
@@ -49,7 +49,7 @@ impl Address {
         }
     }
 
-    /// The name that a certificate must have.
+    /// The name that the server's certificate must match.
     pub fn host(&self) -> &str {
         match &self.place {
             Place::Host { host, .. } => host,
@@ -102,20 +102,21 @@ impl TryFrom<Uri> for Address {
     }
 }
 
-/// The path in `unix://path` or `unixs://path`, and whether the connection uses TLS. As in etcd, the path is all that
-/// follows the slashes: `unix://a.sock:1` is a file in the working directory.
+/// Returns whether a `unix://path` or `unixs://path` URL uses TLS, and its path. As in etcd, the path is
+/// everything after the slashes: `unix://a.sock:1` is a file in the working directory.
 pub fn socket_path(url: &str) -> Option<(bool, &Path)> {
     let plain = url.strip_prefix("unix://").map(|path| (false, path));
     let (is_encrypted, path) = plain.or_else(|| url.strip_prefix("unixs://").map(|path| (true, path)))?;
     (!path.is_empty()).then(|| (is_encrypted, Path::new(path)))
 }
 
-/// Whether connections to this URL, or to one in this list, use TLS.
+/// Whether this URL, or any URL in this list, uses TLS.
 pub fn is_encrypted(urls: &str) -> bool {
     urls.contains("https://") || urls.contains("unixs://")
 }
 
-/// The address of the other side. Who connects to a Unix socket is on this machine.
+/// The remote address of a connection. The peer of a Unix socket is on this machine, so it is reported as
+/// loopback.
 pub fn remote(stream: &Stream) -> io::Result<SocketAddr> {
     match stream {
         Either::Left(stream) => stream.peer_addr(),
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_and_sockets() {
+    fn host_and_socket_urls_are_parsed() {
         for (url, is_encrypted, host, origin) in [
             ("http://a:1", false, "a", "http://a:1/"),
             ("https://[::1]:2", true, "::1", "https://[::1]:2/"),
@@ -144,14 +145,14 @@ mod tests {
     }
 
     #[test]
-    fn other_urls_are_refused() {
+    fn unsupported_urls_are_rejected() {
         for url in ["", "a:1", "ftp://a:1", "unix://", "unix:a", "http://"] {
             assert!(Address::parse(url).is_err(), "{url}");
         }
     }
 
     #[test]
-    fn the_path_of_a_socket_is_all_that_follows() {
+    fn socket_path_is_everything_after_scheme() {
         assert_eq!(
             socket_path("unix://a.sock:1"),
             Some((false, Path::new("a.sock:1")))

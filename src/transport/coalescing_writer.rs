@@ -1,12 +1,15 @@
 //! A stream wrapper that combines small writes into one system call.
 //!
-//! h2 collects frames in a buffer of 16 KiB. But it writes out a DATA frame directly, together with everything buffered before it, if the
-//! payload exceeds a threshold: 256 bytes if the stream supports vectored writes, 1 KiB otherwise. With vectored writes, each response with a
-//! value of some hundred bytes would be a system call of its own, a third of the cost of a get. [`CoalescingWriter`] therefore reports that it
-//! does not support them. Small payloads are then copied into h2's buffer, and all responses that are ready are written at once.
+//! h2 collects frames in a 16 KiB buffer. However, it writes a DATA frame directly, together with everything
+//! buffered before it, if the payload exceeds a threshold: 256 bytes if the stream supports vectored writes,
+//! 1 KiB otherwise. With vectored writes, each response with a value of a few hundred bytes would need its
+//! own system call, which is a third of the cost of a get. [`CoalescingWriter`] therefore reports that it
+//! does not support vectored writes. Small payloads are then copied into h2's buffer, and all ready responses
+//! are written at once.
 //!
-//! Without vectored writes, h2 writes a large payload in two parts, the second one without copying. The first part is held back here until the
-//! second one arrives or h2 flushes ([`AsyncWrite::poll_flush`]), and both are written together.
+//! Without vectored writes, h2 writes a large payload in two parts, the second without copying. The first
+//! part is buffered here until the second arrives or h2 flushes ([`AsyncWrite::poll_flush`]), and both are
+//! written together.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -14,13 +17,13 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The maximum size of the held back data, in bytes: a frame header, and some small frames before it.
+/// The buffer limit, in bytes: enough for a frame header and a few small frames before it.
 const MAX_HELD: usize = 2 << 10;
 
 /// A larger buffer is freed when it is empty.
 const MAX_IDLE_CAPACITY: usize = 4 << 10;
 
-/// See the head of this module.
+/// Combines small writes. See the module documentation.
 pub struct CoalescingWriter<S> {
     inner: S,
     /// Accepted but not written yet, at most `max_held` bytes.
@@ -34,7 +37,7 @@ impl<S> CoalescingWriter<S> {
         CoalescingWriter::with_capacity(MAX_HELD, inner)
     }
 
-    /// Wraps `inner`, and holds back up to this many bytes.
+    /// Wraps `inner`, and buffers up to `max_held` bytes.
     pub fn with_capacity(max_held: usize, inner: S) -> Self {
         CoalescingWriter {
             inner,
@@ -116,7 +119,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes at most so many bytes at a time, and remembers how many each write brought.
+    /// A writer that accepts at most `most` bytes per write, and records the size of each write.
     struct Narrow {
         most: usize,
         taken: Vec<u8>,
@@ -158,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_writes_are_combined_and_join_a_large_one() {
+    async fn small_writes_are_coalesced_with_next_large_write() {
         let mut gathered = narrow(usize::MAX);
         for part in [&b"head"[..], b"body"] {
             gathered.write_all(part).await.expect("room");
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_of_zero_bytes_is_an_error_and_reads_pass_through() {
+    async fn zero_byte_write_fails_and_reads_pass_through() {
         let mut gathered = narrow(0);
         gathered.write_all(b"held").await.expect("held");
         let refused = gathered.flush().await.expect_err("nothing is taken");

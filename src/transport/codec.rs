@@ -1,7 +1,7 @@
-//! A gRPC codec for protobuf messages with buffers of suitable size.
+//! A gRPC codec for protobuf messages that uses small buffers.
 //!
-//! tonic's own codec allocates 8 KiB for each received and each sent message. Most messages here have a few hundred bytes, and decoded values
-//! share the buffer of their message: a small value would keep 8 KiB in memory.
+//! tonic's own codec allocates 8 KiB for each message received or sent. Most messages here are a few hundred
+//! bytes, and decoded values share the buffer of their message, so a small value would keep 8 KiB in memory.
 
 use std::marker::PhantomData;
 

@@ -1,9 +1,10 @@
-//! Runs a connection and its requests in a single task, on the client and on the server side.
+//! Runs a connection and its requests in a single task, on both the client and the server side.
 //!
-//! hyper would spawn a task for each request of an HTTP/2 connection. Each response would then wake the connection's task, perhaps on another
-//! core, and often be sent alone, with a system call of its own. Here one task polls all requests that are ready, and then the connection, which
-//! sends their output at once. In return, the requests of a connection share a core. So work that takes long must run in a task or thread of
-//! its own, for which the handler waits.
+//! By default, hyper spawns a task for each request of an HTTP/2 connection. Each response then wakes the
+//! connection's task, possibly on another core, and is often sent alone in its own system call. Here one task
+//! polls all ready requests and then the connection, which sends their output at once. The trade-off is that
+//! the requests of a connection share a core, so a handler must move long-running work to a separate task or
+//! thread and await it.
 //!
 //! On the client side, the futures that hyper would spawn are request bodies and pending responses.
 
@@ -42,8 +43,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for InlineE
     }
 }
 
-/// The waker of a connection and all its requests. Mostly they wake each other while the task is running: then it only has
-/// another round.
+/// The waker shared by a connection and all its requests. They usually wake each other while the task is
+/// running, in which case the task just polls another round.
 #[derive(Default)]
 struct TaskWaker {
     /// Something is ready to be polled.
@@ -86,13 +87,14 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
         }
     }
 
-    /// Access to the connection, which is polled afterwards.
+    /// Returns the connection, and schedules it to be polled afterwards.
     pub fn connection(&mut self) -> Pin<&mut C> {
         self.task_waker.wake_by_ref();
         self.connection.as_mut()
     }
 
-    /// Polls all requests that are ready. Their number is bounded, so tokio's cooperative budget is not needed.
+    /// Polls all requests that are ready. Their number is bounded, so tokio's cooperative budget is not
+    /// needed.
     fn poll_running(&mut self, cx: &mut Context<'_>) {
         for _ in 0..=self.running.len() {
             self.task_waker.is_ready.store(false, Ordering::SeqCst);
@@ -125,7 +127,7 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
                 return Poll::Ready(outcome);
             }
             self.take_new_requests();
-            // Whoever wakes it now is either seen here, or sees that the task sleeps.
+            // A concurrent waker either is seen by the load below, or sees that the task is asleep.
             self.task_waker.is_asleep.store(true, Ordering::SeqCst);
             if !self.task_waker.is_ready.load(Ordering::SeqCst) {
                 return Poll::Pending;
@@ -140,8 +142,8 @@ impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
     }
 }
 
-/// Has the task polled again once the runtime has looked for requests on other connections. A task that wakes itself gets
-/// some sixty turns before that happens.
+/// Schedules the task to be polled again after the runtime has polled for I/O on other connections. A task
+/// that simply wakes itself is polled about sixty times before that happens.
 fn yield_to_io(task: &Waker) {
     let yielded = std::pin::pin!(tokio::task::yield_now());
     if yielded.poll(&mut Context::from_waker(task)).is_ready() {
@@ -175,7 +177,8 @@ mod tests {
         crate::transport::defer_flushes(tokio::io::sink()).1
     }
 
-    /// Begins all requests at its first turn, and ends at the second, for which it asks, with how many have answered by then.
+    /// A mock connection. Its first poll starts all requests and wakes the task; its second poll returns the
+    /// number of completed requests.
     fn connection(new_requests: InlineExecutor, answered: Arc<AtomicUsize>) -> impl Future<Output = usize> {
         let mut has_started = false;
         std::future::poll_fn(move |cx| {
@@ -186,7 +189,7 @@ mod tests {
             for _ in 0..REQUESTS {
                 let answered = answered.clone();
                 new_requests.execute(async move {
-                    // Wakes itself, as a watch stream does, and answers when it runs again.
+                    // Wakes itself, as a watch stream does, and completes on the next poll.
                     let mut has_run = false;
                     std::future::poll_fn(|cx| match std::mem::replace(&mut has_run, true) {
                         true => Poll::Ready(()),
@@ -222,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_task_is_not_woken_and_has_another_round() {
+    fn wake_during_poll_adds_round_without_rescheduling() {
         let (new_requests, turns, connection_waker) = (
             InlineExecutor::default(),
             AtomicUsize::new(0),
@@ -238,7 +241,7 @@ mod tests {
         let (ask, asked) = tokio::sync::oneshot::channel::<()>();
         new_requests.execute(async move {
             asked.await.expect("asked");
-            // As an answer does that is handed to h2.
+            // Wakes the connection, as passing a response to h2 does.
             let connection = connection_waker.lock().expect("no panic").take();
             connection.expect("it was polled").wake();
         });
@@ -253,7 +256,7 @@ mod tests {
             );
             (turns.load(Ordering::Relaxed), woken.0.load(Ordering::Relaxed))
         };
-        // Twice, as there is a new request after the first.
+        // Two polls, because a new request is pending after the first.
         assert_eq!(poll(), (2, 0));
         ask.send(()).expect("the request waits");
         assert_eq!(
@@ -264,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_waits_is_woken_with_its_connection() {
+    async fn waking_pending_request_wakes_connection_task() {
         let (new_requests, (send, receive)) = (
             InlineExecutor::default(),
             tokio::sync::oneshot::channel::<usize>(),

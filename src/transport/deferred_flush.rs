@@ -1,11 +1,11 @@
 //! Flushes a connection once per wake-up of its task.
 //!
-//! h2 flushes after every large frame: a response of 300 KiB would take nineteen system calls, each of which wakes the receiver. Here h2's
-//! flushes are only noted. The task that drives the connection calls [`FlushHandle::flush`] at the end of each poll, when h2 has written all
-//! that is ready.
+//! h2 flushes after every large frame, so a 300 KiB response would take nineteen system calls, each of which
+//! wakes the receiver. This wrapper defers h2's flushes. The task that drives the connection calls
+//! [`FlushHandle::flush`] at the end of each poll, once h2 has written everything that is ready.
 //!
-//! It also ends the turn of a connection that writes much, as the task shares its thread with other connections: further
-//! writes wait until [`FlushHandle::flush`].
+//! The wrapper also limits how much a connection writes per turn, as the task shares its thread with other
+//! connections. Writes over the limit wait until the next [`FlushHandle::flush`].
 
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
@@ -16,9 +16,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::coalescing_writer::CoalescingWriter;
 
-/// The maximum size of the held back data, in bytes.
+/// The buffer limit, in bytes.
 const MAX_HELD: usize = 64 << 10;
-/// Bytes that a connection may write in one turn; one more write may exceed it. They take a tenth of a millisecond.
+/// The number of bytes that a connection may write in one turn, which takes about 0.1 ms. The last write may
+/// exceed the limit.
 const TURN_BYTES: usize = 128 << 10;
 
 struct Inner<S> {
@@ -27,7 +28,7 @@ struct Inner<S> {
     failed: Option<ErrorKind>,
     /// Bytes written since the last flush.
     written: usize,
-    /// Whether a [`FlushHandle`] flushes. Not any more after an upgrade to another protocol.
+    /// Whether a [`FlushHandle`] flushes the stream. False after an upgrade to another protocol.
     is_driven: bool,
 }
 
@@ -37,10 +38,10 @@ impl<S> Inner<S> {
     }
 }
 
-/// The stream for h2, which ignores flushes.
+/// The stream that h2 writes to. It ignores flushes.
 pub struct DeferredFlushStream<S>(Arc<Mutex<Inner<S>>>);
 
-/// Flushes the stream, for the task that drives the connection.
+/// The handle with which the connection's task flushes the stream.
 pub struct FlushHandle<S>(Arc<Mutex<Inner<S>>>);
 
 /// Splits a stream into the part for h2 and the handle to flush it.
@@ -59,7 +60,7 @@ fn lock<S>(inner: &Mutex<Inner<S>>) -> MutexGuard<'_, Inner<S>> {
 }
 
 impl<S: AsyncWrite + Unpin> FlushHandle<S> {
-    /// Writes the buffered data. If the socket is full, the rest is written at a later poll, for which the task is woken.
+    /// Writes the buffered data. If the socket is full, the task is woken later to write the rest.
     pub fn flush(&self, cx: &mut Context<'_>) {
         let mut inner = lock(&self.0);
         inner.written = 0;
@@ -67,12 +68,12 @@ impl<S: AsyncWrite + Unpin> FlushHandle<S> {
             && let Poll::Ready(Err(error)) = Pin::new(&mut inner.stream).poll_flush(cx)
         {
             inner.failed = Some(error.kind());
-            // Polls h2 again, which then gets the error.
+            // Poll h2 again, so that it sees the error.
             cx.waker().wake_by_ref();
         }
     }
 
-    /// Whether the connection has written so much that others should have their turn.
+    /// Whether the connection has reached its write limit and should yield to other connections.
     pub fn is_turn_over(&self) -> bool {
         lock(&self.0).written >= TURN_BYTES
     }
@@ -151,10 +152,10 @@ mod tests {
         .await;
         let count = far.read(&mut read).await.expect("sent");
         assert_eq!(&read[..count], b"onetwo");
-        // More than may be held goes out by itself.
+        // Data that exceeds the buffer is written without a flush.
         connection.write_all(&[7; MAX_HELD + 1]).await.expect("sent");
         assert_eq!(far.read(&mut read).await.expect("sent"), MAX_HELD + 1);
-        // And so does what is held when the connection is closed.
+        // Shutting down the connection writes the buffered data.
         connection.write_all(b"last").await.expect("held");
         connection.shutdown().await.expect("closed");
         assert_eq!(far.read(&mut read).await.expect("sent"), 4);
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_writes_much_waits_for_its_next_turn() {
+    async fn write_over_turn_limit_waits_for_flush() {
         let (near, _far) = tokio::io::duplex(4 * TURN_BYTES);
         let (mut connection, handle) = defer_flushes(near);
         for _ in 0..2 {
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_write_is_reported() {
+    async fn failed_deferred_write_is_reported() {
         let (near, far) = tokio::io::duplex(16);
         let (mut connection, handle) = defer_flushes(near);
         connection.write_all(b"promised").await.expect("held");

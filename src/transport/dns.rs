@@ -1,16 +1,18 @@
 //! Looks up SRV records, which list the hosts and ports of a service.
 //!
-//! The system's resolver has no function for SRV records, so the name servers are queried directly: those in `/etc/resolv.conf`, or given
-//! ones, such as a local agent. Search domains are not applied. The host names in the records are resolved by the system as usual.
+//! The system resolver has no API for SRV records, so this module queries name servers directly: either those
+//! in `/etc/resolv.conf` or configured ones, such as a local agent. Search domains are not applied. The
+//! system resolver resolves the host names in the records as usual.
 //!
-//! These are etcd's names for a cluster of `example.com`. If several clusters share a domain, `-NAME` follows the service:
+//! etcd uses these names for a cluster in `example.com`. If several clusters share a domain, `-NAME` follows
+//! the service:
 //!
 //! ```text
 //! _etcd-server-ssl._tcp.example.com   _etcd-server._tcp.example.com   members, with and without TLS
 //! _etcd-client-ssl._tcp.example.com   _etcd-client._tcp.example.com   the same for clients
 //! ```
 //!
-//! Results are not cached, as they are needed only at the start.
+//! Results are not cached, as they are needed only at startup.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,11 +23,11 @@ use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-/// The port of name servers.
+/// The DNS port.
 const PORT: u16 = 53;
 /// How long a name server may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often each name server is tried, as datagrams get lost.
+/// The number of attempts per name server, as datagrams can be lost.
 const ROUNDS: usize = 2;
 /// The file with the system's name servers.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -43,7 +45,7 @@ pub enum DnsError {
         name: String,
         /// The last name server that was tried.
         server: SocketAddr,
-        /// Its error.
+        /// The error from that server.
         cause: String,
     },
 }
@@ -55,9 +57,9 @@ pub struct SrvTarget {
     pub priority: u16,
     /// Among equal priorities, a higher weight is preferred.
     pub weight: u16,
-    /// The host's name.
+    /// The host name.
     pub host: String,
-    /// Its port.
+    /// The port.
     pub port: u16,
 }
 
@@ -77,8 +79,8 @@ impl Resolver {
         Resolver { servers }
     }
 
-    /// The URLs of one of etcd's services, those with TLS first, in the order in which to try them. Any failed lookup is an error, as an
-    /// incomplete result could be mistaken for the whole cluster.
+    /// Returns the URLs of one of etcd's services in the order in which to try them, TLS URLs first. Any
+    /// failed lookup is an error, as an incomplete result could be mistaken for the whole cluster.
     pub async fn urls(&self, service: &str, name: &str, domain: &str) -> Result<Vec<String>, DnsError> {
         let suffix = match name {
             "" => String::new(),
@@ -126,7 +128,7 @@ fn unspecified() -> SocketAddr {
     (Ipv4Addr::UNSPECIFIED, PORT).into()
 }
 
-/// The name servers in a `resolv.conf`. The default is one on this machine, as for the system's resolver.
+/// Parses the name servers in a `resolv.conf`. Defaults to localhost, like the system resolver.
 fn system_name_servers(resolv_conf: &str) -> Vec<SocketAddr> {
     let address = |line: &str| -> Option<SocketAddr> {
         let mut words = line.split_whitespace();
@@ -157,7 +159,7 @@ fn build_query(id: u16, name: &str) -> Result<Vec<u8>, DnsError> {
     packet.build_bytes_vec().map_err(wrong)
 }
 
-/// Queries by UDP, and by TCP if the response is truncated.
+/// Queries over UDP, and retries over TCP if the response is truncated.
 async fn query(server: SocketAddr, question: &[u8], id: u16) -> io::Result<Vec<SrvTarget>> {
     let silent = |_| {
         io::Error::new(
@@ -189,13 +191,13 @@ async fn query_udp(server: SocketAddr, question: &[u8], id: u16) -> io::Result<D
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((own, 0)).await?;
-    // Only datagrams of this server are received from now on.
+    // Connecting filters out datagrams from other senders.
     socket.connect(server).await?;
     socket.send(question).await?;
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        // Other responses are late, or forged.
+        // Ignore responses to other queries: they are late or forged.
         if let Some(response) = parse_response(&buffer[..length], id)? {
             return Ok(response);
         }
@@ -234,7 +236,8 @@ fn parse_response(message: &[u8], id: u16) -> io::Result<Option<DnsAnswer>> {
     }
 }
 
-/// The records, sorted by priority and weight. A record with the root as its host means that the service is not available.
+/// The records, sorted by priority and weight. A record with the root as its host means that the service is
+/// not available.
 fn srv_records(packet: &Packet<'_>) -> Vec<SrvTarget> {
     let record = |record: &simple_dns::ResourceRecord<'_>| match &record.rdata {
         RData::SRV(srv) => Some(SrvTarget {
@@ -296,7 +299,7 @@ mod tests {
         packet.build_bytes_vec_compressed().expect("a message")
     }
 
-    /// A name server on loopback: over UDP it has room for nothing if `is_cut`.
+    /// Starts a name server on loopback. If `is_cut` is set, it truncates every UDP response.
     async fn name_server(records: Records, is_cut: bool) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -304,7 +307,7 @@ mod tests {
         tokio::spawn(async move {
             let mut buffer = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-                // Somebody else's answer comes first.
+                // Send a response with the wrong id first.
                 let mut other = answer(&buffer[..length], &[(0, 0, 1, "wrong")], false);
                 other[0] ^= 0xff;
                 socket.send_to(&other, from).await.expect("sent");
@@ -355,7 +358,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_name_server_is_tried_and_a_failure_is_an_error() {
+    async fn lookup_tries_next_server_and_reports_failures() {
         let nobody = {
             let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
             socket.local_addr().expect("an address")
@@ -396,7 +399,7 @@ mod tests {
             panic!("it is the answer");
         };
         assert_eq!(records.len(), 3);
-        // However it is cut, nothing is made of it.
+        // No prefix of the response yields records.
         for length in 0..good.len() {
             assert!(
                 !matches!(
@@ -413,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn the_systems_name_servers_are_those_of_its_file() {
+    fn name_servers_are_parsed_from_resolv_conf() {
         let text = "# nameserver 1.1.1.1\nsearch a b\nnameserver 10.0.0.1\nnameserver\tfe80::1%eth0 \noptions ndots:5\n";
         let servers: Vec<String> = system_name_servers(text)
             .iter()

@@ -1,4 +1,5 @@
-//! gRPC's framing over HTTP/2, for messages that are encoded already. tonic would copy them into a buffer of its own.
+//! gRPC framing over HTTP/2 for messages that are already encoded, which tonic would copy into its own
+//! buffer.
 //!
 //! ```text
 //! DATA       0  length  message   0  length  message  ...
@@ -20,7 +21,7 @@ pub fn write_length_prefix(framed: &mut [u8]) -> Result<(), Status> {
     write_prefix_before(framed, 0)
 }
 
-/// The same for the first piece of a message, of which `rest` more bytes follow.
+/// Writes the prefix into the first piece of a message that has `rest` more bytes.
 pub fn write_prefix_before(framed: &mut [u8], rest: usize) -> Result<(), Status> {
     let encoded = u32::try_from(framed.len() - PREFIX_LEN + rest)
         .map_err(|_| Status::resource_exhausted(Error::ResponseTooLarge.text()))?;

@@ -1,20 +1,21 @@
-//! The connections between members and with clients: HTTP/2, gRPC framing, TLS and DNS.
+//! Peer and client connections: HTTP/2, gRPC framing, TLS and DNS.
 //!
-//! HTTP/2 is expensive mainly in system calls, task switches and buffers. Several files here exist to reduce these:
+//! The main costs of HTTP/2 are system calls, task switches and buffers. Several of these modules exist to
+//! reduce them:
 //!
-//! | file | |
+//! | module | purpose |
 //! |---|---|
-//! | [`address`] | what a URL leads to: a host and port, or a Unix socket |
+//! | [`address`] | parses a URL into a host and port, or a Unix socket |
 //! | [`coalescing_writer`] | combines small writes into one system call |
 //! | [`deferred_flush`] | flushes once per wake-up of a connection, not once per frame |
 //! | [`connection_task`] | runs a connection and its requests in one task |
 //! | [`codec`] | decodes each message into a buffer of its size, so that a small value keeps no large buffer alive |
-//! | [`grpc_frame`] | frames messages that are encoded already |
-//! | [`peer_channel`] | a gRPC channel to another member, built from these |
-//! | [`tls`] | loads certificates, reloads them when they change, connects with or without them |
-//! | [`upgrade`] | what follows on a connection after HTTP |
-//! | [`dns`] | SRV records |
-//! | [`root_cause`](mod@root_cause) | why a connection failed, in words |
+//! | [`grpc_frame`] | frames messages that are already encoded |
+//! | [`peer_channel`] | a gRPC channel to another member, built from the modules above |
+//! | [`tls`] | loads certificates, reloads them when they change, and connects with or without TLS |
+//! | [`upgrade`] | hands a connection to another protocol after an HTTP upgrade |
+//! | [`dns`] | looks up SRV records |
+//! | [`root_cause`](mod@root_cause) | explains why a connection failed |
 
 pub mod address;
 pub mod coalescing_writer;

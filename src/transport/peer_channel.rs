@@ -1,11 +1,14 @@
-//! A gRPC channel to another member: one connection, established with the first request and again after it has ended.
+//! A gRPC channel to another member. It has one connection, which is opened on the first request and reopened
+//! after it closes.
 //!
-//! tonic's channel passes each request through several tasks: one that waits for the connection, hyper's, and one each for the request body and
-//! the response. Replicating a batch of entries takes some ten messages, and each hop costs a wake-up. Here a single task drives the
-//! connection with all its bodies and responses ([`ConnectionTask`]).
+//! tonic's channel passes each request through several tasks: one that waits for the connection, hyper's
+//! task, and one each for the request body and the response. Replicating a batch of entries takes about ten
+//! messages, and each hop costs a wake-up. Here a single task drives the connection with all its bodies and
+//! responses ([`ConnectionTask`]).
 //!
-//! Requests that arrive during a connection attempt wait for that attempt and share its result. The attempt continues if all of them time out,
-//! so a slow peer is reached even by requests with short timeouts.
+//! Requests that arrive during a connection attempt wait for that attempt and share its result. The attempt
+//! continues even if all of them time out, so requests with short timeouts still reach a slow peer
+//! eventually.
 
 use std::future::Future;
 use std::io;
@@ -31,9 +34,9 @@ use super::{ConnectionTask, InlineExecutor, defer_flushes, tls};
 
 /// How long a connection attempt may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// An idle connection is pinged at this interval, and closed if the response takes as long again.
+/// An idle connection is pinged at this interval, and closed if no response arrives within another interval.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
-/// The flow-control window of a stream, in bytes. That of the connection is twice as large.
+/// The flow-control window of a stream, in bytes. The connection's window is twice as large.
 const WINDOW: u32 = 8 << 20;
 
 type Requests = http2::SendRequest<Body>;
@@ -47,7 +50,7 @@ pub struct PeerChannel(Arc<Inner>);
 struct Inner {
     address: Address,
     tls: Option<Arc<ClientTls>>,
-    /// Drives the connection, whoever sends requests.
+    /// The runtime that drives the connection, regardless of where requests are sent from.
     runtime: Handle,
     newest: Mutex<Option<SharedConnect>>,
 }
@@ -68,7 +71,7 @@ impl PeerChannel {
         self.0.address.origin()
     }
 
-    /// The current connection or attempt, or a new one.
+    /// Returns the current connection or connection attempt, or starts a new attempt.
     fn connection(&self) -> SharedConnect {
         let mut newest = self.0.newest.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(attempt) = newest.as_ref().filter(|attempt| is_usable(attempt)) {
@@ -160,7 +163,7 @@ mod tests {
     use super::*;
     use crate::raft::network::is_connect_error;
 
-    /// For what takes no time unless it never happens.
+    /// A generous timeout for events that normally happen immediately.
     const PATIENCE: Duration = Duration::from_secs(60);
 
     fn channel_at(listener: &TcpListener) -> PeerChannel {
@@ -172,7 +175,7 @@ mod tests {
         TcpListener::bind("127.0.0.1:0").await.expect("a port")
     }
 
-    /// Answers so many requests on the next connection, then ends it.
+    /// Serves `requests` requests on the next connection, then closes it.
     async fn answer(listener: &TcpListener, requests: usize) {
         let (stream, _) = listener.accept().await.expect("a connection");
         let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
@@ -209,7 +212,7 @@ mod tests {
             send(channel.clone()),
         ];
         assert!(futures::future::try_join_all(three).await.is_ok());
-        // One that meets the end of the connection fails; it is not sent again.
+        // A request that races with the close fails, and the channel does not retry it.
         let retry = async { while send(channel.clone()).await.is_err() {} };
         timeout(PATIENCE, retry).await.expect("a new connection is made");
         drop(channel);
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failed_connection_is_reported_as_not_sent() {
+    async fn failed_connection_reports_request_as_not_sent() {
         let listener = listener().await;
         let channel = channel_at(&listener);
         let address = listener.local_addr().expect("its address");
@@ -234,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_attempt_continues_without_waiting_requests() {
+    async fn connection_attempt_survives_cancelled_requests() {
         let listener = listener().await;
         let channel = channel_at(&listener);
         assert!(send(channel.clone()).now_or_never().is_none());

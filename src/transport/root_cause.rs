@@ -1,14 +1,14 @@
-//! Says in plain words why a connection failed. The cause is wrapped in errors of several libraries, and errors of TLS
-//! are short.
+//! Explains why a connection failed. The cause is wrapped in the errors of several libraries, and TLS errors
+//! are terse.
 
 use std::error::Error;
 
 use tonic::Status;
 
-/// Whoever refuses a certificate says so in its own log only.
+/// A peer that rejects a certificate records the reason only in its own log.
 const CLOSED: &str =
     "the other side closed the connection: it ended, wants https://, or did not accept our certificate";
-/// Parts of error texts, and what they mean.
+/// Substrings of error messages, and their explanations.
 const MEANINGS: &[(&str, &str)] = &[
     (
         "received corrupt message",
@@ -75,7 +75,8 @@ const MEANINGS: &[(&str, &str)] = &[
     ),
 ];
 
-/// The innermost error, "Connection refused" rather than "transport error", and what it means if that is not plain.
+/// Returns the innermost error ("Connection refused" rather than "transport error"), with an explanation if
+/// it is cryptic.
 pub fn root_cause<E: Error + 'static>(error: &E) -> String {
     let mut cause: &(dyn Error + 'static) = error;
     while let Some(deeper) = cause.source() {
@@ -100,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_of_tls_are_said_in_words() {
+    fn tls_errors_are_explained() {
         let unknown = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
         let said = root_cause(&io::Error::new(io::ErrorKind::InvalidData, unknown));
         assert_eq!(
@@ -110,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn every_text_has_its_meaning() {
+    fn every_pattern_matches_a_real_error() {
         use rustls::{AlertDescription, InvalidMessage, PeerIncompatible};
         let time = rustls::pki_types::UnixTime::now();
         let errors = [
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn other_errors_stay_as_they_are() {
+    fn other_errors_are_unchanged() {
         let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
         assert_eq!(root_cause(&refused), "connection refused");
         assert_eq!(

@@ -1,4 +1,4 @@
-//! What goes on over a connection after HTTP has ended on it, as with a WebSocket.
+//! Runs the protocol that takes over a connection after an HTTP upgrade, such as WebSocket.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -6,18 +6,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 type Rest = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A place for the rest of the connection. Requests that ask for an upgrade have it as an extension, and whoever serves
-/// the connection runs what is in it: so it counts as open, and ends with the member.
+/// A slot for the future that serves an upgraded connection. Upgrade requests carry it as an extension. The
+/// connection's task runs the future, so the connection still counts as open, and closes when the member
+/// stops.
 #[derive(Clone, Default)]
 pub struct AfterUpgrade(Arc<Mutex<Option<Rest>>>);
 
 impl AfterUpgrade {
-    /// Sets what runs after the response.
+    /// Sets the future to run after the response is sent.
     pub fn set(&self, rest: impl Future<Output = ()> + Send + 'static) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::pin(rest));
     }
 
-    /// Takes it, if there is any.
+    /// Takes the future, if one was set.
     pub fn take(&self) -> Option<Rest> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }

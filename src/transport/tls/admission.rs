@@ -1,8 +1,11 @@
-//! Restrictions on the certificate of the other side, besides its authority: an authority may also sign for others than members.
+//! Restricts which peer certificates are accepted beyond the CA check, because a CA may also issue
+//! certificates to non-members.
 //!
-//! The rules are etcd's. A certificate may have to contain a certain common name or host name, and may have to match the address from which the
-//! client connects. For the latter, one of its alternative names must be the address, or a DNS name that resolves to it, or match the name
-//! that a reverse lookup gives (wildcards only match there). A certificate without addresses and DNS names matches any address.
+//! The rules are etcd's. A certificate may be required to contain a given common name or host name, and to
+//! match the address from which the client connects. To match the address, one of its subject alternative
+//! names must be that address, be a DNS name that resolves to it, or match the result of a reverse lookup
+//! (the only case in which wildcards apply). A certificate without IP addresses and DNS names matches any
+//! address.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,19 +15,20 @@ use rustls::pki_types::{CertificateDer, ServerName};
 use super::certificate::Certificate;
 use crate::threads;
 
-/// The restrictions.
+/// The restrictions on the peer's certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Admission {
-    /// The allowed common names; empty for any.
+    /// The allowed common names. An empty list allows any.
     pub common_names: Vec<String>,
-    /// The allowed host names; empty for any.
+    /// The allowed host names. An empty list allows any.
     pub hosts: Vec<String>,
     /// Whether the certificate must match the address of the client.
     pub from_its_address: bool,
 }
 
 impl Admission {
-    /// Fails unless the certificate has an allowed name. A missing certificate has none.
+    /// Fails unless the certificate has an allowed name. A missing certificate fails if any names are
+    /// configured.
     pub(crate) fn check_name(&self, certificate: Option<&CertificateDer<'_>>) -> io::Result<()> {
         let is_called = |name: &String| certificate.and_then(common_name).as_ref() == Some(name);
         if !self.common_names.is_empty() && !self.common_names.iter().any(is_called) {
@@ -38,7 +42,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Fails unless the certificate matches the address of the client. A missing certificate is accepted here.
+    /// Fails unless the certificate matches the address of the client. A missing certificate is accepted
+    /// here.
     pub(crate) async fn check_address(
         &self,
         certificate: Option<&CertificateDer<'_>>,
@@ -67,7 +72,7 @@ pub(crate) fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     Certificate::parse(certificate).ok()?.common_name()
 }
 
-/// Whether a certificate is valid for a host, by its alternative names.
+/// Whether a subject alternative name of the certificate matches the host.
 fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let Ok(name) = ServerName::try_from(host) else {
         return false;
@@ -75,7 +80,7 @@ fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     Certificate::parse(certificate).is_ok_and(|parsed| parsed.is_valid_for(&name))
 }
 
-/// The alternative names of a certificate.
+/// The subject alternative names of a certificate.
 struct Names {
     addresses: Vec<IpAddr>,
     dns: Vec<String>,
@@ -149,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_the_common_names_is_enough() {
+    fn any_allowed_common_name_is_accepted() {
         let rules = Admission {
             common_names: strings(&["a", "b"]),
             ..Admission::default()
@@ -161,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_the_hosts_is_enough() {
+    fn any_allowed_host_is_accepted() {
         let rules = Admission {
             hosts: strings(&["n1.example.com", "10.0.0.1"]),
             ..Admission::default()
@@ -185,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_certificate_is_for_the_address_that_it_is_shown_from() {
+    async fn certificate_must_match_client_address() {
         let rules = Admission {
             from_its_address: true,
             ..Admission::default()
@@ -216,7 +221,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn other_kinds_of_names_say_nothing_about_addresses() {
+    async fn email_san_does_not_restrict_client_address() {
         let rules = Admission {
             from_its_address: true,
             ..Admission::default()
@@ -228,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_an_address_has_in_dns() {
+    fn reverse_lookup_name_matches_san_or_wildcard() {
         for (name, of_the_address, is_covered) in [
             ("n1.example.com", "n1.example.com", true),
             ("n1.example.com", "N1.Example.com.", true),

@@ -1,6 +1,6 @@
 //! Parses one X.509 certificate, and rejects the malformed ones that Go's `crypto/x509` rejects.
 //!
-//! `x509-parser` is lenient by design, so a certificate that it parses may still be one that etcd refuses.
+//! `x509-parser` is lenient by design, so it may parse a certificate that etcd rejects.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -102,7 +102,8 @@ impl<'a> Certificate<'a> {
         })
     }
 
-    /// Whether an alternative name matches the host. A wildcard matches one label, and the common name is ignored.
+    /// Whether an alternative name matches the host. A wildcard matches one label, and the common name is
+    /// ignored.
     pub fn is_valid_for(&self, host: &ServerName<'_>) -> bool {
         match host {
             ServerName::IpAddress(host) => {
@@ -147,7 +148,8 @@ pub fn uri_host(uri: &str) -> Option<String> {
     is_domain(host).then(|| host.to_string())
 }
 
-/// The field that follows the signed part. `x509-parser` does not keep its encoding.
+/// Returns the raw signature algorithm, which follows the signed part. `x509-parser` does not keep its
+/// encoding.
 fn signature_algorithm<'a>(der: &'a [u8], signed: &[u8]) -> Option<&'a [u8]> {
     let (_, certificate) = Any::from_der(der).ok()?;
     let (_, algorithm) = Any::from_der(certificate.data.strip_prefix(signed)?).ok()?;
@@ -183,7 +185,8 @@ fn decode(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     }
 }
 
-/// Whether Go parses this extension and fails. It ignores the content of all others.
+/// Whether Go would fail to parse this extension. Go ignores the content of extensions that are not listed
+/// here.
 fn is_malformed(extension: &X509Extension<'_>) -> bool {
     match extension.parsed_extension() {
         ParsedExtension::ParseError { .. } => matches!(

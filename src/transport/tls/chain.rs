@@ -1,8 +1,9 @@
-//! Decides whether a certificate is trusted, by the rules of Go's `crypto/x509`, which are etcd's.
+//! Decides whether a certificate is trusted, by the rules of Go's `crypto/x509`, which etcd uses.
 //!
-//! A certificate is trusted if a chain of signatures leads from it to a certificate in the CA file, and the chain is valid. The
-//! chain may have length one: a certificate in the file is trusted itself. Unlike in RFC 5280 and webpki, the last certificate
-//! is checked like the others. So a client certificate in the CA file admits its holder, but cannot sign for anybody else.
+//! A certificate is trusted if a valid chain of signatures leads from it to a certificate in the CA file. The
+//! chain may have length one: a certificate in the file is itself trusted. Unlike in RFC 5280 and webpki, the
+//! last certificate is checked like the others. A client certificate in the CA file therefore authenticates
+//! its holder, but cannot issue other certificates.
 //!
 //! `tests/it/tls_differential` compares these rules with a real etcd.
 
@@ -40,7 +41,8 @@ pub enum Usage {
 pub struct Roots(BTreeMap<Vec<u8>, Vec<CertificateDer<'static>>>);
 
 impl Roots {
-    /// Fails only if the subject is unreadable. Other defects are reported when a chain leads to the certificate.
+    /// Fails only if the subject is unreadable. Other defects are reported when a chain leads to the
+    /// certificate.
     pub fn add(&mut self, der: CertificateDer<'static>) -> anyhow::Result<()> {
         let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
         let subject = parsed.subject().as_raw().to_vec();
@@ -57,7 +59,7 @@ impl Roots {
         self.0.get(subject).map_or(&[], Vec::as_slice)
     }
 
-    /// Verifies `leaf`. The other side sent `intermediates` along with it, in any order.
+    /// Verifies `leaf`. `intermediates` are the other certificates that the peer sent, in any order.
     pub fn verify(
         &self,
         leaf: &Certificate<'_>,
@@ -154,7 +156,7 @@ fn is_signed_by(certificate: &Certificate<'_>, ca: &Certificate<'_>) -> Result<b
     Ok(algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok()))
 }
 
-/// Reports an unsupported key as such. It would otherwise look like a wrong signature.
+/// Reports an unsupported key explicitly. It would otherwise look like an invalid signature.
 fn check_key(certificate: &Certificate<'_>) -> Result<(), Refusal> {
     let key = certificate.x509.public_key();
     let is_supported = match key.parsed() {
@@ -173,7 +175,7 @@ fn check_key(certificate: &Certificate<'_>) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks a chain, from the leaf to the root, whose signatures are valid.
+/// Checks a chain, ordered from the leaf to the root, whose signatures have been verified.
 fn check_chain(chain: &[&Certificate<'_>], usage: Usage, now: UnixTime) -> Result<(), Refusal> {
     check_key(chain[0])?;
     check_dates(chain[0], now)?;
@@ -253,7 +255,7 @@ fn check_dates(certificate: &Certificate<'_>, time: UnixTime) -> Result<(), Refu
     Ok(())
 }
 
-/// A certificate without extended key usages allows all. Those of a CA restrict the whole chain.
+/// A certificate without extended key usages allows every usage. A CA's usages restrict the whole chain.
 fn check_usage(certificate: &Certificate<'_>, usage: Usage) -> Result<(), Refusal> {
     for extension in certificate.extensions() {
         if let ParsedExtension::ExtendedKeyUsage(allowed) = extension {
@@ -269,8 +271,8 @@ fn check_usage(certificate: &Certificate<'_>, usage: Usage) -> Result<(), Refusa
     Ok(())
 }
 
-/// etcd requests no policy, so policies can invalidate a chain only by `requireExplicitPolicy` or by a mapping of `anyPolicy`.
-/// Refusing both avoids the policy graph of RFC 5280.
+/// etcd requests no policy, so policies can invalidate a chain only through `requireExplicitPolicy` or a
+/// mapping of `anyPolicy`. Rejecting both avoids implementing the policy graph of RFC 5280.
 fn check_policies(certificate: &Certificate<'_>) -> Result<(), Refusal> {
     let needs_graph = certificate.extensions().any(|extension| match extension {
         ParsedExtension::PolicyConstraints(constraints) => constraints.require_explicit_policy.is_some(),

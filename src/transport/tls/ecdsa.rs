@@ -1,4 +1,5 @@
-//! The ECDSA variants that Go supports and `ring` lacks: the curve P-521, which etcd's `--auto-tls` uses, and SHA-512 on any curve.
+//! The ECDSA variants that Go supports and `ring` lacks: the curve P-521, which etcd's `--auto-tls` uses, and
+//! SHA-512 on any curve.
 
 use std::sync::{Arc, LazyLock};
 
@@ -14,10 +15,10 @@ use rustls::sign::{Signer, public_key_to_spki};
 use rustls::{SignatureAlgorithm, SignatureScheme};
 use sha2::{Digest, Sha256, Sha384, Sha512};
 
-/// The size of a number on P-521.
+/// The size of a P-521 field element, in bytes.
 const P521_BYTES: usize = 66;
 
-/// `ring`'s algorithms and these.
+/// A provider with `ring`'s algorithms and the ones in this module.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *ALGORITHMS,
@@ -26,10 +27,11 @@ pub fn provider() -> CryptoProvider {
     }
 }
 
-/// All algorithms that verify signatures.
+/// All supported signature verification algorithms.
 pub static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     type Algorithms = &'static [&'static dyn SignatureVerificationAlgorithm];
-    // TLS 1.3 uses only the first algorithm of a scheme. In TLS 1.2 a scheme selects the hash, and the key selects the curve.
+    // TLS 1.3 uses only the first algorithm of a scheme. In TLS 1.2 a scheme selects the hash, and the key
+    // selects the curve.
     static SHA256: Algorithms = &[&Verification(Curve::P521, Hash::Sha256)];
     static SHA384: Algorithms = &[&Verification(Curve::P521, Hash::Sha384)];
     static SHA512: Algorithms = &[
@@ -115,7 +117,7 @@ impl SignatureVerificationAlgorithm for Verification {
     }
 }
 
-/// Reads private keys of all kinds.
+/// Loads P-521 private keys, and delegates other key types to `ring`.
 #[derive(Debug)]
 struct Keys;
 
@@ -131,7 +133,7 @@ impl KeyProvider for Keys {
     }
 }
 
-/// A private key on P-521.
+/// A P-521 private key.
 #[derive(Clone)]
 struct P521Key(SigningKey);
 

@@ -10,14 +10,14 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::chain::Roots;
 
-/// The files of one side. An empty path means that the file is not configured.
+/// The TLS files of one side of a connection. An empty path means that the file is not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Files {
     /// Certificate chain, PEM.
     pub cert: PathBuf,
-    /// Its key, PEM.
+    /// Private key, PEM.
     pub key: PathBuf,
-    /// Authorities to trust, PEM.
+    /// Trusted CA certificates, PEM.
     pub ca: PathBuf,
     /// Revocation lists: several in PEM, or one in DER, as etcd reads it.
     pub crl: PathBuf,
@@ -39,7 +39,7 @@ impl Files {
         certificates(&self.cert)
     }
 
-    /// The expiry of the certificate, in seconds since 1970.
+    /// The expiry of the certificate, in seconds since the Unix epoch.
     pub(crate) fn not_after(&self) -> anyhow::Result<i64> {
         let chain = self.chain()?;
         let context = || format!("{}: no certificate", self.cert.display());
@@ -64,7 +64,8 @@ impl Files {
     }
 }
 
-/// Changes when a file is written or replaced. The modification time would not: `cp -p` and `rsync -a` preserve it.
+/// Changes when a file is written or replaced. The modification time would not: `cp -p` and `rsync -a`
+/// preserve it.
 #[derive(PartialEq, Eq)]
 struct FileVersion {
     inode: u64,
@@ -99,7 +100,7 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
 
 type Make<T> = dyn Fn(&Files) -> anyhow::Result<T> + Send + Sync;
 
-/// A value built from files, and built again when they change.
+/// A value that is built from files, and rebuilt when they change.
 pub(crate) struct Reloading<T> {
     files: Files,
     make: Box<Make<T>>,
@@ -130,7 +131,8 @@ impl<T: Clone> Reloading<T> {
         Ok(made.1.clone())
     }
 
-    /// The last valid value. The files may be in the middle of being replaced.
+    /// Returns the current value, or the last valid one if the files are invalid, as they may be while being
+    /// replaced.
     pub(crate) fn get(&self) -> T {
         self.try_get().unwrap_or_else(|error| {
             tracing::warn!(%error, "the renewed certificates can't be used yet");
@@ -144,7 +146,8 @@ impl<T: Clone> Reloading<T> {
     }
 }
 
-/// Creates a self-signed certificate for these hosts in `dir`, or reuses the existing one. It does not authenticate the server.
+/// Creates a self-signed certificate for these hosts in `dir`, or reuses the existing one. It does not
+/// authenticate the server.
 pub fn self_signed(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Files> {
     let files = Files {
         cert: dir.join("cert.pem"),

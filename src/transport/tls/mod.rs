@@ -1,11 +1,13 @@
 //! TLS for the client port, the peer port and outgoing connections.
 //!
-//! The URL decides: `https://` uses TLS, `http://` does not. Certificates are reloaded when their [`files`] change, so they are
-//! renewed without a restart. If the new files are invalid, the old certificates stay in use, and a warning is logged.
+//! The URL scheme selects TLS: `https://` uses it, `http://` does not. Certificates are reloaded when their
+//! [`files`] change, so they can be rotated without a restart. If the new files are invalid, the old
+//! certificates stay in use, and a warning is logged.
 //!
-//! With a CA configured, the other side must present a certificate that is well-formed (`certificate`), has a valid chain to the
-//! CA (`chain`), is not revoked (`revocation`), and has an allowed name ([`admission`]). The rule is to admit no certificate that
-//! etcd refuses, and to read the same user name from it. [`protocol`] has the TLS versions and cipher suites.
+//! With a CA configured, the peer must present a certificate that is well-formed (`certificate`), has a valid
+//! chain to the CA (`chain`), is not revoked (`revocation`), and has an allowed name ([`admission`]). The
+//! goal is to accept no certificate that etcd rejects, and to derive the same user name from it. [`protocol`]
+//! selects the TLS versions and cipher suites.
 
 pub mod admission;
 mod certificate;
@@ -50,11 +52,11 @@ use super::address::{Address, Stream};
 /// The TLS options of one side of a connection.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Options {
-    /// Its certificate, and the authorities that it trusts.
+    /// The certificate to present, and the CAs to trust.
     pub files: Files,
     /// TLS versions and cipher suites.
     pub protocol: Protocol,
-    /// Restrictions on the certificate of the other side.
+    /// Restrictions on the peer's certificate.
     pub admission: Admission,
 }
 
@@ -67,7 +69,7 @@ impl From<Files> for Options {
     }
 }
 
-/// The accepting side.
+/// The server side of TLS.
 pub struct ServerTls {
     certificate: Reloading<LoadedCertificate>,
     admission: Admission,
@@ -77,14 +79,14 @@ pub struct ServerTls {
 #[derive(Clone)]
 struct LoadedCertificate {
     config: Arc<ServerConfig>,
-    /// The expiry, in seconds since 1970.
+    /// The expiry, in seconds since the Unix epoch.
     not_after: i64,
 }
 
 /// An accepted connection, with or without TLS.
 pub type ServerStream = Either<TcpStream, server::TlsStream<TcpStream>>;
 
-/// Marks requests of encrypted connections.
+/// A request extension that marks requests received over TLS.
 #[derive(Debug, Clone, Copy)]
 pub struct Encrypted;
 
@@ -107,7 +109,7 @@ impl ServerTls {
         })
     }
 
-    /// The expiry of the current certificate, in seconds since 1970.
+    /// The expiry of the current certificate, in seconds since the Unix epoch.
     pub fn not_after(&self) -> i64 {
         self.certificate.get().not_after
     }
@@ -119,7 +121,7 @@ impl ServerTls {
         Ok((Either::Right(stream), name))
     }
 
-    /// The same for any connection from `remote`.
+    /// Performs the handshake on any kind of stream from `remote`.
     pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -158,7 +160,7 @@ fn server_config(files: &Files, protocol: &Protocol) -> anyhow::Result<Arc<Serve
     Ok(Arc::new(config))
 }
 
-/// The certificate chain to present, of any version, with its key.
+/// Loads the certificate chain to present and its key. Any X.509 version is accepted.
 fn certified_key(files: &Files, provider: &CryptoProvider) -> anyhow::Result<SingleCertAndKey> {
     let chain = files.chain()?;
     let key = provider.key_provider.load_private_key(files.private_key()?);
@@ -170,7 +172,7 @@ fn certified_key(files: &Files, provider: &CryptoProvider) -> anyhow::Result<Sin
     Ok(SingleCertAndKey::from(CertifiedKey::new(chain, key)))
 }
 
-/// The connecting side.
+/// The client side of TLS.
 pub struct ClientTls {
     config: Reloading<Arc<ClientConfig>>,
     admission: Admission,
@@ -183,7 +185,8 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Verifies servers by the CAs in these files, by default the system's. Presents a certificate if one is given.
+    /// Verifies servers against the configured CAs, or the system's by default. Presents a client certificate
+    /// if one is configured.
     pub fn new(options: impl Into<Options>) -> anyhow::Result<Self> {
         ClientTls::verified_by(|files| Ok(Arc::new(Verifier::new(files)?)), options.into())
     }
@@ -237,14 +240,15 @@ fn client_config(
     Ok(Arc::new(config))
 }
 
-/// A gRPC channel with or without TLS, as the URL says. It connects at the first use, and resolves the name again for each connection.
+/// Creates a gRPC channel, with TLS if the URL requires it. The channel connects on first use, and resolves
+/// the host name again for each connection.
 pub fn channel(endpoint: &Endpoint, tls: Option<Arc<ClientTls>>) -> Channel {
     endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
         connect(uri.try_into(), tls.clone())
     }))
 }
 
-/// Like [`channel`], but connects at once.
+/// Like [`channel`], but connects immediately.
 pub async fn connected(
     endpoint: &Endpoint,
     tls: Option<Arc<ClientTls>>,
@@ -253,7 +257,8 @@ pub async fn connected(
     endpoint.connect_with_connector(connector).await
 }
 
-/// Like [`connected`], to an address that may be a Unix socket. Only the options of `endpoint` count.
+/// Like [`connected`], but `address` may be a Unix socket. Only the options of `endpoint` are used, not its
+/// URL.
 pub(crate) async fn connected_to(
     address: Address,
     endpoint: &Endpoint,
@@ -279,7 +284,7 @@ pub async fn dial(uri: &Uri, tls: Option<Arc<ClientTls>>) -> io::Result<ClientSt
     dial_address(&uri.clone().try_into()?, tls).await
 }
 
-/// The same to an address that may be a Unix socket.
+/// Opens a connection to an address that may be a Unix socket.
 pub(crate) async fn dial_address(address: &Address, tls: Option<Arc<ClientTls>>) -> io::Result<ClientStream> {
     let stream = address.connect().await?;
     match (address.is_encrypted, tls) {

@@ -1,7 +1,8 @@
 //! Name constraints: a CA may be limited to certain DNS names and IP ranges (RFC 5280, 4.2.1.10).
 //!
-//! As in Go, they apply to the alternative names of every certificate below the CA, and not to its subject. Go's releases
-//! disagree on how email and URI constraints match, so a name that is subject to one of those is refused.
+//! As in Go, they apply to the subject alternative names of every certificate below the CA, and not to its
+//! subject. Go releases disagree on how email and URI constraints match, so a name that is subject to such a
+//! constraint is rejected.
 
 use std::mem::discriminant;
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
 use super::certificate::{Certificate, is_domain, matches_host, uri_host};
 use super::refusal::{Refusal, refuse};
 
-/// Go's limit on names times constraints.
+/// Go's limit on the number of names multiplied by the number of constraints.
 const MAX_COMPARISONS: usize = 250_000;
 
 /// Whether Go evaluates this kind of name. It ignores the others, unless they are critical.
@@ -87,7 +88,7 @@ pub fn check(
     Ok(())
 }
 
-/// Below a constrained CA, Go requires a domain in every name but an IP address.
+/// Below a constrained CA, Go requires every name except an IP address to contain a domain.
 fn is_comparable(name: &GeneralName<'_>) -> bool {
     match name {
         GeneralName::DNSName(name) => is_domain(name),

@@ -1,7 +1,8 @@
-//! The TLS versions and cipher suites of one side.
+//! The TLS versions and cipher suites of one side of a connection.
 //!
-//! Suites have their IANA names, as in etcd and Go. A list of suites restricts TLS 1.2. TLS 1.3 has its own suites, all of them safe, which
-//! stay enabled unless the list contains some of them, as in etcd. Weak suites (CBC, RSA key exchange, RC4) are left out.
+//! Suites use their IANA names, as in etcd and Go. A list of suites restricts TLS 1.2. TLS 1.3 has its own
+//! suites, which are all secure; as in etcd, they all stay enabled unless the list names some of them. Weak
+//! suites (CBC, RSA key exchange, RC4) are not supported.
 
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ use rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion, ve
 #[derive(Debug, Clone, PartialEq)]
 pub struct Protocol {
     versions: Vec<&'static SupportedProtocolVersion>,
-    /// In the order of preference.
+    /// In order of preference.
     suites: Vec<SupportedCipherSuite>,
 }
 
@@ -27,7 +28,8 @@ impl Default for Protocol {
 }
 
 impl Protocol {
-    /// Parses the values of etcd's flags. Empty values mean the defaults: TLS 1.2, TLS 1.3, and all safe suites.
+    /// Parses the values of etcd's flags. Empty values mean the defaults: TLS 1.2, TLS 1.3, and all safe
+    /// suites.
     pub fn new(min: &str, max: &str, suites: &[String]) -> anyhow::Result<Self> {
         let oldest = parse_version("--tls-min-version", min, ProtocolVersion::TLSv1_2)?;
         let newest = parse_version("--tls-max-version", max, ProtocolVersion::TLSv1_3)?;
@@ -74,7 +76,7 @@ fn parse_version(flag: &str, text: &str, default: ProtocolVersion) -> anyhow::Re
     }
 }
 
-/// The named suites, plus all of TLS 1.3 if none of those is named.
+/// Returns the named suites, plus all TLS 1.3 suites if none of those is named.
 fn choose(all: Vec<SupportedCipherSuite>, names: &[String]) -> anyhow::Result<Vec<SupportedCipherSuite>> {
     if names.is_empty() {
         return Ok(all);
@@ -104,8 +106,8 @@ fn not_served(given: &str, all: &[SupportedCipherSuite]) -> anyhow::Error {
     )
 }
 
-/// Whether this is the name of a suite that etcd speaks, and that is weak: it has no forward secrecy, or CBC, RC4 or
-/// 3DES. Lists in hardening guides have some, and they are left out here.
+/// Whether `name` is a weak suite that etcd supports: one without forward secrecy, or with CBC, RC4 or 3DES.
+/// The lists in hardening guides include some of these, so they are skipped instead of rejected.
 pub fn is_weak(name: &str) -> bool {
     let is_old = || {
         ["_CBC_", "_RC4_", "_3DES_"]
@@ -151,7 +153,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_default_is_all_safe_suites() {
+    fn default_enables_all_secure_suites() {
         assert_eq!(protocol("", "", &[]).expect("valid"), Protocol::default());
         assert_eq!(
             protocol("TLS1.2", "TLS1.3", &[]).expect("valid"),
@@ -179,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn weak_suites_are_left_out() {
+    fn weak_suites_are_skipped() {
         let named = [
             "TLS_RSA_WITH_AES_256_GCM_SHA384",
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn suites_of_tls_13_can_be_named_too() {
+    fn tls_13_suites_can_be_selected() {
         let both = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256"];
         assert_eq!(spoken("", "", &both), both);
         let only = protocol("", "", &both[1..]).expect("valid");
@@ -196,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn unsupported_combinations_are_refused() {
+    fn unsupported_combinations_are_rejected() {
         for (min, max, suites, said) in [
             (
                 "TLS1.1",

@@ -1,4 +1,4 @@
-//! The reason for refusing a certificate, carried through rustls to the log or the user.
+//! The reason for rejecting a certificate, passed through rustls to the log or the user.
 
 use std::io;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use rustls::{CertificateError, OtherError};
 /// rustls chooses the TLS alert by the variant, so its own variants are used where one fits.
 pub type Refusal = CertificateError;
 
-/// The cause and the fix, for refusals that rustls has no variant for.
+/// The cause and the fix, for rejections that rustls has no variant for.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid peer certificate: {0}")]
 struct Reason(String);

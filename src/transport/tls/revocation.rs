@@ -1,7 +1,8 @@
-//! Certificate revocation lists (CRLs), of version 1 or 2.
+//! Certificate revocation lists (CRLs), version 1 or 2.
 //!
-//! As in etcd, the file is trusted as it is: signatures and dates are not checked. etcd reads only the first list, and refuses
-//! every certificate with a listed serial number, whichever CA issued it. Further lists apply to their own CA only.
+//! As in etcd, the file is trusted without checking signatures or dates. etcd reads only the first list, and
+//! rejects every certificate with a listed serial number, regardless of its issuer. Further lists apply only
+//! to their own CA.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -25,7 +26,8 @@ struct List {
 }
 
 impl Revoked {
-    /// Reads one list in DER, or several in PEM. An empty file is an error: it may be a list that is being replaced.
+    /// Reads one list in DER, or several in PEM. An empty file is an error, as the list may be in the middle
+    /// of being replaced.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let context = || format!("{}: no revocation list can be read from it", path.display());
         let bytes = std::fs::read(path).with_context(context)?;

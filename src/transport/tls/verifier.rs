@@ -17,7 +17,8 @@ use super::files::{Files, Reloading, is_unset};
 use super::refusal::{Refusal, because};
 use super::revocation::Revoked;
 
-/// The CAs for connections without a CA file: the system's, or Mozilla's if the system has none, as in a minimal image.
+/// The CAs for connections without a CA file: the system's, or Mozilla's if the system has none, as in a
+/// minimal image.
 static SYSTEM_ROOTS: LazyLock<Roots> = LazyLock::new(|| {
     let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let mut certificates = rustls_native_certs::load_native_certs().certs;
@@ -44,7 +45,7 @@ static SYSTEM_ROOTS: LazyLock<Roots> = LazyLock::new(|| {
 
 /// Verifies the certificate of a client or a server.
 pub struct Verifier {
-    /// None for the system's CAs.
+    /// `None` selects the system's CAs.
     roots: Option<Roots>,
     subjects: Vec<DistinguishedName>,
     /// Reloaded separately, so that a half-renewed certificate cannot delay a revocation.
@@ -84,7 +85,7 @@ impl Verifier {
         let Some(revoked) = &self.revoked else {
             return Ok(());
         };
-        // Falling back to the previous list would admit the certificates that the new one revokes.
+        // Falling back to the previous list would accept certificates that the new list revokes.
         let revoked = revoked
             .try_get()
             .map_err(|error| because(format!("cannot check revocation: {error:#}; repair the file")))?;
@@ -99,7 +100,8 @@ impl fmt::Debug for Verifier {
     }
 }
 
-/// The methods that verify that the other side has the key of its certificate. rustls' own accept only version 3.
+/// Implements the methods that verify that the peer holds the private key of its certificate. The
+/// implementations in rustls accept only X.509 version 3.
 macro_rules! verify_handshake_signatures {
     () => {
         fn verify_tls12_signature(
@@ -170,7 +172,7 @@ impl ServerCertVerifier for Verifier {
     verify_handshake_signatures!();
 }
 
-/// Accepts any certificate, but verifies that the server has its key.
+/// Accepts any certificate, but verifies that the server holds its private key.
 #[derive(Debug)]
 pub struct AnyCertificate;
 
