@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-/// What is known of a check: its kind, `livez` or `readyz`, and its name.
+/// Identifies a check by its kind (`livez` or `readyz`) and its name.
 type Key = (&'static str, &'static str);
 
 /// The results of all checks that were run.
 #[derive(Debug, Default)]
 pub struct HealthChecks(Mutex<BTreeMap<Key, CheckResults>>);
 
-/// Successes, failures, and the last of them.
+/// The success and failure counts of a check, and its latest result.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CheckResults {
     pub successes: u64,

@@ -1,10 +1,10 @@
-//! Counter and histogram, as atomics with relaxed ordering.
+//! Counters and histograms, implemented as atomics with relaxed ordering.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// A number that only grows.
+/// A monotonically increasing counter.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -30,13 +30,13 @@ impl Counter {
 pub struct Histogram {
     /// The first bound, in microseconds.
     first: u64,
-    /// One for each bound, and one for longer durations.
+    /// One bucket for each bound, plus one for longer durations.
     buckets: Box<[AtomicU64]>,
     nanoseconds: AtomicU64,
 }
 
 impl Histogram {
-    /// Bounds of `first_us` microseconds, twice that, and so on.
+    /// Creates a histogram with `bounds` upper bounds, which start at `first_us` microseconds and double.
     pub fn new(first_us: u64, bounds: usize) -> Self {
         Histogram {
             first: first_us,
@@ -58,7 +58,7 @@ impl Histogram {
         self.nanoseconds.fetch_add(nanoseconds, Relaxed);
     }
 
-    /// The number of durations up to each bound, in seconds. The last bound is infinite.
+    /// Returns each upper bound, in seconds, with its cumulative count. The last bound is infinite.
     pub fn cumulative(&self) -> Vec<(f64, u64)> {
         let mut seen = 0;
         let last = self.buckets.len() - 1;
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_histogram_counts_up_to_and_with_each_bound() {
+    fn histogram_bounds_are_inclusive() {
         let histogram = Histogram::new(1000, 3);
         for micros in [10, 1000, 1001, 4000, 4001, 9_000_000] {
             histogram.observe(Duration::from_micros(micros));

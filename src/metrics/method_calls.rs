@@ -29,28 +29,28 @@ const TIMED_SERVICES: [&str; 2] = ["KV", "Lease"];
 /// The calls of one gRPC method.
 #[derive(Debug)]
 pub struct MethodCalls {
-    /// Package and service.
+    /// The service name, including its package.
     pub service: String,
-    /// The method's own name.
+    /// The method name.
     pub method: String,
     /// `unary`, `client_stream`, `server_stream` or `bidi_stream`.
     pub kind: &'static str,
-    /// Begun.
+    /// Calls started.
     pub started: Counter,
-    /// Ended, by code.
+    /// Calls completed, by status code.
     pub handled: [Counter; GRPC_CODES.len()],
     /// Messages from clients.
     pub received: Counter,
     /// Messages to clients.
     pub sent: Counter,
-    /// How long they took; only with `--metrics extensive`.
+    /// Call durations. Recorded only with `--metrics extensive`.
     pub handling: Option<Histogram>,
-    /// How long they took, those that succeeded and those that failed; of requests for keys and leases.
+    /// Durations of successful and of failed calls. Recorded only for unary KV and Lease methods.
     pub durations: Option<[Histogram; 2]>,
 }
 
 impl MethodCalls {
-    /// None yet; their durations are kept if `extensive`.
+    /// Creates zeroed counters. `extensive` enables the `handling` histogram.
     pub fn new(method: &prost_reflect::MethodDescriptor, extensive: bool) -> Self {
         let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
             (false, false) => "unary",

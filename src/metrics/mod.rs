@@ -1,12 +1,17 @@
-//! Counters and histograms for events, incremented where the events happen.
+//! Counters and histograms, updated where the events happen.
 //!
-//! Values that the state machine and Raft have anyway (revision, sizes, leader) are read when the metrics page is requested. This module has
-//! only what would be lost otherwise: requests, failures and durations. All counters exist from the start, so that a rate begins at zero.
-//! They are atomics without locks. The names under which Prometheus sees them are in `http/metrics`.
+//! Values that the state machine and Raft already track (revision, sizes, leader) are read at scrape time.
+//! This module holds only what would otherwise be lost: requests, failures and durations. All counters exist
+//! from startup, so that rates begin at zero. They are lock-free atomics. Their Prometheus names are defined
+//! in `http/metrics`.
 //!
-//! There is no metrics library, because `prometheus-client` can't produce some of etcd's names (counters without `_total`, gauges with it).
+//! No metrics library is used, because `prometheus-client` can't produce some of etcd's names (counters
+//! without `_total`, gauges with it).
 //!
-//! Files: [`instruments`] counter and histogram · [`health_checks`] results of checks · [`method_calls`] calls of clients · [`peer_traffic`] traffic between members.
+//! - [`instruments`]: the counter and histogram types
+//! - [`health_checks`]: health check results
+//! - [`method_calls`]: client calls
+//! - [`peer_traffic`]: traffic between members
 
 mod health_checks;
 pub mod instruments;
@@ -28,9 +33,9 @@ use crate::pb;
 /// All counters and histograms of a member.
 #[derive(Debug)]
 pub struct Metrics {
-    /// By the path of the method.
+    /// Keyed by the method's path.
     methods: HashMap<String, Arc<MethodCalls>>,
-    /// Calls by client version: unary ones, then streams.
+    /// Calls by client version, as `[unary, streaming]`.
     versions: ArcSwap<BTreeMap<String, Arc<[Counter; 2]>>>,
     /// Bytes of messages from clients.
     pub client_received_bytes: Counter,
@@ -44,47 +49,47 @@ pub struct Metrics {
     pub leader_changes: Counter,
     /// Proposals that timed out, or failed for lack of a leader.
     pub proposals_failed: Counter,
-    /// Heartbeats of this member, as the leader, that were not answered in time.
+    /// Heartbeats that this member sent as the leader and that timed out.
     pub heartbeats_failed: Counter,
-    /// How late the tasks of consensus ran: 1 ms to 8 s.
+    /// Scheduling delay of the consensus tasks: 1 ms to 8 s.
     pub consensus_delays: Histogram,
-    /// Read barriers that ran out of time.
+    /// Read barriers that timed out.
     pub read_indexes_failed: Counter,
-    /// Read index requests that had to be repeated.
+    /// Read index requests that had to be retried.
     pub read_indexes_slow: Counter,
-    /// How long batches of entries took to be applied: 0.1 ms to 52 s.
+    /// Time to apply a batch of entries: 0.1 ms to 52 s.
     pub applies: Histogram,
-    /// Those that took too long.
+    /// Batches that were slow to apply.
     pub applies_slow: Counter,
-    /// How long the log took to be durable: 1 ms to 8 s.
+    /// WAL fsync latency: 1 ms to 8 s.
     pub wal_syncs: Histogram,
-    /// How long writes to the log took, without its syncs.
+    /// WAL write latency, excluding fsync.
     pub wal_writes: Histogram,
-    /// Bytes written to the log.
+    /// Bytes written to the WAL.
     pub wal_bytes: Counter,
-    /// How long snapshot files took to be durable.
+    /// Snapshot file fsync latency.
     pub snapshot_syncs: Histogram,
-    /// How long snapshots took to be made, and to be durable.
+    /// Time to create and sync a snapshot.
     pub snapshots_taken: Histogram,
-    /// How long snapshots took to be received, and to be durable: 0.1 s to 51 s.
+    /// Time to receive and sync a snapshot: 0.1 s to 51 s.
     pub snapshots_received: Histogram,
-    /// How long the engine took for a batch of what was applied: 1 ms to 8 s.
+    /// Time for the storage engine to commit a batch of applied changes: 1 ms to 8 s.
     pub backend_commits: Histogram,
-    /// How long backups took to be written: 10 ms to 655 s.
+    /// Time to write a backup: 10 ms to 655 s.
     pub backups: Histogram,
-    /// How long defragmenting took: 0.1 s to 410 s.
+    /// Time to defragment: 0.1 s to 410 s.
     pub defragmentations: Histogram,
-    /// How long checksums of everything took: 10 ms to 164 s.
+    /// Time to hash the whole store: 10 ms to 164 s.
     pub hashes: Histogram,
-    /// How long checksums of all keys at a revision took: 10 ms to 164 s.
+    /// Time to hash all keys at a revision: 10 ms to 164 s.
     pub revision_hashes: Histogram,
-    /// Ranges of the store: of reads that this member served, and of commands that it applied.
+    /// Range operations on the store, from reads that this member served and commands that it applied.
     pub ranges: Counter,
     /// Puts that this member applied.
     pub puts: Counter,
     /// Deletes that this member applied.
     pub deletes: Counter,
-    /// Passes over the store of more than one range, put or delete.
+    /// Store transactions with more than one range, put or delete.
     pub txns: Counter,
     /// Versions that were reclaimed after a compaction.
     pub versions_reclaimed: Counter,
@@ -94,15 +99,15 @@ pub struct Metrics {
     pub repair: std::sync::OnceLock<String>,
     /// Events that were queued for clients.
     pub watch_events: Counter,
-    /// Leases that began.
+    /// Leases granted.
     pub leases_granted: Counter,
-    /// Leases that ended, whatever ended them.
+    /// Leases removed for any reason.
     pub leases_revoked: Counter,
-    /// Renewals that this member promised, as the leader.
+    /// Renewals that this member acknowledged as the leader.
     pub leases_renewed: Counter,
-    /// Leases that this member ended, as the leader, as their time was up.
+    /// Expired leases that this member revoked as the leader.
     pub leases_expired: Counter,
-    /// Learners that got a vote because somebody asked for it, and refusals of that.
+    /// Requested learner promotions, as `[succeeded, rejected]`.
     pub promotions: [Counter; 2],
     /// Results of the checks of `/livez` and `/readyz`.
     pub checks: HealthChecks,
@@ -112,7 +117,7 @@ pub struct Metrics {
     pub health_failures: Counter,
 }
 
-/// Further client versions are counted together as "other", and so are longer ones.
+/// Client versions beyond this count, and overlong version strings, are counted together as "other".
 const MAX_CLIENT_VERSIONS: usize = 32;
 const MAX_VERSION_BYTES: usize = 32;
 
@@ -123,7 +128,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// All at zero; durations of calls too if `extensive`.
+    /// Creates zeroed metrics. `extensive` also records call durations.
     pub fn new(extensive: bool) -> Self {
         let ours = |service: &prost_reflect::ServiceDescriptor| service.package_name().starts_with("pontoon");
         let services = pb::REFLECTION.services().filter(|service| !ours(service));
@@ -180,13 +185,13 @@ impl Metrics {
         self.methods.get(path)
     }
 
-    /// The calls of all methods, in the order of their paths.
+    /// The calls of all methods, sorted by path.
     pub fn all_calls(&self) -> Vec<&MethodCalls> {
         let by_path: BTreeMap<&String, &Arc<MethodCalls>> = self.methods.iter().collect();
         by_path.into_values().map(Arc::as_ref).collect()
     }
 
-    /// One more call by a client of `version`.
+    /// Counts one call from a client of `version`.
     pub fn count_version(&self, version: &str, is_unary: bool) {
         let count = |counters: &[Counter; 2]| counters[usize::from(!is_unary)].increment();
         let known = self.versions.load();
@@ -207,7 +212,7 @@ impl Metrics {
         }
     }
 
-    /// Each version of clients with its unary calls and its streams.
+    /// Returns each client version with its counts of unary and streaming calls.
     pub fn versions(&self) -> Vec<(String, [u64; 2])> {
         let versions = self.versions.load();
         let both = |counters: &[Counter; 2]| [counters[0].get(), counters[1].get()];
@@ -223,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_of_etcd_is_there_from_the_start_and_none_of_ours() {
+    fn only_etcd_methods_are_registered_at_startup() {
         let metrics = Metrics::new(false);
         let calls = metrics.all_calls();
         assert_eq!(calls.len(), 49);
@@ -239,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn client_versions_are_counted_apart_but_not_without_bound() {
+    fn client_version_labels_are_bounded() {
         let metrics = Metrics::new(false);
         for n in 0..100 {
             metrics.count_version(&format!("v{n}"), true);

@@ -1,6 +1,7 @@
-//! Traffic between this member and each of the others.
+//! Traffic between this member and each of its peers.
 //!
-//! Only current members are counted, whatever peers claim to be, so the metrics page never has more labels than the cluster has members.
+//! Only current members are counted, regardless of the id that a peer claims, so the metrics page never has
+//! more labels than the cluster has members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,36 +16,36 @@ use super::{Counter, Histogram};
 /// Traffic with one member.
 #[derive(Debug)]
 pub struct PeerTraffic {
-    /// Bytes of requests and answers to it.
+    /// Bytes of requests and responses sent to the peer.
     pub sent_bytes: Counter,
-    /// Bytes of requests and answers from it.
+    /// Bytes of requests and responses received from the peer.
     pub received_bytes: Counter,
-    /// Requests to it for which no connection could be made, or whose connection broke.
+    /// Requests to the peer that failed to connect or lost their connection.
     pub sent_failures: Counter,
-    /// Requests from it that were interrupted.
+    /// Requests from the peer that were interrupted.
     pub received_failures: Counter,
     /// Round-trip times of probes: 0.1 ms to 3 s.
     pub round_trips: Histogram,
     /// The last round-trip time, in microseconds.
     last_round_trip: AtomicU64,
-    /// Whether it responded to the last probe.
+    /// Whether the peer responded to the last probe.
     is_active: AtomicBool,
-    /// How often it stopped responding.
+    /// How many times the peer stopped responding.
     pub disconnections: Counter,
-    /// Snapshots to it.
+    /// Snapshots sent to the peer.
     pub snapshots_sent: SnapshotTransfers,
-    /// Snapshots from it.
+    /// Snapshots received from the peer.
     pub snapshots_received: SnapshotTransfers,
 }
 
 /// Snapshot transfers in one direction.
 #[derive(Debug)]
 pub struct SnapshotTransfers {
-    /// Those that arrived.
+    /// Successful transfers.
     pub succeeded: Counter,
-    /// Those that did not.
+    /// Failed transfers.
     pub failed: Counter,
-    /// How long those took that arrived: 0.1 s to 51 s.
+    /// Durations of successful transfers: 0.1 s to 51 s.
     pub durations: Histogram,
 }
 
@@ -103,7 +104,7 @@ impl PeerTraffic {
         (micros > 0).then(|| Duration::from_micros(micros))
     }
 
-    /// Whether it responded to the last probe.
+    /// Whether the peer responded to the last probe.
     pub fn answers(&self) -> bool {
         self.is_active.load(Relaxed)
     }
@@ -136,7 +137,7 @@ impl PeerTrafficMap {
         self.others.load().get(&id).cloned()
     }
 
-    /// The traffic with all of them, by id.
+    /// The traffic with every peer, by id.
     pub fn all(&self) -> Arc<BTreeMap<u64, Arc<PeerTraffic>>> {
         self.others.load_full()
     }
