@@ -1,6 +1,7 @@
-//! Which requests a browser may send: the `Host` whitelist and CORS.
+//! Restricts the requests that a browser may send: the `Host` whitelist and CORS.
 //!
-//! The whitelist protects against DNS rebinding: a foreign page can't reach this member under a name of its own.
+//! The whitelist protects against DNS rebinding: a malicious page can't reach this member through its own
+//! domain name.
 
 use http::{HeaderMap, HeaderValue, Request, header};
 
@@ -12,7 +13,7 @@ pub(super) const ORIGIN_REFUSED: &str = "The Origin header of the request is non
 pub(super) const HOST_REFUSED: &str = "The Host header of the request is none of those that --host-whitelist allows.\n\
     Call this member by one of them, or start it with --host-whitelist='*'.\n";
 
-/// The host that the request is for, with the port if there is one.
+/// The request's target host, including the port if present.
 pub(super) fn host_of<B>(request: &Request<B>) -> &str {
     let named = request
         .headers()
@@ -22,8 +23,8 @@ pub(super) fn host_of<B>(request: &Request<B>) -> &str {
     named.or(authority).unwrap_or_default()
 }
 
-/// Whether `--host-whitelist` allows the host of the request. Under a foreign name a page gets no certificate, so encrypted
-/// requests need no list.
+/// Whether `--host-whitelist` allows the request's host. TLS requests are exempt, because this member's
+/// certificate would not be valid for an attacker's domain name.
 pub(super) fn is_host_allowed<B>(options: &HttpOptions, request: &Request<B>) -> bool {
     if request.extensions().get::<Encrypted>().is_some() {
         return true;
@@ -40,7 +41,8 @@ pub(super) fn is_host_allowed<B>(options: &HttpOptions, request: &Request<B>) ->
         .any(|allowed| allowed == "*" || allowed == name)
 }
 
-/// Adds the headers by which browsers know which pages may read the response. `is_ours`: the origin is the page of a member.
+/// Adds the CORS headers, which control the pages that may read the response. `is_ours` means that the origin
+/// is a member's own web page.
 pub(super) fn add_cors_headers(
     options: &HttpOptions,
     origin: Option<HeaderValue>,

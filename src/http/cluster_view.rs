@@ -10,8 +10,9 @@
 //! event: journal    data: as /ui/journal, new records only
 //! ```
 //!
-//! It works without a leader and without login. It contains no values, and keys only while access control is off, so it is as public as
-//! the metrics. The number of clients is limited, and a slow client gets fewer updates.
+//! These endpoints need neither a leader nor authentication. They expose no values, and expose keys only
+//! while authentication is disabled, so they are as public as the metrics. The number of clients is limited,
+//! and a slow client gets fewer updates.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,10 +32,10 @@ use crate::server::cluster_monitor::{POLL_INTERVAL, Subscription};
 
 const TOO_MANY_SUBSCRIBERS: &str =
     "Too many pages are connected to this member: close one, or use another member.\n";
-/// How many records of each member a new client gets, unless it asks for all.
+/// The number of records per member that a new client receives, unless it requests all of them.
 const INITIAL_RECORDS: usize = 400;
 
-/// Whether `path` is answered here.
+/// Whether this module serves `path`.
 pub fn is_path(path: &str) -> bool {
     matches!(path, "/ui/state" | "/ui/journal" | "/ui/events")
 }
@@ -72,7 +73,7 @@ fn json_text(text: String) -> Response<Body> {
     response
 }
 
-/// The records as a JSON object by member id. The records are JSON already.
+/// Formats the records as a JSON object keyed by member id. The records are already JSON.
 fn journal_json(records_by_member: &BTreeMap<u64, Vec<Bytes>>, max: usize) -> String {
     let members = records_by_member.iter().map(|(id, records)| {
         let records = &records[records.len().saturating_sub(max)..];
@@ -92,10 +93,10 @@ fn sse_message(kind: &str, data: &str) -> String {
 
 struct EventStream {
     server: Server,
-    /// The control API of `pontoon cluster`, if that started this member.
+    /// The control API of `pontoon cluster`, if it started this member.
     control: Option<String>,
     subscription: Subscription,
-    /// How many records of each member are sent first.
+    /// The number of records per member to send initially.
     recent: usize,
     is_started: bool,
 }
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_one_event() {
+    fn sse_message_is_formatted_as_one_event() {
         assert_eq!(sse_message("hello", "{}"), "event: hello\ndata: {}\n\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `/debug/vars`, which collectors made for etcd read: variables of the process and of Raft, as JSON.
+//! `/debug/vars`: process and Raft variables as JSON, for collectors written for etcd.
 
 use http::{Response, StatusCode};
 use serde_json::{Map, json};
@@ -8,7 +8,7 @@ use super::response::json_response;
 use crate::journal::{Id, Role};
 use crate::server::Server;
 
-/// The variables that etcd has and that mean something here. There is no garbage collector, and so no `memstats`.
+/// Returns the etcd variables that apply to Pontoon. `memstats` is omitted, as there is no garbage collector.
 pub fn respond(server: &Server) -> Response<Body> {
     let status = server.replica().member_status();
     let state = match status.role {

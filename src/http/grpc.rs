@@ -1,7 +1,7 @@
-//! The entry to the gRPC services, for gRPC clients and for the HTTP endpoints of this module.
+//! The entry point to the gRPC services, for gRPC clients and for the HTTP endpoints of this module.
 //!
-//! It counts calls, messages and bytes, applies the client's deadline, and refuses what a learner can't serve. Bodies are wrapped without a new
-//! allocation: counting costs a few atomic additions per call.
+//! It counts calls, messages and bytes, applies the client's deadline, and rejects requests that a learner
+//! can't serve. Bodies are wrapped without allocating, so counting costs a few atomic additions per call.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -112,7 +112,7 @@ where
     }
 }
 
-/// Whether this is what generated services answer to a method that they do not have.
+/// Whether this is the response of a generated service to an unknown method.
 fn is_nameless_refusal(headers: &HeaderMap) -> bool {
     let code = headers
         .get(Status::GRPC_STATUS)
@@ -120,8 +120,8 @@ fn is_nameless_refusal(headers: &HeaderMap) -> bool {
     code == Some(Code::Unimplemented) && !headers.contains_key("grpc-message")
 }
 
-/// The time that the caller gives, if it does. One that can't be read is refused, as by grpc-go: without it the call might
-/// go on for ever.
+/// Returns the caller's timeout, if any. A malformed timeout is rejected, as in grpc-go, because ignoring it
+/// could let the call run forever.
 pub(super) fn deadline(headers: &HeaderMap) -> Result<Option<Duration>, BadTimeout> {
     let Some(given) = headers.get(&GRPC_TIMEOUT) else {
         return Ok(None);
@@ -132,7 +132,7 @@ pub(super) fn deadline(headers: &HeaderMap) -> Result<Option<Duration>, BadTimeo
     }
 }
 
-/// A `grpc-timeout` that is no time.
+/// A malformed `grpc-timeout`.
 #[derive(Debug, PartialEq)]
 pub(super) struct BadTimeout(String);
 
@@ -170,7 +170,7 @@ async fn deadline_status(deadline: tokio::time::Instant) -> Status {
     deadline_exceeded()
 }
 
-/// One call. It ends with a status, or as cancelled if it is dropped before.
+/// One call. It ends with a status, or counts as cancelled if it is dropped first.
 struct Call {
     calls: Arc<MethodCalls>,
     metrics: Arc<Metrics>,
@@ -243,7 +243,7 @@ struct MessageCounter {
     bytes: fn(&Metrics) -> &crate::metrics::Counter,
     /// How many bytes of the current prefix were read, and the length so far.
     prefix: (u8, u32),
-    /// How many bytes of the current message are missing.
+    /// The number of bytes remaining in the current message.
     left: usize,
 }
 
@@ -336,7 +336,8 @@ where
 
     fn size_hint(&self) -> SizeHint {
         match self.messages {
-            // No `content-length` for gRPC: messages carry their lengths, and the header would cost both sides work.
+            // Omit `content-length` for gRPC: messages carry their own lengths, and the header would add work
+            // on both sides.
             Some(_) => SizeHint::default(),
             None => self.body.size_hint(),
         }
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_ends_once_with_its_status_or_as_cancelled() {
+    fn call_is_counted_once_by_status_or_as_cancelled() {
         let metrics = Arc::new(Metrics::new(false));
         let mut ended = call(&metrics);
         let mut trailers = HeaderMap::new();
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_have_a_unit_and_eight_digits_at_most() {
+    fn timeout_requires_unit_and_at_most_eight_digits() {
         let of = |text: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert("grpc-timeout", http::HeaderValue::from_static(text));

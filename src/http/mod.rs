@@ -1,8 +1,9 @@
 //! The HTTP services of the client port and the metrics port.
 //!
-//! HTTP/2 requests with a gRPC content type go straight to the gRPC services ([`grpc`]). Everything else is plain HTTP, over either version:
+//! HTTP/2 requests with a gRPC content type go straight to the gRPC services ([`grpc`]). Everything else is
+//! plain HTTP/1.1 or HTTP/2:
 //!
-//! | path | |
+//! | path | purpose |
 //! |---|---|
 //! | `/v3/…`, `/v3beta/…` | etcd's JSON gateway ([`gateway`]), also as a [`gateway::websocket`] |
 //! | `/kv/…` | keys and values without JSON or base64, for curl ([`kv`]) |
@@ -11,11 +12,12 @@
 //! | `/debug/vars` | Raft's state for other collectors ([`debug_vars`]) |
 //! | `/`, `/ui/…` | the web page ([`page`]), and the cluster state that it shows ([`cluster_view`]) |
 //!
-//! All reads and writes of data go through the gRPC services, inside the process: this module has no access of its own to the store or to
-//! Raft.
+//! All reads and writes of data go through the gRPC services, in process. This module has no direct access to
+//! the store or to Raft.
 //!
-//! Before a request is routed, its `Host` is checked against `--host-whitelist`. Every response has CORS headers, as a member's page also
-//! sends requests to the other members ([`access`]). While the member starts, [`startup`] answers.
+//! Before a request is routed, its `Host` is checked against `--host-whitelist`. Every response has CORS
+//! headers, as a member's web page also sends requests to the other members ([`access`]). While the member is
+//! starting, [`startup`] handles requests.
 
 mod access;
 mod cluster_view;
@@ -69,7 +71,7 @@ struct Http {
 }
 
 impl PortService {
-    /// Serves everything, for clients.
+    /// Creates the service of a client port, which serves every endpoint.
     pub fn for_clients(server: &Server, options: HttpOptions) -> anyhow::Result<PortService> {
         let grpc = Grpc::new(server)?;
         let limit = api::message_limit(server);
@@ -149,12 +151,13 @@ impl Http {
         response
     }
 
-    /// Whether this is a write from a foreign web page. Browsers send such requests, and only hide the response from the page.
+    /// Whether this is a cross-origin write. Browsers send such requests, and only hide the response from the
+    /// page.
     fn is_cross_origin_write<B>(&self, request: &Request<B>) -> bool {
         let Some(origin) = request
             .headers()
             .get(header::ORIGIN)
-            // Through a WebSocket anything can be written, and browsers open them to any host.
+            // A WebSocket can carry any write, and browsers open WebSockets to any host.
             .filter(|_| !is_read_only(request) || gateway::websocket::is_upgrade(request))
         else {
             return false;
@@ -165,7 +168,7 @@ impl Http {
         !is_same && !self.options.cors.iter().any(is_listed) && !self.is_member_origin(origin)
     }
 
-    /// Whether `origin` is that of a member's web page.
+    /// Whether `origin` is the origin of a member's web page.
     fn is_member_origin(&self, origin: &HeaderValue) -> bool {
         let named = |own: &String| origin == own.as_str();
         self.kv.is_some() && self.options.page && page::member_origins(&self.server).iter().any(named)
@@ -205,7 +208,7 @@ impl Http {
         }
     }
 
-    /// The response for a path of health, version or metrics.
+    /// The response for a health, version or metrics path.
     async fn health_response(&self, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
         let server = &self.server;
         let query = Query::of(request);
@@ -236,7 +239,7 @@ fn accepts_gzip<B>(request: &Request<B>) -> bool {
         })
 }
 
-/// Whether the method is one that changes nothing.
+/// Whether the HTTP method is read-only.
 fn is_read_only<B>(request: &Request<B>) -> bool {
     request.method() == Method::GET || request.method() == Method::HEAD
 }

@@ -26,7 +26,8 @@ impl Query {
         )
     }
 
-    /// Refuses what would be passed over: a misspelled `ttl` would keep a key for ever.
+    /// Rejects unknown parameters and invalid switch values. Ignoring a misspelled `ttl` would keep a key
+    /// forever.
     pub(super) fn check(&self, known: &[&str]) -> Result<(), Status> {
         for (name, value) in &self.0 {
             if !known.contains(&name.as_str()) {
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_has_names_with_or_without_values() {
+    fn query_parses_parameters_with_and_without_values() {
         let query = query("prefix&rev=7&a+b=%2Fx%zz&exclude=A&exclude=B&watch=false");
         assert!(query.is_set("prefix") && !query.is_set("watch") && !query.is_set("limit"));
         assert_eq!(query.get("rev"), Some("7"));
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_refused() {
+    fn unknown_parameter_or_switch_value_is_rejected() {
         let known = ["prefix", "ttl"];
         assert!(query("prefix&ttl=5").check(&known).is_ok() && query("prefix=false").check(&known).is_ok());
         for (text, said) in [("tll=60", "tll="), ("prefix=yes", "true or false")] {

@@ -1,8 +1,9 @@
-//! A port while the member starts.
+//! Serves a port while the member is starting.
 //!
-//! Until the member serves, health checks and questions about its state are answered at once, with what it is waiting for.
-//! All other requests of clients wait: most starts take less than a second, and whoever starts a member may write to it
-//! in the next line of a script. Shortly before the client gives up it gets the reason.
+//! Until the member is ready, health checks and status requests return immediately and report what it is
+//! waiting for. All other client requests wait, because most starts take less than a second, and a script may
+//! write to a member right after starting it. A waiting request fails with the reason shortly before the
+//! client's deadline.
 
 use std::convert::Infallible;
 use std::future::Future;
@@ -25,9 +26,9 @@ use crate::config::HttpOptions;
 use crate::error::Error;
 use crate::server::bootstrap::StartupStatus;
 
-/// How long a request waits for the member to serve, if its own timeout is not shorter.
+/// How long a request waits for the member to become ready, unless its own timeout is shorter.
 const MAX_WAIT: Duration = Duration::from_secs(10);
-/// How much earlier than its timeout a request is refused, so that the answer arrives.
+/// How long before its deadline a request is rejected, so that the response arrives in time.
 const ANSWER_TIME: Duration = Duration::from_millis(300);
 /// Methods that report the state of a member.
 const DIAGNOSES: [&str; 2] = [
@@ -35,18 +36,19 @@ const DIAGNOSES: [&str; 2] = [
     "/etcdserverpb.Cluster/MemberList",
 ];
 
-/// Answers until [`switch_to`](Self::switch_to) is called, and then lets that service answer. Cheap to clone.
+/// Handles requests until [`switch_to`](Self::switch_to) is called, and then delegates to the given service.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct StartupResponder {
     options: Arc<HttpOptions>,
     status: StartupStatus,
     is_for_clients: bool,
-    /// The service that takes over once the member serves.
+    /// The service that takes over once the member is ready.
     port: Arc<SetOnce<PortService>>,
 }
 
 impl StartupResponder {
-    /// For a port of clients.
+    /// Creates the responder for a client port.
     pub fn for_clients(options: HttpOptions, status: StartupStatus) -> Self {
         StartupResponder {
             options: Arc::new(options),
@@ -56,7 +58,7 @@ impl StartupResponder {
         }
     }
 
-    /// For a metrics port, where nothing waits.
+    /// Creates the responder for a metrics port, where requests never wait.
     pub fn for_metrics(options: HttpOptions, status: StartupStatus) -> Self {
         StartupResponder {
             is_for_clients: false,
@@ -64,9 +66,9 @@ impl StartupResponder {
         }
     }
 
-    /// Passes all further requests to `port`, and those that wait.
+    /// Forwards all waiting and future requests to `port`.
     pub fn switch_to(&self, port: PortService) {
-        // This happens once in the life of a member.
+        // This is called only once per run.
         let _ = self.port.set(port);
     }
 

@@ -1,7 +1,7 @@
-//! JSON as a value that holds only the fields that a message has.
+//! Parses JSON into a value that contains only the fields of a given message type.
 //!
-//! etcd ignores unknown fields, and refuses a field that comes twice. The library for messages has an option for the
-//! first, but that would also ignore unknown enum values, which etcd refuses.
+//! etcd ignores unknown fields and rejects duplicate fields. The protobuf library has an option to ignore
+//! unknown fields, but it would also ignore unknown enum values, which etcd rejects.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,7 +10,7 @@ use prost_reflect::{Kind, MessageDescriptor};
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-/// Reads a value of this type: a message, or a list of them.
+/// Deserializes a message of this type, or a list of such messages.
 pub struct KnownFields<'a>(pub &'a MessageDescriptor);
 
 impl<'de> DeserializeSeed<'de> for KnownFields<'_> {
@@ -21,7 +21,7 @@ impl<'de> DeserializeSeed<'de> for KnownFields<'_> {
     }
 }
 
-/// Whatever is no message is left to the library, which says what it expected.
+/// Passes non-message values through to the protobuf library, which reports the type that it expected.
 macro_rules! take_as_it_is {
     ($($visit:ident: $type:ty),*) => {
         $(fn $visit<E: Error>(self, value: $type) -> Result<Value, E> {
@@ -59,7 +59,7 @@ impl<'de> Visitor<'de> for KnownFields<'_> {
                 object.next_value::<IgnoredAny>()?;
                 continue;
             };
-            // A name may be written in two ways.
+            // Compare field numbers, as each field name has two spellings.
             if !numbers.insert(field.number()) {
                 return Err(Error::custom(format!("duplicate field {name:?}")));
             }

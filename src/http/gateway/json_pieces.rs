@@ -1,8 +1,9 @@
-//! The JSON of a response, made in pieces.
+//! Converts a response to JSON incrementally.
 //!
-//! A range of some hundred thousand pairs takes seconds to convert, and as JSON it is several times as large as it was. So
-//! a long response stays in its encoded form, and is converted as the client takes it: message by message of those
-//! inside it, some at a time, on the threads for [long work](crate::server::runtimes::LongWork).
+//! A range of a few hundred thousand keys takes seconds to convert, and its JSON is several times larger than
+//! its protobuf encoding. A large response therefore stays encoded, and is converted as the client reads it.
+//! The nested messages are converted a few at a time, on the threads for [long
+//! work](crate::server::runtimes::LongWork).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -19,12 +20,12 @@ use super::protobuf_json::{decode, from_json, to_json};
 use crate::api;
 use crate::server::runtimes::LongWork;
 
-/// Messages of at most this size are converted at once, by the task of their connection.
+/// Messages up to this size are converted inline, in the connection's task.
 const SHORT: usize = 16 << 10;
-/// Bytes of JSON in one piece; one more element may exceed it.
+/// The target size of a piece of JSON, in bytes. The last element may exceed it.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The message `encoded` as the body of a response.
+/// Converts the message `encoded` to a JSON response body.
 pub async fn json_body(long_work: &LongWork, of: &MessageDescriptor, encoded: Bytes) -> Result<Body, Status> {
     if encoded.len() <= SHORT {
         return Ok(Body::new(Full::from(to_json(&decode(of, encoded)?)?)));
@@ -39,7 +40,8 @@ pub async fn json_body(long_work: &LongWork, of: &MessageDescriptor, encoded: By
     Ok(Body::new(StreamBody::new(frames)))
 }
 
-/// The message `encoded` as one text, made where it does no harm.
+/// Converts the message `encoded` to a single JSON text. A large message is converted off the connection's
+/// task.
 pub async fn json_text(
     long_work: &LongWork,
     of: &MessageDescriptor,
@@ -55,7 +57,7 @@ pub async fn json_text(
     text.map_err(api::status)?
 }
 
-/// The request in `text`, parsed where it does no harm.
+/// Parses the request in `text`. A large request is parsed off the connection's task.
 pub async fn parse_request(
     long_work: &LongWork,
     of: &MessageDescriptor,
@@ -69,14 +71,14 @@ pub async fn parse_request(
     request.map_err(api::status)?
 }
 
-/// What is left to convert.
+/// The parts of a message that remain to be converted.
 struct JsonPieces {
     parts: VecDeque<Part>,
 }
 
 enum Part {
     Text(Vec<u8>),
-    /// The messages of a field, by their places in `encoded`.
+    /// The messages of a field, as byte ranges of `encoded`.
     Elements {
         encoded: Bytes,
         of: MessageDescriptor,
@@ -136,7 +138,7 @@ impl JsonPieces {
         (!text.is_empty()).then_some(Ok(text))
     }
 
-    /// Takes one step, which appends to `text`, and may lead to a message.
+    /// Advances one step and appends to `text`. Returns the next message to convert, if the step reached one.
     fn next_element(&mut self, text: &mut Vec<u8>) -> Option<(MessageDescriptor, Bytes)> {
         match self.parts.front_mut()? {
             Part::Text(whole) => text.append(whole),
@@ -156,7 +158,8 @@ impl JsonPieces {
         None
     }
 
-    /// Appends a message. A long one with others inside, such as a range of a transaction, is taken apart instead.
+    /// Appends a message as JSON. A large message with nested messages, such as a range in a transaction, is
+    /// split into parts instead.
     fn convert(&mut self, of: &MessageDescriptor, element: Bytes, text: &mut Vec<u8>) -> Result<(), Status> {
         if element.len() > SHORT && of.fields().any(|field| field.kind().as_message().is_some()) {
             let later = std::mem::replace(self, JsonPieces::new(of, element)?);
@@ -170,7 +173,7 @@ impl JsonPieces {
 
 /// The fields of an encoded message.
 struct Fields {
-    /// The messages inside it, by the field's number.
+    /// The byte ranges of the nested messages, by field number.
     lists: BTreeMap<u32, Vec<Range<usize>>>,
     /// All other fields, encoded.
     others: Vec<u8>,
@@ -188,7 +191,7 @@ impl Fields {
         while rest.has_remaining() {
             let start = encoded.len() - rest.len();
             let tag = prost::decode_length_delimiter(&mut rest).map_err(|_| malformed())?;
-            // The kinds of fields: number, 8 bytes, with a length, 4 bytes.
+            // The wire types: varint, 64-bit, length-delimited, 32-bit.
             let length = match tag & 7 {
                 0 => prost::decode_length_delimiter(&mut rest).map(|_| 0),
                 1 => Ok(8),
@@ -239,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pieces_are_the_same_json() {
+    fn joined_pieces_equal_whole_message_json() {
         let named = |name: &str| pb::REFLECTION.get_message_by_name(name).expect("a message");
         let mut messages = Vec::new();
         for pairs in [0, 1, 2, 3000] {

@@ -1,7 +1,8 @@
 //! etcd's JSON gateway: every gRPC method as JSON over HTTP.
 //!
-//! The paths come from the annotations in `proto/etcd`, so a new method is available as soon as it is annotated. A request is converted from
-//! JSON to the protobuf message, passed to the same service that gRPC clients call, and the response is converted back.
+//! The paths come from the annotations in `proto/etcd`, so a new method is available as soon as it is
+//! annotated. A request is converted from JSON to the protobuf message, passed to the same service that gRPC
+//! clients call, and the response is converted back.
 //!
 //! ```text
 //! POST /v3/kv/put   {"key":"Zm9v","value":"YmFy"}
@@ -10,9 +11,9 @@
 //! 200               {"result":{…,"created":true}}⏎  {"result":{…,"events":[…]}}⏎  …
 //! ```
 //!
-//! Each response of a stream is one line and one HTTP chunk, sent at once. A request stream is a sequence of JSON objects in the body. The end
-//! of the body half-closes the stream: a watch continues, a keep-alive ends. An error before the first response determines the HTTP status; a
-//! later one is sent as a line.
+//! Each response of a stream is one line and one HTTP chunk, sent at once. A request stream is a sequence of
+//! JSON objects in the body. The end of the body half-closes the stream: a watch continues, a keep-alive
+//! ends. An error before the first response determines the HTTP status; a later one is sent as a line.
 
 pub mod json_fields;
 pub mod json_pieces;
@@ -47,7 +48,7 @@ use crate::server::runtimes::LongWork;
 /// How long a client may take to send the first object of a request stream.
 const FIRST_OBJECT: Duration = Duration::from_secs(30);
 
-/// For names of fields, and blanks.
+/// An allowance for field names and whitespace.
 const JSON_OVERHEAD_BYTES: usize = 64 * 1024;
 
 /// The gRPC method for a path.
@@ -64,14 +65,14 @@ pub struct Gateway {
     routes: BTreeMap<String, Route>,
     grpc: Grpc,
     long_work: LongWork,
-    /// The longest message, in bytes of JSON.
+    /// The maximum size of a message in bytes, before conversion to JSON.
     limit: usize,
 }
 
 pub type Requests = Pin<Box<dyn Stream<Item = DynamicMessage> + Send>>;
 
 impl Gateway {
-    /// Serves `grpc`.
+    /// Creates a gateway in front of `grpc`.
     pub fn new(grpc: Grpc, long_work: LongWork, limit: usize) -> anyhow::Result<Gateway> {
         let routes = annotated_methods()?
             .into_iter()
@@ -133,12 +134,13 @@ impl Gateway {
         self.routes.get(path)
     }
 
-    /// How long a message can be as JSON, where bytes are base64.
+    /// The maximum size of a message as JSON, allowing for base64.
     pub fn json_limit(&self) -> usize {
         self.limit / 3 * 4 + JSON_OVERHEAD_BYTES
     }
 
-    /// The response to requests that are parsed. If the method answers with a stream, each frame of the body is a line.
+    /// Calls the method with parsed requests. For a server-streaming method, each frame of the response body
+    /// is one line.
     pub async fn answer(
         &self,
         route: &Route,
@@ -166,7 +168,8 @@ impl Gateway {
         ))
     }
 
-    /// The responses of a stream as lines. It waits for the first one: if that is an error, it determines the HTTP status.
+    /// Formats a response stream as lines. Waits for the first response, because an error there determines
+    /// the HTTP status.
     async fn lines(&self, route: &Route, answers: tonic::Streaming<Bytes>) -> Result<Response<Body>, Status> {
         let mut answers = answers.fuse();
         let first = answers.next().await;
@@ -252,8 +255,8 @@ pub fn metadata(headers: &HeaderMap) -> MetadataMap {
     metadata
 }
 
-/// The stream of messages in a body. It waits for the first one, so that an error in it can still determine the HTTP status. A later
-/// message that can't be parsed ends the stream.
+/// Parses a body as a stream of messages. Waits for the first message, so that an error in it can still
+/// determine the HTTP status. A later message that can't be parsed ends the stream.
 async fn requests(
     long_work: LongWork,
     of: MessageDescriptor,
@@ -362,7 +365,7 @@ pub fn stream_error(status: &Status) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// etcd's paths, each with how its method streams.
+    /// etcd's paths. A leading `>` marks client streaming, and a trailing `>` marks server streaming.
     const ETCD: &str = "
         /v3/kv/range /v3/kv/put /v3/kv/deleterange /v3/kv/txn /v3/kv/compaction >watch>
         /v3/lease/grant /v3/lease/revoke /v3/kv/lease/revoke >lease/keepalive> /v3/lease/timetolive
@@ -380,7 +383,7 @@ mod tests {
         /v3/election/campaign /v3/election/proclaim /v3/election/leader election/observe> /v3/election/resign";
 
     #[test]
-    fn the_paths_are_etcds() {
+    fn gateway_paths_match_etcd() {
         let ours: Vec<(String, bool, bool)> = annotated_methods()
             .expect("routes")
             .into_iter()
@@ -416,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_has_the_fields_of_old_and_new_clients() {
+    fn error_has_fields_for_old_and_new_clients() {
         let status = Status::failed_precondition("etcdserver: not leader");
         assert_eq!(error_response(&status).status(), 400);
         let line = String::from_utf8(stream_error(&status)).expect("text");

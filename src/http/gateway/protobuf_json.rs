@@ -1,11 +1,13 @@
-//! Protobuf messages of any type as JSON and as gRPC, so that the gateway needs no code for each method.
+//! Converts protobuf messages of any type between JSON and gRPC, so that the gateway needs no per-method
+//! code.
 //!
-//! The JSON follows etcd's gateway. Output has the field names of the proto files, 64-bit integers as strings, bytes in base64 and enums by
-//! name, without fields that have their default value. Input may use either spelling of a name, and numbers or strings; unknown fields are
-//! ignored.
+//! The JSON follows etcd's gateway. Output uses the field names of the proto files, with 64-bit integers as
+//! strings, bytes in base64 and enums by name. Fields with their default value are omitted. Input may use
+//! either spelling of a name, and either numbers or strings for integers. Unknown fields are ignored.
 //!
-//! [`DynamicMessage`] works from the descriptors that the binary contains anyway. Generated code (pbjson) would run faster, but would have to be
-//! compiled with this crate after each change, and each method would need its types spelled out.
+//! [`DynamicMessage`] works from the descriptors that the binary already contains. Generated code (pbjson)
+//! would run faster, but would have to be recompiled with this crate after each change, and each method would
+//! need its types spelled out.
 
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
@@ -93,7 +95,8 @@ impl Decoder for BytesDecoder {
     }
 }
 
-/// Splits a stream of bytes into consecutive JSON objects. Each byte is scanned once, even if it arrives in small chunks.
+/// Splits a stream of bytes into consecutive JSON objects. Each byte is scanned once, even if it arrives in
+/// small chunks.
 #[derive(Debug, Default)]
 pub struct JsonObjectSplitter {
     bytes: BytesMut,
@@ -127,7 +130,7 @@ impl JsonObjectSplitter {
         None
     }
 
-    /// The rest after the end of the stream, unless it is only whitespace.
+    /// Returns the bytes left at the end of the stream, unless they are only whitespace.
     pub fn rest(&mut self) -> Option<Bytes> {
         let rest = std::mem::take(self).bytes.freeze();
         (!rest.trim_ascii().is_empty()).then_some(rest)
@@ -214,7 +217,7 @@ mod tests {
                 r#"{"type":"PUT","prevKv":{"version":1}}"#,
                 r#"{"prev_kv":{"version":"1"}}"#,
             ),
-            // A choice is printed even if it holds its default.
+            // A oneof field is printed even if it has its default value.
             (
                 "etcdserverpb.Compare",
                 r#"{"target":"CREATE","create_revision":0,"range_end":"AA=="}"#,
@@ -238,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_request_is_said_with_the_field() {
+    fn parse_error_names_the_field() {
         for (name, json, said) in [
             ("RangeRequest", r#"{"key":"Zm*v"}"#, "key: "),
             ("RangeRequest", r#"{"key":"YQ==","limit":"x"}"#, "limit: "),
@@ -313,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_json_is_refused() {
+    fn damaged_json_does_not_panic() {
         let of = message("etcdserverpb.TxnRequest");
         let samples = [
             r#"{"compare":[{"target":"CREATE","key":"Zm9v","create_revision":"0"}],"success":[{"request_put":{"key":"Zm9v"}}]}"#,

@@ -1,7 +1,8 @@
-//! The gateway over a WebSocket: each message of the client is a request as JSON, and each line of the answer is a message.
+//! The gateway over WebSocket: each client message is one JSON request, and each response line is one
+//! message.
 //!
-//! Browsers can't set headers on a WebSocket. So, as in etcd, a token may come as a subprotocol:
-//! `Sec-WebSocket-Protocol: Bearer, TOKEN`. When the client closes it, what it has begun ends, watches too.
+//! Browsers can't set headers on a WebSocket, so, as in etcd, a token may be sent as a subprotocol:
+//! `Sec-WebSocket-Protocol: Bearer, TOKEN`. Closing the socket cancels the client's calls, including watches.
 
 use std::sync::Arc;
 
@@ -25,10 +26,10 @@ use super::{Gateway, Route, error_response, stream_error};
 use crate::http::response::text_response;
 use crate::transport::upgrade::AfterUpgrade;
 
-/// Requests that were received and are not taken yet.
+/// The maximum number of received requests that the service has not consumed yet.
 const MAX_WAITING: usize = 16;
 
-/// Whether a request asks for a WebSocket.
+/// Whether the request is a WebSocket upgrade.
 pub fn is_upgrade<B>(request: &Request<B>) -> bool {
     let wanted = request.headers().get(header::UPGRADE);
     request.version() == Version::HTTP_11
@@ -36,7 +37,7 @@ pub fn is_upgrade<B>(request: &Request<B>) -> bool {
         && wanted.is_some_and(|wanted| wanted.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// Opens the WebSocket; it is served once the response is sent.
+/// Accepts the upgrade. The WebSocket is served once the response is sent.
 pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Incoming>) -> Response<Body> {
     if gateway.route(&path).is_none() {
         return text_response(StatusCode::NOT_FOUND, "Not Found\n");
@@ -78,7 +79,7 @@ pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Incomin
     response
 }
 
-/// The token in the subprotocol, as if it were a header.
+/// Copies a token from the subprotocol into the `Authorization` header.
 fn with_token(mut headers: HeaderMap) -> HeaderMap {
     let given = headers
         .get(header::SEC_WEBSOCKET_PROTOCOL)
@@ -104,7 +105,7 @@ where
     let (mut answers, mut messages) = socket.split();
     let (requests, received) = mpsc::channel(MAX_WAITING);
     let refusal = tokio::select! {
-        // The client has closed it, or sent what can't be read.
+        // The client closed the socket or sent an invalid request.
         refusal = receive(gateway, route, &mut messages, requests) => refusal,
         sent = send(gateway, route, headers, received, &mut answers) => return sent,
     };
@@ -114,7 +115,7 @@ where
     answers.close().await
 }
 
-/// Passes on requests until the client closes the socket.
+/// Forwards requests until the client closes the socket.
 async fn receive(
     gateway: &Gateway,
     route: &Route,
@@ -127,14 +128,14 @@ async fn receive(
         }
         let request = parse_request(&gateway.long_work, &route.request_type, message.into_data()).await?;
         if requests.send(request).await.is_err() {
-            // A unary call has its request. What follows is not read by anybody.
+            // A unary call has received its request, so further messages are not read.
             std::future::pending::<()>().await;
         }
     }
     Ok(())
 }
 
-/// Answers until the method has ended.
+/// Sends responses until the call ends.
 async fn send(
     gateway: &Gateway,
     route: &Route,
@@ -164,7 +165,7 @@ async fn send(
     answers.close().await
 }
 
-/// A line without its end. It is JSON, so it is UTF-8.
+/// Converts a line to a text message without the newline. The line is JSON, so it is valid UTF-8.
 fn text(line: Vec<u8>) -> Message {
     let line = Bytes::from(line);
     let line = line
@@ -178,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_may_come_as_a_subprotocol() {
+    fn token_is_read_from_subprotocol() {
         for (given, header) in [("Bearer, abc.def", Some("Bearer abc.def")), ("chat", None)] {
             let mut headers = HeaderMap::new();
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(given));

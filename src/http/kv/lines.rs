@@ -8,7 +8,7 @@ use crate::pb::etcdserverpb::WatchResponse;
 use crate::pb::mvccpb::event::EventType;
 use crate::pb::mvccpb::{Event, KeyValue};
 
-/// Bytes of text that are made at a time; one more line may exceed it.
+/// The target size of a piece of text, in bytes. The last line may exceed it.
 pub(super) const PIECE_BYTES: usize = 64 << 10;
 
 /// The lines of a list, in pieces.
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_pair_stays_one_line() {
+    fn escaping_keeps_value_on_one_line() {
         let mut line = String::new();
         escape(b"a\tb\nc\\d\xff\xc3\xa4\r\0", &mut line);
         assert_eq!(line, "a\\tb\\nc\\\\d\\xffä\\r\0");

@@ -9,10 +9,11 @@
 //! DELETE /kv/colour                         → 1
 //! ```
 //!
-//! The key is the path after `/kv/`, with percent-encoding. A further slash belongs to the key: `/kv//a` is the key `/a`. In lines, backslash,
-//! tab and newline are escaped as `\\`, `\t` and `\n`, and bytes that are not UTF-8 as `\xff`. A single value is sent unchanged.
+//! The key is the percent-encoded path after `/kv/`. Any further slash is part of the key: `/kv//a` is the
+//! key `/a`. In line output, backslash, tab and newline are escaped as `\\`, `\t` and `\n`, and bytes that
+//! are not UTF-8 as `\xff`. A single value is sent unchanged.
 //!
-//! | parameter | |
+//! | parameter | effect |
 //! |---|---|
 //! | `rev=` | reads at this revision; with `watch`, starts there. To resume a watch, use the last line's revision plus one |
 //! | `limit=` | limits the number of lines; the header `Pontoon-More: true` means that there are more |
@@ -20,11 +21,12 @@
 //! | `ttl=` | attaches a new lease with this TTL in seconds |
 //! | `lease=` | attaches an existing lease (hexadecimal, as etcdctl prints it) |
 //!
-//! The `ETag` of a value is its mod revision. `If-Match: "7"` makes PUT and DELETE conditional on it, and `If-None-Match: *` makes a PUT
-//! conditional on the key not existing (412 otherwise). `If-None-Match: "7"` on a GET avoids sending a known value again (304). The header
-//! `Pontoon-Revision` is the revision of the store.
+//! The `ETag` of a value is its mod revision. `If-Match: "7"` makes PUT and DELETE conditional on it, and
+//! `If-None-Match: *` makes a PUT conditional on the key not existing (412 otherwise). `If-None-Match: "7"`
+//! on a GET avoids resending an unchanged value (304). The header `Pontoon-Revision` is the revision of the
+//! store.
 //!
-//! Files: [`request`] parameters and preconditions · [`lines`] the text format.
+//! [`request`] parses parameters and preconditions, and [`lines`] implements the text format.
 
 mod lines;
 mod request;
@@ -279,7 +281,7 @@ impl KvEndpoint {
     async fn drop_lease(&self, request: &KvRequest, id: i64) {
         if id != 0 {
             let revoke = request.message(LeaseRevokeRequest { id });
-            // If it fails, the lease ends by itself.
+            // If this fails, the lease expires on its own.
             let _ = LeaseClient::new(self.grpc.clone()).lease_revoke(revoke).await;
         }
     }
@@ -318,7 +320,7 @@ impl KvEndpoint {
     }
 }
 
-/// Whether a write certainly did not happen.
+/// Whether a write definitely did not happen.
 fn is_refused<T>(written: &Result<Option<T>, Status>) -> bool {
     let unknown = [
         Code::Unavailable,
@@ -342,7 +344,8 @@ fn parameters(method: &Method) -> &'static [&'static str] {
     }
 }
 
-/// As for the gateway, except for values that are too large: 429 would mean that the request may be repeated.
+/// Maps a status like the gateway does, except for values that are too large: 429 would suggest that a retry
+/// could succeed.
 fn kv_status_code(status: &Status) -> StatusCode {
     let is_too_large =
         status.message().contains("larger than max") || status.message() == Error::RequestTooLarge.text();
@@ -352,7 +355,7 @@ fn kv_status_code(status: &Status) -> StatusCode {
     }
 }
 
-/// One line for each pair.
+/// Builds a response with one line for each key.
 fn list_response(long_work: &LongWork, reply: RangeResponse, keys_only: bool) -> Response<Body> {
     let len = reply.encoded_len();
     let pieces = list_lines(reply.kvs, keys_only);
@@ -368,7 +371,7 @@ fn list_response(long_work: &LongWork, reply: RangeResponse, keys_only: bool) ->
     with_revision_header(response, reply.header.as_ref())
 }
 
-/// A response whose lines are sent as they come.
+/// Builds a response that streams lines as they are produced.
 fn lines_response(lines: impl Stream<Item = Result<String, Error>> + Send + 'static) -> Response<Body> {
     let frames = lines.map(|lines| lines.map(|lines| Frame::data(lines.into())).map_err(status));
     text_response(StatusCode::OK, "").map(|_| Body::new(StreamBody::new(frames)))

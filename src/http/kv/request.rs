@@ -1,4 +1,4 @@
-//! A request to `/kv/…`, and the messages that it becomes.
+//! Parses a request to `/kv/…` and builds the corresponding gRPC messages.
 
 use bytes::Bytes;
 use http::{HeaderMap, header};
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_range_end_of_a_prefix() {
+    fn prefix_end_increments_last_byte() {
         assert_eq!(prefix_end(b"ab"), "ac");
         assert_eq!(prefix_end(b"a\xff\xff"), "b");
         assert_eq!(prefix_end(b"\xff"), "\0");

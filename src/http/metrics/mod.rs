@@ -1,10 +1,16 @@
-//! The metrics page for Prometheus: every metric of a member, with its name, unit and description.
+//! The Prometheus metrics page: every metric of a member, with its name, unit and description.
 //!
-//! The names are etcd's, so that its dashboards and alerts work. Metrics that etcd does not have begin with `pontoon_`. Most values are read
-//! from the state when the page is requested; events are counted by [`crate::metrics`]. Durations are in seconds, sizes in bytes.
+//! The names are etcd's, so that its dashboards and alerts work. Metrics that etcd does not have begin with
+//! `pontoon_`. Most values are read from the state at scrape time; events are counted by [`crate::metrics`].
+//! Durations are in seconds, and sizes in bytes.
 //!
-//! Files: [`text`] the text format · [`raft`] consensus · [`store`] the applied state · [`disk`] disk latencies · [`network`] the other members ·
-//! [`requests`] clients · [`process`] the process.
+//! - [`text`]: the text format
+//! - [`raft`]: consensus
+//! - [`store`]: the applied state
+//! - [`disk`]: disk latencies
+//! - [`network`]: peer traffic
+//! - [`requests`]: client requests
+//! - [`process`]: the process
 
 mod disk;
 mod network;
@@ -26,7 +32,7 @@ use self::text::MetricsText;
 use crate::config::HttpOptions;
 use crate::server::Server;
 
-/// The page of `server`.
+/// Renders the metrics page of `server`.
 pub fn respond(server: &Server, options: &HttpOptions, compress: bool) -> Response<Body> {
     let metrics = server.metrics();
     let mut page = MetricsText(String::with_capacity(128 << 10));

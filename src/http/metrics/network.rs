@@ -1,4 +1,5 @@
-//! Traffic with the other members: bytes, round-trip times, failures and snapshots. The labels are the hexadecimal ids of the current members.
+//! Traffic with the other members: bytes, round-trip times, failures and snapshots. The labels are the
+//! hexadecimal ids of the current members.
 
 use std::sync::Arc;
 
@@ -74,7 +75,7 @@ const ROWS: [Row; 8] = [
     ),
 ];
 
-/// Metrics with both members as labels.
+/// A metric that is labelled with both the local and the remote member.
 type Pair = (&'static str, &'static str, &'static str, fn(&PeerTraffic) -> u64);
 
 const PAIRS: [Pair; 3] = [
@@ -171,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_named_by_their_ids_in_hex() {
+    fn peer_labels_are_hex_ids() {
         let metrics = Metrics::default();
         metrics.peer_traffic.set_peers(&BTreeSet::from([0xab]));
         let exchange = metrics.peer_traffic.peer(0xab).expect("a member");

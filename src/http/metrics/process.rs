@@ -103,15 +103,16 @@ fn process(page: &mut MetricsText) {
     );
 }
 
-/// The first number behind `name`.
+/// The first number after `name`.
 fn field(text: &str, name: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
     rest.split_whitespace().next()?.parse().ok()
 }
 
-/// Seconds of processor time used, and seconds after boot when the process was started.
+/// Returns the CPU time used and the process start time since boot, both in seconds.
 fn ticks(stat: &str) -> Option<(f64, f64)> {
-    // Behind the program's name, which may hold anything; a tick is 1/100 s wherever Linux runs.
+    // Parse after the program name, which may contain any character. A tick is 1/100 s on every Linux
+    // platform.
     let rest: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let tick = |at: usize| rest.get(at)?.parse::<f64>().ok();
     Some(((tick(11)? + tick(12)?) / 100.0, tick(19)? / 100.0))
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_is_understood() {
+    fn proc_files_are_parsed() {
         let stat = "42 (a (odd) name) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 4 0 1234 1 1";
         assert_eq!(ticks(stat), Some((3.0, 12.34)));
         assert_eq!(field("Name: x\nVmRSS:\t  12 kB\n", "VmRSS:"), Some(12));

@@ -1,12 +1,12 @@
-//! Requests of clients, and the operations on the store that they cause.
+//! Client requests, and the store operations that they cause.
 
 use super::text::MetricsText;
 use crate::metrics::{Counter, GRPC_CODES, MethodCalls, Metrics};
 
-/// The end of a name, its help, and what is counted.
+/// A metric's name suffix, help text and counter.
 type Operation = (&'static str, &'static str, fn(&Metrics) -> &Counter);
 
-/// What is done to the store (`state/counts.rs`).
+/// The operations on the store (`state/counts.rs`).
 const OPERATIONS: [Operation; 4] = [
     (
         "range_total",
@@ -27,7 +27,7 @@ const OPERATIONS: [Operation; 4] = [
 /// Writes these metrics.
 pub fn write(page: &mut MetricsText, metrics: &Metrics) {
     for (name, help, counter) in OPERATIONS {
-        // Under both of the names that etcd has had for it.
+        // Export both of the names that etcd has used for this metric.
         for prefix in ["etcd_mvcc", "etcd_debugging_mvcc"] {
             page.counter(&format!("{prefix}_{name}"), help, counter(metrics).get());
         }
@@ -64,7 +64,7 @@ pub fn write(page: &mut MetricsText, metrics: &Metrics) {
     calls(page, &metrics.all_calls());
 }
 
-/// Under the names of etcd, which times ranges apart.
+/// Writes request durations under etcd's names. etcd has a separate histogram for ranges.
 fn durations(page: &mut MetricsText, all: &[&MethodCalls]) {
     let timed = || {
         let each = all
@@ -117,7 +117,7 @@ fn checks(page: &mut MetricsText, metrics: &Metrics) {
     }
 }
 
-/// A name, its help, and what it counts of a method.
+/// A per-method metric's name, help text and counter.
 type Column = (&'static str, &'static str, fn(&MethodCalls) -> &Counter);
 
 fn calls(page: &mut MetricsText, all: &[&MethodCalls]) {

@@ -41,7 +41,7 @@ fn sizes(page: &mut MetricsText, server: &Server) {
         "Quota of the database's size; 0: none.",
         server.quota_guard().quota(),
     );
-    // Under both of the names that etcd has had for it.
+    // Export both of the names that etcd has used for this metric.
     for name in [
         "etcd_mvcc_db_total_size_in_bytes",
         "etcd_debugging_mvcc_db_total_size_in_bytes",

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 
 use crate::metrics::Histogram;
 
-/// The text, metric by metric.
+/// The metrics page being built.
 pub struct MetricsText(pub String);
 
 impl MetricsText {
@@ -67,7 +67,7 @@ impl MetricsText {
     }
 }
 
-/// A label's text, as the format wants it.
+/// Escapes a label value.
 fn escape(text: &str) -> String {
     text.replace('\\', "\\\\")
         .replace('"', "\\\"")
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_is_what_prometheus_reads() {
+    fn page_follows_prometheus_text_format() {
         let mut page = MetricsText(String::new());
         page.gauge("a_bytes", "How \"big\".", 7);
         page.info("b", "Who.", "name", "x\"\\\n");
