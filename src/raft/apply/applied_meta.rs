@@ -1,5 +1,5 @@
-//! What Raft needs to know about the applied state: its last entry and membership. It is stored with the state, in the
-//! same engine transaction, so the two can't differ after a crash.
+//! Raft's metadata about the applied state: the last applied entry and the membership. It is stored in the
+//! same engine transaction as the state, so the two can't diverge after a crash.
 
 use std::io;
 
@@ -17,7 +17,7 @@ pub struct AppliedMeta {
     pub applied: Option<LogId>,
     /// The last membership at or before that entry.
     pub membership: StoredMembership,
-    /// The encoded membership, which every transaction has and which hardly ever changes.
+    /// The encoded membership, cached because every transaction stores it and it rarely changes.
     encoded: Bytes,
 }
 

@@ -1,22 +1,25 @@
 //! Applies committed entries to the state.
 //!
-//! Entries come in batches of at most 256:
+//! Entries arrive in batches of at most 256:
 //!
 //! 1. Each entry is applied in memory.
-//! 2. The batch is *published* together with its [`AppliedMeta`]: readers see its revision from now on.
+//! 2. The batch is *published* together with its [`AppliedMeta`], which makes its revision visible to
+//!    readers.
 //! 3. Waiting reads get the applied index, and the watch hub gets the changes ([`ChangeFeed`]).
-//! 4. Proposers get their responses: those who proposed here, and those who forwarded a command to the leader
+//! 4. Proposers get their responses, whether they proposed locally or forwarded a command to the leader
 //!    ([`ForwardedProposals`]).
 //!
-//! So whoever has a response or an event can read what it reports. A response that nobody waits for on this member is
-//! not computed: of all members one answers a transaction, and only that one reads its ranges.
+//! This order guarantees that a client that has received a response or an event can read the state that it
+//! reports. A response is computed only if a caller on this member is waiting for it, so only the member that
+//! responds to a transaction reads its ranges.
 //!
-//! A caller that must not block passes a deadline. Then the batch ends early, when the deadline has passed or when a
-//! command exhausts [`ENTRY_BUDGET`]. Such a command is rolled back, and is left to the caller with the entries after it.
+//! A caller that must not block passes a deadline. The batch then ends early when the deadline passes or when
+//! a command exhausts [`ENTRY_BUDGET`]. That command is rolled back and returned to the caller, along with
+//! the entries after it.
 //!
-//! The engine is written behind: a thread commits all published batches in one transaction, with their
-//! metadata, and collects garbage in slices ([`PersistThread`]). After a crash the log is replayed from
-//! there. If the engine falls too far behind, apply waits for it, which bounds memory.
+//! The engine is written asynchronously: a thread commits all published batches and their metadata in one
+//! transaction, and collects garbage in slices ([`PersistThread`]). After a crash, the log is replayed from
+//! the last commit. If the engine falls too far behind, apply waits for it, which bounds memory use.
 
 use std::collections::VecDeque;
 use std::io;
@@ -47,14 +50,14 @@ use crate::state::{
     EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange, WriteBudget,
 };
 
-/// Apply waits while more applied bytes than this are not in the engine yet.
+/// Apply waits while more than this many applied bytes have not been written to the engine.
 const MAX_UNPERSISTED_BYTES: usize = 128 << 20;
 
-/// The work of one command under a deadline, in bytes: about a thousand keys, or a millisecond. The state machine has no
-/// clock, so the deadline itself is only checked between commands.
+/// The work limit for one command under a deadline, in bytes: about a thousand keys, or a millisecond. The
+/// state machine has no clock, so the deadline itself is checked only between commands.
 const ENTRY_BUDGET: usize = 128 << 10;
 
-/// A point in time by the runtime's clock, which a simulation controls.
+/// An instant on the runtime's clock, which a simulation controls.
 pub(super) type Deadline = tokio::time::Instant;
 
 /// Called with each change of auth tokens as it is applied.
@@ -62,19 +65,19 @@ pub type TokenSink = Arc<dyn Fn(TokenChange) + Send + Sync>;
 /// Called with lease changes in log order, after they are published and before the applied index is.
 pub type LeaseSink = Arc<dyn Fn(&[LeaseChange]) + Send + Sync>;
 
-/// What the state machine needs besides the state.
+/// The dependencies of the state machine, other than the state.
 pub struct StateMachineContext {
     /// Snapshots on disk.
     pub snapshots: Arc<SnapshotStore>,
     /// Defragments, and opens engines for installed snapshots.
     pub defragmenter: Defragmenter,
-    /// How the state is opened.
+    /// The options for opening the state.
     pub options: crate::state::Options,
-    /// Gets lease changes.
+    /// Receives lease changes.
     pub lease_sink: LeaseSink,
     /// The applied index.
     pub applied: watch::Sender<u64>,
-    /// Gets changes of auth tokens, before any proposer gets its response.
+    /// Receives changes to auth tokens, before any proposer gets its response.
     pub token_sink: TokenSink,
     /// Notified when member records may have changed.
     pub members: watch::Sender<()>,
@@ -82,7 +85,7 @@ pub struct StateMachineContext {
     pub change_feed: ChangeFeed,
     /// Resolves commands that were forwarded to a leader.
     pub forwarded_proposals: Arc<ForwardedProposals>,
-    /// Gets errors that must stop this member.
+    /// Receives errors that must stop this member.
     pub failure: FatalErrorSignal,
     /// Counters and the journal.
     pub metrics: Arc<Metrics>,
@@ -95,11 +98,11 @@ pub struct StateMachineContext {
 pub(super) struct CommittedEntry {
     pub log_id: LogId,
     pub change: Change,
-    /// Where the response goes, if it was proposed here.
+    /// The channel for the response, if the entry was proposed on this member.
     pub responder: Option<ApplyResponder<Types>>,
 }
 
-/// What an entry changes.
+/// The change that an entry makes.
 pub(super) enum Change {
     Nothing,
     Command(Command),
@@ -129,7 +132,7 @@ impl CommittedEntry {
         })
     }
 
-    /// Whether it may change users, roles or their permissions.
+    /// Whether the entry may change users, roles or permissions.
     pub fn may_change_permissions(&self) -> bool {
         match &self.change {
             Change::Command(command) => matches!(command.op, Some(Op::Auth(_))),
@@ -162,17 +165,18 @@ pub(super) struct Applier {
 #[derive(Default)]
 struct Responses {
     proposed: Vec<(ApplyResponder<Types>, Reply)>,
-    /// Replies to commands that were not proposed here, by command id; only while forwarded proposals wait.
+    /// Replies to commands that were not proposed on this member, by command id. Collected only while
+    /// forwarded proposals are pending.
     forwarded: Vec<(u64, Reply)>,
 }
 
-/// Persists the rest, flushes the engine, and then signals `closed`.
+/// Persists the remaining state, flushes the engine, and then signals `closed`.
 impl Drop for Applier {
     fn drop(&mut self) {
         self.context.forwarded_proposals.close();
         self.persist_thread.stop();
         if let Err(error) = self.state.flush() {
-            // Only applied state is lost. As this run did not end cleanly, the next start rebuilds it.
+            // Only applied state is lost. The shutdown is not clean, so the next start rebuilds the state.
             self.context
                 .failure
                 .report(format!("cannot flush the applied state: {error}"));
@@ -181,7 +185,7 @@ impl Drop for Applier {
 }
 
 impl Applier {
-    /// Starts the persist thread too.
+    /// Creates the applier and starts the persist thread.
     pub fn new(state: State, applied_meta: AppliedMeta, context: StateMachineContext) -> Self {
         context
             .applied
@@ -202,7 +206,7 @@ impl Applier {
         }
     }
 
-    /// The last applied entry, and the membership there.
+    /// The last applied entry, and the membership at that entry.
     pub fn applied_meta(&self) -> &AppliedMeta {
         &self.applied_meta
     }
@@ -212,7 +216,8 @@ impl Applier {
         self.state.snapshot()
     }
 
-    /// Applies a batch, and answers its proposers. With a deadline, entries may remain in `entries`; without one, none do.
+    /// Applies a batch and responds to its proposers. With a deadline, entries may remain in `entries`;
+    /// without one, all are applied.
     ///
     /// An error means that this member must stop.
     pub fn apply(
@@ -247,17 +252,17 @@ impl Applier {
         Ok(())
     }
 
-    /// Whether so much is not persisted that apply has to wait.
+    /// Whether apply must wait because too much data is unpersisted.
     pub fn is_ahead(&self) -> bool {
         self.persist_thread.unpersisted_bytes() > MAX_UNPERSISTED_BYTES
     }
 
-    /// Waits while that is so.
+    /// Blocks until the unpersisted data is within the limit.
     pub fn wait_until_persisted(&self) {
         self.persist_thread.wait_below(MAX_UNPERSISTED_BYTES);
     }
 
-    /// Returns whether the entry was applied, which it always is unless `is_limited`.
+    /// Returns whether the entry was applied. It always is, unless `is_limited` is set.
     fn apply_entry(
         &mut self,
         entry: &mut CommittedEntry,
@@ -265,7 +270,8 @@ impl Applier {
         responses: &mut Responses,
     ) -> io::Result<bool> {
         let log_id = entry.log_id;
-        // An error rather than an assertion, as log and state are separate files that could fail to match.
+        // This is an error rather than an assertion, as the log and the state are separate files that may not
+        // match.
         if let Some(last) = self.applied_meta.applied
             && (log_id.index != last.index + 1 || log_id.leader_id < last.leader_id)
         {
@@ -341,7 +347,7 @@ impl Applier {
         Reply(Ok(Response::Done(Done {})))
     }
 
-    /// Makes the applied entries visible to readers, and then notifies those who wait for them.
+    /// Makes the applied entries visible to readers, and then notifies waiters.
     fn publish(&mut self) {
         self.state.publish(self.applied_meta.encode());
         if !self.leases.is_empty() {
@@ -381,9 +387,9 @@ impl Applier {
         }
     }
 
-    /// Replaces the state by that of a snapshot, which is durable, and returns it.
+    /// Replaces the state with that of a durable snapshot, and returns the old state.
     pub fn replace(&mut self, state: State, applied_meta: AppliedMeta) -> State {
-        // What the old state has not persisted is in the snapshot.
+        // The snapshot contains everything that the old state has not persisted.
         self.persist_thread.abandon();
         self.persist_thread = start_persist_thread(&state, &self.context);
         let old = self.state.replace(state);

@@ -1,7 +1,7 @@
-//! Measures how long batches of entries take to apply, and logs slow ones, as etcd does.
+//! Measures how long batches of entries take to apply, and logs slow batches, as etcd does.
 //!
-//! The time of a batch is that of its last entry, from its arrival to its response. It includes reading
-//! entries back from the log.
+//! The latency of a batch is that of its last entry, from arrival to response. It includes reading entries
+//! back from the log.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ pub struct ApplyLatencyMonitor {
 }
 
 impl ApplyLatencyMonitor {
-    /// Counts in `metrics.applies`.
+    /// Creates a monitor that records into `metrics.applies`.
     pub fn new(metrics: Arc<Metrics>) -> Self {
         ApplyLatencyMonitor {
             metrics,
@@ -31,8 +31,8 @@ impl ApplyLatencyMonitor {
         }
     }
 
-    /// A batch of `entries`, the last one at `index`, took from `began` to `now`. Returns whether it was
-    /// logged.
+    /// Records a batch of `entries` entries that ends at `index` and ran from `began` to `now`. Returns
+    /// whether it was logged.
     pub fn applied(&mut self, began: Instant, now: Instant, entries: usize, index: u64) -> bool {
         let took = now.saturating_duration_since(began);
         self.metrics.applies.observe(took);
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_slow_batches_are_counted_and_one_a_second_is_logged() {
+    fn slow_batches_are_counted_and_logged_once_per_second() {
         let metrics = Arc::new(Metrics::default());
         let mut monitor = ApplyLatencyMonitor::new(metrics.clone());
         let start = Instant::now();

@@ -1,8 +1,8 @@
-//! Slows garbage collection while the member is busy.
+//! Throttles garbage collection while the member is busy.
 //!
-//! Collecting what a compaction freed takes half a second of a core for some hundred thousand versions, and
-//! all members do it at the same time. On machines without spare cores requests would stall for that long. So
-//! on a busy member each slice of work is followed by a pause:
+//! Collecting a few hundred thousand compacted versions takes half a second of CPU time, and all members do
+//! it at the same time. On machines without spare cores, requests would stall for that long. A busy member
+//! therefore pauses after each slice of work:
 //!
 //! ```text
 //!   first 20 s     pause 31 times the slice, 1 s at most
@@ -10,8 +10,8 @@
 //!   from then on    7 times, as a member that is always busy must collect garbage as fast as it writes
 //! ```
 //!
-//! If a request waits for the collection the pauses are short at once ([`GcPace`]). A collection that falls behind, or that
-//! the quota waits for, makes none, and neither does an idle member.
+//! If a request is waiting for the collection, the shortest pauses apply immediately ([`GcPace`]). There are
+//! no pauses if the collection is falling behind, if the quota is waiting for it, or if the member is idle.
 
 use std::time::{Duration, Instant};
 
@@ -19,14 +19,15 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::state::GcPace;
 
-/// The pause after a slice, as a multiple of its length: in the first [`STEP`], the second, and from then on.
+/// The pause after a slice, as a multiple of the slice's duration: during the first [`STEP`], during the
+/// second, and after that.
 const PAUSE_FACTORS: [u32; 3] = [31, 15, 7];
 const STEP: Duration = Duration::from_secs(20);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The member is busy if its other threads use more than 1/20 of a core.
 const BUSY_SHARE: u32 = 20;
-/// CPU time is measured over this long at least. Within a slice of a millisecond, a single wakeup would make
-/// an idle member look busy.
+/// The minimum interval over which CPU time is measured. Within a 1 ms slice, a single wakeup would make an
+/// idle member look busy.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Decides when the persist thread may do its next slice.
@@ -37,7 +38,7 @@ pub(crate) struct BackgroundThrottle {
     others: OtherThreads,
 }
 
-/// CPU time since the process began.
+/// CPU time since the process started.
 #[derive(Clone, Copy, Default)]
 struct CpuTime {
     own: Duration,
@@ -62,8 +63,8 @@ struct OtherThreads {
 }
 
 impl OtherThreads {
-    /// Measures again if the interval is over. The engine's own threads work for this one, so half of this
-    /// thread's CPU time is not counted as other work.
+    /// Takes a new measurement if the interval has elapsed. The engine's own threads work on behalf of this
+    /// thread, so half of this thread's CPU time is discounted from the other threads' total.
     fn measure(&mut self, now: Instant, cpu: CpuTime) {
         let passed = now.saturating_duration_since(self.measured_at);
         if passed < MEASURE_INTERVAL {
@@ -77,7 +78,7 @@ impl OtherThreads {
 }
 
 impl BackgroundThrottle {
-    /// To be called on the thread that is throttled.
+    /// Must be called on the thread that is throttled.
     pub fn new() -> Self {
         let now = Instant::now();
         BackgroundThrottle {
@@ -96,7 +97,7 @@ impl BackgroundThrottle {
         self.next_slice.saturating_duration_since(Instant::now())
     }
 
-    /// A slice took this long. `pace`: how urgent the next one is.
+    /// Records the duration of a slice. `pace` is the urgency of the next slice.
     pub fn record_slice(&mut self, slice: Duration, pace: GcPace) {
         let now = Instant::now();
         self.others.measure(now, CpuTime::now());
@@ -109,7 +110,7 @@ impl BackgroundThrottle {
         }
     }
 
-    /// There was nothing to do.
+    /// Records that there was no work to do.
     pub fn record_idle(&mut self) {
         self.began = Instant::now();
         self.others.measure(self.began, CpuTime::now());
@@ -129,8 +130,8 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Whether the others count as busy at any time within a second, if they use `wake` of CPU time every 10
-    /// ms and this thread uses `own` of every millisecond.
+    /// Whether the other threads count as busy at any time within a second, if they use `wake` of CPU time
+    /// every 10 ms and this thread uses `own` every millisecond.
     fn is_ever_busy(wake: Duration, own: Duration) -> bool {
         let began = Instant::now();
         let mut others = OtherThreads {
@@ -149,19 +150,19 @@ mod tests {
     }
 
     #[test]
-    fn a_twentieth_of_a_core_counts_as_busy_but_a_rare_wakeup_does_not() {
+    fn sustained_load_is_busy_but_rare_wakeups_are_not() {
         assert!(is_ever_busy(MS, Duration::ZERO));
         assert!(!is_ever_busy(MS / 4, Duration::ZERO));
     }
 
     #[test]
-    fn the_engines_own_threads_do_not_count_as_busy() {
+    fn engine_threads_do_not_count_as_busy() {
         assert!(!is_ever_busy(4 * MS, MS));
         assert!(is_ever_busy(8 * MS, MS));
     }
 
     #[test]
-    fn pauses_get_shorter_the_longer_the_work_lasts() {
+    fn pauses_shorten_as_work_ages() {
         assert_eq!(pause_after(4 * MS, Duration::ZERO), 124 * MS);
         assert_eq!(pause_after(4 * MS, STEP), 60 * MS);
         for age in [2 * STEP, 5 * STEP, 1000 * STEP, Duration::MAX] {

@@ -1,16 +1,16 @@
-//! Passes changes from apply to the watch hub, in order, once they can be read.
+//! Passes changes from apply to the watch hub, in order, once they are visible to readers.
 //!
-//! Apply never waits for the hub. If the queue is full it is emptied, and a [`FeedItem::Gap`] takes the place
-//! of its items; likewise when a snapshot is installed, as that applies no commands. After a gap the hub
-//! reads the missed changes from the store.
+//! Apply never waits for the hub. If the queue is full, its items are replaced by a [`FeedItem::Gap`]. The
+//! same happens when a snapshot is installed, as that applies no commands. After a gap, the hub reads the
+//! missed changes from the store.
 //!
 //! ```text
 //!   apply    3   4   5 … 900 (queue full)   901
 //!   hub      3   gap up to 900, read from the store   901
 //! ```
 //!
-//! Without watchers nothing is read or queued but the newest revision, and the hub sleeps. The first watcher begins
-//! with a gap.
+//! While there are no watchers, no changes are read, only the newest revision is queued, and the hub sleeps.
+//! The first watcher starts with a gap.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,10 +20,10 @@ use tokio::sync::Notify;
 use crate::pb::mvccpb::Event;
 use crate::state::{Changes, View};
 
-/// Approximate bytes of queued events. Keys and values are shared with the store, so the queue itself costs
-/// only the overhead of the events.
+/// The approximate size limit of the queued events, in bytes. Keys and values are shared with the store, so
+/// the queue itself costs only the per-event overhead.
 const MAX_BYTES: usize = 16 << 20;
-/// Approximate overhead of an event besides its key and value.
+/// The approximate size of an event, excluding its key and value.
 const EVENT_OVERHEAD: usize = 200;
 
 /// Revisions that were just published.
@@ -31,12 +31,12 @@ const EVENT_OVERHEAD: usize = 200;
 pub struct NewRevisions {
     first: i64,
     last: i64,
-    /// Keys put and deleted in them.
+    /// The number of keys put and deleted in these revisions.
     pub change_count: usize,
 }
 
 impl NewRevisions {
-    /// Adds a command that led to `revision`; nothing if it changed no key.
+    /// Adds a command that produced `revision`. Does nothing if the command changed no keys.
     pub fn add(&mut self, revision: i64, change_count: usize) {
         if change_count == 0 {
             return;
@@ -55,13 +55,13 @@ impl NewRevisions {
     }
 }
 
-/// What the hub gets.
+/// An item that the hub receives.
 #[derive(Debug)]
 pub enum FeedItem {
-    /// All changes since the previous item, and a view of the store after them. The view keeps what a later
-    /// compaction removes, such as previous key-value pairs.
+    /// All changes since the previous item, and a view of the store after them. The view retains data that a
+    /// later compaction removes, such as previous key-value pairs.
     Changes(Changes, View),
-    /// The store is at this revision. Changes up to it were left out.
+    /// The store is at this revision, and the changes up to it were skipped.
     Gap(i64),
 }
 
@@ -79,7 +79,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Queue {
-    /// Whether the hub runs.
+    /// Whether the hub is running.
     open: bool,
     /// Whether there are watchers.
     has_watchers: bool,
@@ -115,7 +115,7 @@ impl ChangeFeed {
         self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues the changes of revisions that are published in the store. `view` makes a view of the store after them.
+    /// Queues the changes of newly published revisions. `view` creates a view of the store after them.
     pub fn publish(&self, new: NewRevisions, view: impl FnOnce() -> View) {
         let least = new.change_count.saturating_mul(EVENT_OVERHEAD);
         let is_wanted = {
@@ -126,7 +126,7 @@ impl ChangeFeed {
             return self.publish_gap(new.last);
         }
         let view = view();
-        // If the store can't be read, the hub meets the same error when it fills the gap.
+        // If the store can't be read, the hub hits the same error when it fills the gap.
         let Ok(changes) = view.changes(new.first, usize::MAX) else {
             return self.publish_gap(new.last);
         };
@@ -157,13 +157,13 @@ impl ChangeFeed {
         }
     }
 
-    /// Sets whether there are watchers. From the first watcher on changes are queued, after a gap if anything
-    /// changed before.
+    /// Sets whether there are watchers. Changes are queued once there is a watcher, preceded by a gap if
+    /// anything changed earlier.
     pub fn set_has_watchers(&self, has_watchers: bool) {
         let mut queue = self.queue();
         let is_first = !std::mem::replace(&mut queue.has_watchers, has_watchers) && has_watchers;
         let newest = queue.items.back().map(FeedItem::revision);
-        // Nobody will take the queued items, and their views would keep garbage from being collected.
+        // The queued items will never be consumed, and their views would block garbage collection.
         let dropped = newest
             .filter(|_| !has_watchers)
             .map(|newest| queue.replace_by_gap(newest));
@@ -174,7 +174,7 @@ impl ChangeFeed {
         }
     }
 
-    /// The hub starts: from now on changes are queued for [`ChangeFeed::next`].
+    /// Called when the hub starts. From now on, changes are queued for [`ChangeFeed::next`].
     pub fn open(&self) {
         self.queue().open = true;
     }
@@ -189,7 +189,7 @@ impl ChangeFeed {
         }
     }
 
-    /// The next item, if there is one and somebody watches.
+    /// Takes the next item, if there is one and there are watchers.
     fn take(&self) -> Option<FeedItem> {
         let mut queue = self.queue();
         if !queue.has_watchers {
@@ -203,7 +203,7 @@ impl ChangeFeed {
         Some(item)
     }
 
-    /// The hub stops.
+    /// Called when the hub stops.
     pub fn close(&self) {
         *self.queue() = Queue::default();
     }
@@ -226,7 +226,7 @@ mod tests {
         feed: ChangeFeed,
     }
 
-    /// A [`FeedItem`] without its view: revisions alone.
+    /// A [`FeedItem`] reduced to its revisions.
     #[derive(Debug, PartialEq)]
     enum Item {
         Changes(Vec<i64>),
@@ -241,7 +241,7 @@ mod tests {
             World { state, feed }
         }
 
-        /// Puts a value of this length, at revision 2 and so on.
+        /// Puts a value of this length. The first put has revision 2.
         fn put(&mut self, length: usize) {
             let put = PutRequest {
                 key: Bytes::from_static(b"key"),

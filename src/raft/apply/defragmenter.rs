@@ -1,10 +1,11 @@
-//! Defragmentation: copies the state into a fresh engine while the member goes on serving, and deletes the old engine.
+//! Defragmentation: copies the state into a fresh engine while the member keeps serving, and deletes the old
+//! engine.
 //!
-//! An engine (sled) does not give space back to the file system by itself. Requests for a defragmentation wait here; the
-//! persist thread takes them and copies in slices (`Defragmenter::step`).
+//! The engine (sled) does not return space to the file system on its own. Defragmentation requests are queued
+//! here, and the persist thread picks them up and copies the state in slices (`Defragmenter::step`).
 //!
-//! Engines live in numbered directories, `state/1`, `state/2`, …; a state that is copied or installed goes to the next
-//! number.
+//! Engines live in numbered directories: `state/1`, `state/2`, and so on. A copied or installed state uses
+//! the next number.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,7 +26,7 @@ pub enum DefragmentError {
         /// Bytes free.
         free: u64,
     },
-    /// The member stops.
+    /// The member is shutting down.
     #[error("this member is stopping")]
     Stopped,
 }
@@ -35,12 +36,12 @@ type DefragmentResult = Result<DefragResult, DefragmentError>;
 /// Opens an empty engine.
 pub type FreshEngine = Arc<dyn Fn() -> io::Result<Arc<dyn Engine>> + Send + Sync>;
 
-/// Opens engines, and holds the requests for a defragmentation. Clones share them.
+/// Opens engines, and holds pending defragmentation requests. Clones share the requests.
 #[derive(Clone)]
 pub struct Defragmenter {
     dirs: EngineDirs,
     fresh_engine: FreshEngine,
-    /// Requests that come during a defragmentation wait for the same one.
+    /// Requests that arrive during a defragmentation share its result.
     waiting: Arc<Mutex<Vec<oneshot::Sender<DefragmentResult>>>>,
 }
 
@@ -102,7 +103,7 @@ impl Defragmenter {
         Ok(true)
     }
 
-    /// sled does not survive a full disk, so the copy is not even started if it might fill it.
+    /// sled cannot recover from a full disk, so the copy is not started if it might fill the disk.
     fn refusal(&self, persister: &Persister) -> Option<DefragmentError> {
         // An engine adds overhead to its contents.
         let needed = 2 * persister.logical_bytes() + self.dirs.budget.gc_floor();
@@ -110,7 +111,8 @@ impl Defragmenter {
         (free < needed).then_some(DefragmentError::NoRoom { needed, free })
     }
 
-    /// Whether the disk has room for what garbage collection copies. Assumed so if the free space is unknown.
+    /// Whether the disk has room for the data that garbage collection copies. Returns true if the free space
+    /// is unknown.
     pub fn can_collect_garbage(&self) -> bool {
         self.free_bytes()
             .is_none_or(|free| free >= self.dirs.budget.gc_floor())
@@ -128,8 +130,8 @@ impl Defragmenter {
     }
 }
 
-/// Opens each engine under the next number. No number is used twice, also if a snapshot is loaded while a defragmentation
-/// runs.
+/// Opens each engine under the next number. No number is used twice, even if a snapshot is loaded during a
+/// defragmentation.
 pub fn numbered_engines(engines: EngineDirs) -> FreshEngine {
     let last_used = Mutex::new(0);
     Arc::new(move || {

@@ -1,19 +1,20 @@
-//! From committed entries to the applied state.
+//! Turns committed entries into the applied state.
 //!
-//! openraft hands over committed entries in batches. The state machine applies a batch in memory, publishes
-//! its revision to readers, and only then answers the proposers. The storage engine follows behind:
+//! openraft delivers committed entries in batches. The state machine applies a batch in memory, publishes its
+//! revision to readers, and only then responds to the proposers. The storage engine is written
+//! asynchronously:
 //!
 //! ```text
 //!   committed entries ──► state_machine ──► applier ──► readers, proposers, leases, change_feed ──► watchers
 //!                                              └─ later ─► persist_thread ──► engine
 //! ```
 //!
-//! | file | |
+//! | module | purpose |
 //! |---|---|
-//! | [`state_machine`] | the state machine as openraft drives it |
-//! | `applier` | applies to [`state`](crate::state), on a thread of its own |
+//! | [`state_machine`] | the state machine that openraft drives |
+//! | `applier` | applies entries to [`state`](crate::state), on a dedicated thread |
 //! | [`applied_meta`] | the last applied entry and membership, stored with the state |
-//! | [`snapshot_loader`] | loads a received snapshot beside the state in use |
+//! | [`snapshot_loader`] | loads a received snapshot alongside the state in use |
 //! | [`change_feed`] | the changes of each batch, for the watch hub |
 //! | [`persist_thread`] | commits to the engine, collects garbage, defragments |
 //! | [`defragmenter`] | copies the state into a fresh engine |

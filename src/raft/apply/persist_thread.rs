@@ -1,8 +1,8 @@
-//! The thread that writes the engine behind apply.
+//! The thread that writes applied state to the engine in the background.
 //!
-//! It takes turns at three jobs: commit what was published since the last commit, collect garbage that a
-//! compaction left, and copy a slice of a running defragmentation. As only this thread changes the engine,
-//! the jobs need no locks against each other, and none of them holds up reads or apply.
+//! It alternates between three jobs: committing what was published since the last commit, collecting garbage
+//! after a compaction, and copying a slice of a running defragmentation. Only this thread modifies the
+//! engine, so the jobs need no locks against each other, and none of them blocks reads or apply.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ use crate::threads::{Thread, timeout};
 
 /// Pause between two commits, so that one transaction covers many entries.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
-/// Compacted versions that one slice of garbage collection visits.
+/// The number of compacted versions that one slice of garbage collection visits.
 const GC_SLICE: usize = 1024;
 
 /// Owns the thread.
@@ -55,12 +55,12 @@ impl PersistThread {
         }
     }
 
-    /// Applied bytes that are not in the engine.
+    /// Applied bytes that have not been written to the engine.
     pub fn unpersisted_bytes(&self) -> usize {
         self.persister.unsaved_bytes()
     }
 
-    /// Waits while more than `limit` applied bytes are not in the engine.
+    /// Blocks while more than `limit` applied bytes are unpersisted.
     pub fn wait_below(&self, limit: usize) {
         while self.unpersisted_bytes() > limit && !self.has_ended() {
             self.wake.notify_one();
@@ -68,17 +68,17 @@ impl PersistThread {
         }
     }
 
-    /// Whether the thread has ended, which it does by itself only after a failure.
+    /// Whether the thread has exited. It exits on its own only after a failure.
     fn has_ended(&self) -> bool {
         self.thread.as_ref().is_none_or(Thread::has_ended)
     }
 
-    /// Ends the thread without waiting for it, as another state replaces this one. What is not persisted is lost.
+    /// Stops the thread without waiting, when another state replaces this one. Unpersisted data is discarded.
     pub fn abandon(&mut self) {
         self.thread.take().into_iter().for_each(Thread::abandon);
     }
 
-    /// Ends the thread, and persists what is left.
+    /// Stops the thread, and persists the remaining data.
     pub fn stop(&mut self) {
         let has_failed = self.has_ended();
         self.thread.take().into_iter().for_each(Thread::stop);
@@ -107,16 +107,16 @@ async fn run(
         }
         let can_collect = defragmenter.can_collect_garbage();
         if has_saved && can_collect {
-            // Regardless of the throttle, so that collection keeps up with steady writes.
+            // Bypass the throttle, so that collection keeps up with steady writes.
             persister.collect_garbage()?;
         }
-        // A client waits for the defragmentation, so it comes before garbage collection.
+        // A client is waiting for the defragmentation, so it takes priority over garbage collection.
         if defragmenter.step(persister)?
             || can_collect
                 && throttle.remaining_pause().is_zero()
                 && collect_garbage_slice(persister, metrics, &mut throttle)?
         {
-            // Here it may be stopped.
+            // Yield, so that the thread can be stopped here.
             tokio::task::yield_now().await;
             continue;
         }
@@ -135,7 +135,8 @@ fn collect_garbage_slice(
     throttle: &mut BackgroundThrottle,
 ) -> Result<bool, crate::storage::Error> {
     let began = Instant::now();
-    // Both, as an engine whose garbage waits for the end of a long collection grows meanwhile.
+    // Collect both versions and engine files. Otherwise the engine would keep growing until a long collection
+    // ends.
     let (versions, files) = (persister.gc_step(GC_SLICE)?, persister.collect_garbage()?);
     let more = versions || files;
     metrics.versions_reclaimed.add(persister.take_reclaimed());

@@ -1,8 +1,9 @@
-//! Loads a snapshot into an engine beside the one in use.
+//! Loads a snapshot into a new engine alongside the one in use.
 //!
-//! That takes as long as the state is large. openraft neither votes nor answers heartbeats while it installs a snapshot,
-//! so a received one is loaded before it is passed to openraft ([`SnapshotLoader::load_ahead`]). What was received is then
-//! replaced by a snapshot of the loaded state, which takes no space of its own.
+//! Loading takes time proportional to the size of the state. openraft neither votes nor responds to
+//! heartbeats while it installs a snapshot, so a received snapshot is loaded before it is passed to openraft
+//! ([`SnapshotLoader::load_ahead`]). The received file is then replaced by a snapshot of the loaded state,
+//! which takes no extra space.
 
 use std::io;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
 use crate::state::{Options, State};
 use crate::threads;
 
-/// See the module.
+/// Loads snapshots. See the module documentation.
 #[derive(Clone)]
 pub struct SnapshotLoader {
     /// Opens the engines.
     defragmenter: Defragmenter,
-    /// How a state is opened.
+    /// The options for opening a state.
     options: Options,
 }
 
@@ -38,14 +39,14 @@ impl SnapshotLoader {
         let restored =
             State::restore_linked(engine.clone(), self.options.clone(), file.value_files(), records);
         let (state, raft_meta) = restored.map_err(|error| {
-            // The disk may be full, so the incomplete engine must not stay.
+            // The disk may be full, so remove the incomplete engine.
             engine.discard();
             io::Error::other(error)
         })?;
         Ok(LoadedState::new(state, raft_meta))
     }
 
-    /// The state of a snapshot: the one that was loaded ahead, if there is one.
+    /// Returns the state of a snapshot, and loads it unless it was loaded ahead.
     pub async fn load(&self, file: SnapshotFile) -> io::Result<LoadedState> {
         if let Some(loaded) = file.take_loaded() {
             return Ok(loaded);

@@ -1,20 +1,21 @@
-//! The state machine as openraft drives it.
+//! The state machine that openraft drives.
 //!
-//! openraft applies in a task beside those that vote, send heartbeats and replicate. What a client asks for decides how
-//! long an entry takes to apply, and those tasks must not wait for it. So there is a thread that applies
-//! ([`Applier`]), which works through a bounded queue in the order of the log:
+//! openraft applies entries in a task that runs alongside the tasks that vote, send heartbeats and replicate.
+//! The time to apply an entry depends on the client's request, and those tasks must not wait for it. A
+//! dedicated apply thread ([`Applier`]) therefore works through a bounded queue in log order:
 //!
 //! ```text
 //!   openraft's task   entries 3..9 ─┐  snapshot? ─┐  entries 10..11 ─┐
 //!   apply thread                    └─► 3 … 9     └─► a view at 9    └─► 10 11
 //! ```
 //!
-//! Waking that thread for every batch costs a tenth of the write throughput. So while the queue is empty, openraft's task
-//! applies entries itself, until it has spent [`TURN`] or a command exhausts its budget. The rest of the batch is queued.
-//! No command is classified in advance: what counts is the work that it actually does.
+//! Waking that thread for every batch costs 10% of the write throughput. While the queue is empty, openraft's
+//! task therefore applies entries inline, until it has spent [`TURN`] or a command exhausts its budget. The
+//! rest of the batch is queued. Commands are not classified in advance; only the work that they actually do
+//! counts.
 //!
-//! openraft counts entries as applied once they are queued. Nothing relies on it for more than their order: who
-//! waits for an entry watches the applied index, and a snapshot is taken through the same queue.
+//! openraft considers entries applied once they are queued. Only their order depends on this: callers that
+//! wait for an entry watch the applied index, and snapshots are taken through the same queue.
 
 use std::collections::VecDeque;
 use std::io;
@@ -39,35 +40,35 @@ use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Reader, SnapshotSource, State};
 use crate::threads::{self, Thread};
 
-/// Entries of one batch at most: bounds how long the first waits for the last.
+/// The maximum number of entries in a batch. It bounds how long the first entry waits for the last.
 const MAX_BATCH: usize = 256;
-/// Bytes of one batch; one more entry may exceed it.
+/// The size limit of a batch, in bytes. The last entry may exceed it.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// How long openraft's task reads and applies entries before it yields to heartbeats and votes.
 const TURN: Duration = Duration::from_millis(5);
-/// Batches that wait for the apply thread.
+/// The number of batches that may wait for the apply thread.
 const QUEUE_CAPACITY: usize = 16;
 
-/// What the apply thread does next. An error means that this member must stop.
+/// A unit of work for the apply thread. An error means that this member must stop.
 type Task = Box<dyn FnOnce(&mut Applier) -> io::Result<()> + Send>;
 
 /// The replicated state machine.
 pub struct StateMachine {
-    // Dropped before the queue is closed, so that the thread has the last one.
+    // Dropped before the queue is closed, so that the thread holds the last reference.
     applier: Arc<Mutex<Applier>>,
     tasks: mpsc::Sender<Task>,
     /// Tasks that the thread has not finished.
     unfinished: Arc<AtomicUsize>,
     failure: FatalErrorSignal,
     reader: Reader,
-    /// How an installed snapshot becomes a state.
+    /// Turns an installed snapshot into a state.
     loader: SnapshotLoader,
     snapshots: Arc<SnapshotStore>,
     metrics: Arc<Metrics>,
 }
 
 impl StateMachine {
-    /// Starts the apply thread. It ends, with everything persisted, when the state machine is dropped.
+    /// Starts the apply thread. When the state machine is dropped, the thread persists everything and exits.
     pub fn new(state: State, applied_meta: AppliedMeta, context: StateMachineContext) -> Self {
         let (tasks, queue) = mpsc::channel(QUEUE_CAPACITY);
         let failure = context.failure.clone();
@@ -112,7 +113,7 @@ impl StateMachine {
         self.tasks.send(task).await.map_err(|_| stopped())
     }
 
-    /// Applies as much of a batch here as the deadline and the budget allow, and queues the rest.
+    /// Applies as much of a batch inline as the deadline and the budget allow, and queues the rest.
     async fn apply_batch(&self, mut batch: VecDeque<CommittedEntry>, deadline: Deadline) -> io::Result<()> {
         let arrived_at = Instant::now();
         if self.unfinished.load(Ordering::Acquire) == 0 {
@@ -132,14 +133,14 @@ impl StateMachine {
         self.queue(Box::new(apply)).await
     }
 
-    /// Asks the apply thread after all that is queued.
+    /// Runs `question` on the apply thread after all queued tasks, and returns its result.
     async fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut Applier) -> T + Send + 'static,
     ) -> io::Result<T> {
         let (tx, rx) = oneshot::channel();
         let task = move |applier: &mut Applier| {
-            // Nobody waits any more if openraft stops.
+            // The receiver is gone if openraft is stopping.
             let _ = tx.send(question(applier));
             Ok(())
         };
@@ -176,7 +177,7 @@ async fn run(
     }
 }
 
-/// Takes the next batch from openraft. It ends at the deadline, or with a change of permissions: see
+/// Takes the next batch from openraft. The batch ends at the deadline or after a permission change; see
 /// [`State::publish`].
 async fn next_batch<S>(entries: &mut S, deadline: Deadline) -> io::Result<VecDeque<CommittedEntry>>
 where
@@ -260,8 +261,8 @@ impl RaftStateMachine<Types> for StateMachine {
         }
     }
 
-    /// Until this returns openraft neither votes nor answers heartbeats. So the state was loaded before
-    /// ([`SnapshotLoader::load_ahead`]), and is only swapped here.
+    /// openraft neither votes nor responds to heartbeats until this returns. The state is therefore loaded in
+    /// advance ([`SnapshotLoader::load_ahead`]), and only swapped in here.
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, file: SnapshotFile) -> io::Result<()> {
         let loaded = self.loader.load(file.clone()).await?;
         let applied_meta = AppliedMeta::decode(loaded.raft_meta())?;
@@ -291,7 +292,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// Writes one snapshot while apply goes on.
+/// Writes one snapshot while apply continues.
 pub struct SnapshotBuilder {
     /// `None` once it is used, or if the apply thread has stopped.
     source: Option<(SnapshotSource, AppliedMeta)>,
@@ -338,7 +339,7 @@ mod tests {
     use crate::raft::{CommandBytes, Entry};
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_of_permissions_ends_a_batch() {
+    async fn permission_change_ends_batch() {
         let put = || Op::Put(PutRequest::default());
         let ops = [put(), Op::Auth(AuthChange::default()), put(), put()];
         let entries = ops.into_iter().enumerate().map(|(at, op)| {
