@@ -19,7 +19,7 @@ use crate::storage::ValuePointer;
 use crate::storage::fs::Fs;
 use crate::threads::Thread;
 
-/// Bytes of one message to a peer.
+/// The size of one message to a peer, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Chunks that are read ahead of the network.
 const CHUNKS_AHEAD: usize = 4;
@@ -29,18 +29,18 @@ const CHUNKS_AHEAD: usize = 4;
 pub struct SnapshotFile {
     fs: Arc<dyn Fs>,
     pub(super) path: PathBuf,
-    /// Bytes of the snapshot with all records inline, as a peer gets it.
+    /// The size of the snapshot with all records inline, as it is sent to a peer.
     size: u64,
     /// Links to the value files that hold its records, by number.
     pub(super) value_files: Arc<BTreeMap<u32, PathBuf>>,
     /// Removes the file while it is temporary.
     pub(super) temp_file: Option<Arc<TempFile>>,
-    /// Its state, if that was loaded ahead of the install.
+    /// The snapshot's state, if it was loaded ahead of the install.
     loaded: Arc<Mutex<Option<LoadedState>>>,
     damage: DamageNote,
 }
 
-/// The first damage that a reader of a snapshot has met. Clones share it.
+/// The first corruption that a reader of a snapshot encountered. Clones share it.
 #[derive(Clone, Default)]
 struct DamageNote(Arc<OnceLock<String>>);
 
@@ -52,8 +52,8 @@ impl DamageNote {
     }
 }
 
-/// Removes a temporary file when it is dropped, with the value files that it links. A file that was renamed stays, and so
-/// do its value files.
+/// Removes a temporary file and its linked value files on drop. If the file was renamed, it and its value
+/// files are kept.
 pub struct TempFile {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) path: PathBuf,
@@ -64,7 +64,8 @@ pub struct TempFile {
 
 impl Drop for TempFile {
     fn drop(&mut self) {
-        // Usually it was renamed, so this fails. A file that can't be removed is removed at the next start.
+        // The file has usually been renamed, so this fails. A file that can't be removed now is removed at
+        // the next start.
         if self.fs.remove(&self.path).is_ok() {
             let _ = self
                 .value_files
@@ -86,7 +87,7 @@ impl SnapshotFile {
         self.size
     }
 
-    /// Bytes of the value files that nothing else links.
+    /// The size of the value files that have no other hard link.
     pub(super) fn exclusive_value_bytes(&self) -> u64 {
         let exclusive = |path: &PathBuf| self.fs.exclusive_bytes(path).unwrap_or(0);
         self.value_files.values().map(exclusive).sum()
@@ -100,7 +101,7 @@ impl SnapshotFile {
             .unwrap_or_default()
     }
 
-    /// The same snapshot with its state, which is dropped with it.
+    /// Attaches the loaded state to the snapshot. The state is dropped with the snapshot.
     pub fn with_loaded(self, state: LoadedState) -> SnapshotFile {
         SnapshotFile {
             loaded: Arc::new(Mutex::new(Some(state))),
@@ -127,7 +128,7 @@ impl SnapshotFile {
         Ok(placed.map(|placed| placed.map(|(record, _)| record)))
     }
 
-    /// The same with the place of each value that is in a value file.
+    /// Like `records`, but with the location of each value that is stored in a value file.
     pub fn placed_records(
         &self,
     ) -> io::Result<impl Iterator<Item = io::Result<(Bytes, Option<ValuePointer>)>> + use<>> {
@@ -139,12 +140,12 @@ impl SnapshotFile {
         }))
     }
 
-    /// The first damage that any read of this snapshot has met.
+    /// The first corruption that any read of this snapshot encountered.
     pub fn damage(&self) -> Option<String> {
         self.damage.0.get().cloned()
     }
 
-    /// The value files that it links, by number.
+    /// The linked value files, by number.
     pub fn value_files(&self) -> &BTreeMap<u32, PathBuf> {
         &self.value_files
     }
@@ -195,7 +196,7 @@ impl SnapshotFile {
         let damage = self.damage.clone();
         Thread::start("send-snapshot", async move {
             if let Err(error) = send_chunks(frames, head, &tx).await {
-                // The stream ends early, which the receiver notices by the size.
+                // The stream ends early, which the receiver detects from the size.
                 tracing::error!(%error, "cannot read a snapshot that is being sent");
                 damage.note(&error);
             }
@@ -325,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_snapshots_are_refused() {
+    fn damaged_snapshots_are_rejected() {
         let (fs, path) = written(&[b"some records", b"", &[7; 100]]);
         let disk = fs.disk();
         let whole = disk.of(&path).expect("there").to_vec();

@@ -7,11 +7,11 @@
 //! end    = length 0xffffffff | crc: of the number of frames (u64), seeded with the previous frame's crc | that number
 //! ```
 //!
-//! As each crc depends on the previous one, a missing, swapped or repeated frame is detected like a damaged
-//! one; the end frame detects truncation.
+//! Each CRC depends on the previous one, so a missing, swapped or repeated frame is detected just like a
+//! corrupt one. The end frame detects truncation.
 //!
-//! A record is stored *inline*, or *linked*: then bit 31 of the length is set, and the payload is the
-//! record's first byte and a pointer into a value file beside the snapshot.
+//! A record is stored either *inline* or *linked*. For a linked record, bit 31 of the length is set, and the
+//! payload is the record's first byte followed by a pointer into a value file in the snapshot's directory.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -42,7 +42,7 @@ const LINKED_FLAG: u32 = 1 << 31;
 const MAX_FRAME: u32 = 256 << 20;
 /// Frames are buffered and written in blocks of about this size.
 const WRITE_BYTES: usize = 1 << 20;
-/// Bytes of one read.
+/// The size of one read, in bytes.
 const READ_BYTES: u64 = 256 << 10;
 
 /// The payload of the first frame.
@@ -73,14 +73,14 @@ fn corrupt(what: &str) -> io::Error {
     )
 }
 
-/// Whether reading a snapshot failed because its files do not hold what was written. Other failures, such as missing
-/// permissions or a newer format, cannot be repaired by another copy.
+/// Whether reading a snapshot failed because its files are corrupt or missing. Other failures, such as
+/// missing permissions or a newer format, cannot be repaired with another copy.
 pub fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | UnexpectedEof | NotFound)
 }
 
-/// The same error with the name of its file. An unreadable sector counts as damage.
+/// Adds the file name to an error. An unreadable sector counts as corruption.
 fn in_file(path: &Path, error: &io::Error) -> io::Error {
     let is_unreadable = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
     let kind = if is_unreadable {
@@ -171,7 +171,7 @@ pub struct SnapshotWriter {
 }
 
 impl SnapshotWriter {
-    /// Creates the file, with the head.
+    /// Creates the file and adds the head frame.
     pub fn create(fs: &dyn Fs, path: &Path, meta: &SnapshotMeta) -> io::Result<Self> {
         let mut encoder = FrameEncoder::default();
         encoder.frame(&encode_head(meta))?;
@@ -209,7 +209,7 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Ends the file. When this returns the contents are durable; the directory entry may not be.
+    /// Finishes the file. When this returns the contents are durable; the directory entry may not be.
     pub fn finish(mut self) -> io::Result<()> {
         self.encoder.end();
         self.write()?;
@@ -221,7 +221,7 @@ impl SnapshotWriter {
 pub enum Frame {
     /// An inline record, or the head.
     Inline(Bytes),
-    /// A record that begins with this byte and goes on in a value file.
+    /// A record that begins with this byte and continues in a value file.
     Linked(u8, ValuePointer),
 }
 
@@ -234,7 +234,7 @@ pub struct FrameReader {
     pub meta: SnapshotMeta,
     /// Bytes of the snapshot file.
     size: u64,
-    /// What the size of the part read so far would be with all records inline.
+    /// The size that the part read so far would have with all records inline.
     pub inline_size: u64,
     at: u64,
     /// Bytes that were read ahead, from `at` on.
@@ -248,7 +248,7 @@ pub struct FrameReader {
 
 /// A value file that the snapshot links.
 pub struct ValueFile {
-    /// The link beside the snapshot.
+    /// The path of the link in the snapshot's directory.
     pub path: PathBuf,
     file: Box<dyn File>,
     length: u64,
@@ -296,7 +296,8 @@ impl FrameReader {
         Ok(frames)
     }
 
-    /// The next record, with the place of its value if it is linked; none after the end frame.
+    /// Returns the next record, with the location of its value if it is linked. Returns `None` after the end
+    /// frame.
     pub fn next_placed_record(&mut self) -> io::Result<Option<(Bytes, Option<ValuePointer>)>> {
         let (kind, pointer) = match self.next_frame()? {
             None => return Ok(None),

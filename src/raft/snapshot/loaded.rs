@@ -7,8 +7,9 @@ use crate::known_faults::{KnownFault, is_back};
 use crate::state::State;
 use crate::threads;
 
-/// Owns the state's engine until it is installed. An install can end at any point: the leader's request is cancelled, a write
-/// fails, or Raft has no use for the snapshot. In each case this is dropped, which removes the engine from the disk.
+/// Owns the state's engine until the state is installed. An install can be abandoned at any point: the
+/// leader's request is cancelled, a write fails, or Raft no longer needs the snapshot. In each case this
+/// value is dropped, which removes the engine from the disk.
 pub struct LoadedState {
     /// `None` once it is installed.
     state: Option<State>,
@@ -31,7 +32,7 @@ impl LoadedState {
         &self.raft_meta
     }
 
-    /// The state, whose engine now stays.
+    /// Returns the state, and keeps its engine on disk.
     pub fn install(mut self) -> State {
         self.state.take().expect("only `install` takes it")
     }
@@ -43,7 +44,7 @@ impl Drop for LoadedState {
         if !is_back(KnownFault::UnusedStateLeaks) {
             state.discard();
         }
-        // Dropping it takes as long as it is large, and this may be the consensus thread.
+        // Dropping the state takes time proportional to its size, and this may be the consensus thread.
         if Handle::try_current().is_ok() {
             threads::spawn_blocking(move || drop(state));
         }

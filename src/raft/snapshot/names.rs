@@ -13,7 +13,7 @@ pub const TEMP_EXTENSION: &str = ".new";
 pub const SNAPSHOT_EXTENSION: &str = ".snapshot";
 const VALUES_EXTENSION: &str = ".values";
 
-/// The common prefix of all files of a snapshot. Sorted by name, snapshots are in the order of the log.
+/// The common prefix of all files of a snapshot. Sorting by name puts snapshots in log order.
 pub fn prefix(meta: &SnapshotMeta) -> String {
     let (term, index) = meta
         .last_log_id
@@ -43,14 +43,14 @@ pub fn is_value_file(path: &Path) -> bool {
     path.to_string_lossy().ends_with(VALUES_EXTENSION)
 }
 
-/// While it exists, no other snapshot up to the same entry links value files.
+/// While this guard exists, no other snapshot of the same entry can link value files.
 pub struct ReservedNames {
     all: Arc<Mutex<BTreeSet<String>>>,
     prefix: String,
 }
 
 impl ReservedNames {
-    /// None if the names are reserved already.
+    /// Returns `None` if the names are already reserved.
     pub fn new(all: Arc<Mutex<BTreeSet<String>>>, prefix: String) -> Option<ReservedNames> {
         let is_free = lock(&all).insert(prefix.clone());
         is_free.then_some(ReservedNames { all, prefix })

@@ -1,27 +1,29 @@
-//! When a snapshot is taken.
+//! Decides when to take a snapshot.
 //!
-//! A snapshot costs little (`raft/snapshot/mod.rs`). But it lets the log be purged, and a member that was
-//! away for a while should get the missing entries rather than the whole state. So a snapshot is taken when
+//! A snapshot is cheap (`raft/snapshot/mod.rs`), but it allows the log to be purged, and a member that was
+//! offline for a while should receive the missing entries rather than the whole state. A snapshot is
+//! therefore taken when
 //!
-//! * the log grew by a quarter of the state's size since the last one, and by [`DiskBudget::snapshot_interval`] at least; or
-//! * the last snapshot keeps that many bytes on disk which the state no longer uses; or
-//! * `--snapshot-count` entries were applied since the last one, if that is set; or
-//! * the disk is low, and a snapshot would free a segment's worth of either.
+//! * the log has grown by a quarter of the state's size since the last snapshot, and by at least
+//!   [`DiskBudget::snapshot_interval`]; or
+//! * the last snapshot retains that many bytes on disk that the state no longer uses; or
+//! * `--snapshot-count` is set, and that many entries were applied since the last snapshot; or
+//! * disk space is low, and a snapshot would free a segment's worth of log or stale bytes.
 //!
-//! If a snapshot is refused, as the disk is too full, the next attempt comes after as much again, not half a
-//! second later.
+//! If a snapshot is skipped because the disk is too full, the next attempt waits until the threshold is
+//! reached again, instead of following half a second later.
 //!
 //! `raft/replica/housekeeping.rs` polls the policy, and purges the log after a snapshot.
 
 use crate::raft::LogId;
 use crate::storage::DiskBudget;
 
-/// Garbage collection counts as finished when the snapshot's stale bytes did not change for so many
-/// polls. A value file is dropped when its last value is collected, and on a busy member the next one may
+/// Garbage collection is considered finished when the snapshot's stale bytes have not changed for this many
+/// polls. A value file is dropped when its last value is collected, and on a busy member the next file may
 /// follow seconds later (`raft/apply/background_throttle.rs`).
 const STABLE_POLLS: u32 = 30;
 
-/// What one poll finds.
+/// The values observed by one poll.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Observation {
     /// Bytes written to the log since the start.
@@ -33,24 +35,24 @@ pub struct Observation {
     pub size: u64,
     /// Bytes of value files that only the current snapshot links.
     pub stale: u64,
-    /// The disk is low, and a snapshot would free some of it.
+    /// Disk space is low, and a snapshot would free some.
     pub is_urgent: bool,
 }
 
 /// Decides at each poll whether a snapshot is due.
 #[derive(Debug, Default)]
 pub struct SnapshotPolicy {
-    /// `--snapshot-count`; 0: off.
+    /// `--snapshot-count`; 0 disables it.
     count: u64,
     budget: DiskBudget,
     /// The poll at which a snapshot was last triggered.
     triggered: Observation,
-    /// The stale bytes at the last poll, and for how many polls before that they were the same.
+    /// The stale bytes at the last poll, and the number of preceding polls with the same value.
     stale: (u64, u32),
 }
 
 impl SnapshotPolicy {
-    /// `count`: `--snapshot-count`.
+    /// `count` is the value of `--snapshot-count`.
     pub fn new(count: u64, budget: DiskBudget) -> SnapshotPolicy {
         SnapshotPolicy {
             count,
@@ -62,7 +64,7 @@ impl SnapshotPolicy {
     pub fn is_due(&mut self, seen: &Observation) -> bool {
         let limit = self.budget.snapshot_interval().max(seen.size / 4);
         let covered = seen.snapshot.map_or(0, |log_id| log_id.index);
-        // If the snapshot that was triggered is not there, it was refused or is still being written.
+        // If the triggered snapshot does not exist yet, it was skipped or is still being written.
         let (counted_from, stale_before) = if self.triggered.snapshot == seen.snapshot {
             (covered.max(self.triggered.applied), self.triggered.stale)
         } else {
@@ -73,7 +75,7 @@ impl SnapshotPolicy {
             _ => (seen.stale, 0),
         };
         let by_log = seen.written - self.triggered.written > limit;
-        // While garbage is still being collected, the next snapshot would soon keep garbage too.
+        // While garbage is still being collected, a new snapshot would soon retain garbage too.
         let by_garbage = self.stale.1 >= STABLE_POLLS && seen.stale.saturating_sub(stale_before) > limit;
         let by_count = self.count > 0 && seen.applied.saturating_sub(counted_from) >= self.count;
         let is_due = (by_log || by_garbage || by_count || seen.is_urgent) && seen.applied > covered;
@@ -103,25 +105,25 @@ mod tests {
         }
     }
 
-    /// How many snapshots are due in so many polls that find so many stale MiB.
+    /// Counts the snapshots that are due in `polls` polls that each observe `stale` MiB.
     fn count_due(policy: &mut SnapshotPolicy, stale: u64, polls: u32) -> usize {
         let polls = (0..polls).filter(|_| policy.is_due(&seen(100, 0, stale)));
         polls.count()
     }
 
     #[test]
-    fn due_when_the_log_grew_by_a_quarter_of_the_state() {
+    fn snapshot_is_due_when_log_grows_by_quarter_of_state() {
         let mut policy = SnapshotPolicy::default();
         assert!(!policy.is_due(&seen(10, 64, 0)));
         assert!(policy.is_due(&seen(10, 65, 0)));
-        // Growth counts from the triggered snapshot on.
+        // Growth is counted from the triggered snapshot.
         assert!(!policy.is_due(&seen(10, 100, 0)));
         assert!(!policy.is_due(&seen(1000, 300, 0)));
         assert!(policy.is_due(&seen(1000, 316, 0)));
     }
 
     #[test]
-    fn due_when_the_last_one_keeps_much_garbage_and_collection_has_finished() {
+    fn snapshot_is_due_when_stale_bytes_are_high_and_stable() {
         let mut policy = SnapshotPolicy::default();
         for stale in [500, 550, 600, 650] {
             assert_eq!(count_due(&mut policy, stale, STABLE_POLLS), 0);
@@ -130,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn due_after_snapshot_count_entries_but_not_without_new_ones() {
+    fn snapshot_is_due_after_count_entries_but_needs_new_ones() {
         let mut policy = SnapshotPolicy {
             count: 50,
             ..SnapshotPolicy::default()
@@ -144,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_snapshot_is_due_again_after_as_much_again() {
+    fn skipped_snapshot_is_retried_at_next_threshold() {
         let mut by_count = SnapshotPolicy {
             count: 50,
             ..SnapshotPolicy::default()

@@ -1,4 +1,4 @@
-//! The directory of snapshots: which one is current, and how another becomes current.
+//! The snapshot directory: tracks the current snapshot and replaces it with newer ones.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,14 +35,14 @@ pub struct SnapshotStore {
     adopt_lock: Mutex<()>,
     /// Makes the names of temporary files unique.
     next_temp: AtomicU64,
-    /// Of the snapshots that link value files, and are neither current nor given up yet.
+    /// The name prefixes of snapshots that link value files and are neither current nor abandoned yet.
     reserved: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// What is still known of a snapshot that is damaged or missing.
+/// The information that can be recovered from a damaged or missing snapshot.
 #[derive(Default)]
 pub struct DamagedSnapshot {
-    /// The last entry that it covers, by its file name.
+    /// The last entry that it covers, according to its file name.
     pub index: u64,
     /// The members at that entry, if its head is readable.
     pub membership: Option<StoredMembership>,
@@ -54,7 +54,7 @@ impl SnapshotStore {
     pub fn open(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<Self> {
         fs.create_dir_all(dir)?;
         let names = fs.list(dir)?;
-        // Sorted by name, snapshots are in the order of the log.
+        // Sorting by name puts snapshots in log order.
         let newest = names.iter().rev().find(|name| name.ends_with(SNAPSHOT_EXTENSION));
         let newest = newest.map(|name| verify(&fs, &dir.join(name))).transpose()?;
         let store = SnapshotStore::new(fs, dir, newest);
@@ -62,8 +62,9 @@ impl SnapshotStore {
         Ok(store)
     }
 
-    /// Opens a directory whose newest snapshot is damaged, in order to install another that is at least as new. There is no
-    /// current snapshot. The damaged files stay until the directory is opened again after the install.
+    /// Opens a directory whose newest snapshot is damaged, in order to install another that is at least as
+    /// new. There is no current snapshot. The damaged files stay until the directory is opened again after
+    /// the install.
     pub fn open_damaged(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<(Self, DamagedSnapshot)> {
         let store = SnapshotStore::new(fs.clone(), dir, None);
         let mut damaged = DamagedSnapshot::default();
@@ -72,7 +73,7 @@ impl SnapshotStore {
             if name.ends_with(TEMP_EXTENSION) {
                 fs.remove(&path)?;
             } else if let Some((prefix, index)) = parse_file_name(&name) {
-                // A snapshot up to the same entry must not replace its value files.
+                // A new snapshot of the same entry must not replace the damaged snapshot's value files.
                 let mut reserved = store.reserved.lock().unwrap_or_else(PoisonError::into_inner);
                 reserved.insert(prefix.to_string());
                 let head = FrameReader::open(fs.clone(), &path).ok();
@@ -96,7 +97,7 @@ impl SnapshotStore {
         }
     }
 
-    /// Leaves as much free space as `budget` asks for.
+    /// Sets the budget that determines how much disk space to keep free.
     pub fn with_budget(self, budget: DiskBudget) -> Self {
         SnapshotStore { budget, ..self }
     }
@@ -126,7 +127,8 @@ impl SnapshotStore {
             .clone()
     }
 
-    /// Writes a snapshot and makes it current. Returns the current one instead if that is as new.
+    /// Writes a snapshot and makes it current. If the current snapshot is at least as new, returns that
+    /// instead.
     pub fn build(&self, meta: SnapshotMeta, source: SnapshotSource) -> io::Result<Snapshot> {
         if let Some(current) = self.current().filter(|_| self.is_current(&meta)) {
             return Ok(current);
@@ -135,7 +137,7 @@ impl SnapshotStore {
         self.make_current(written, &meta)
     }
 
-    /// Writes a snapshot, which is durable then, but not current.
+    /// Writes a snapshot. When this returns it is durable, but not current.
     pub fn write_linked(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<SnapshotFile> {
         let Some(names) = self.reserve_names(meta) else {
             let records = source.records().map(|record| record.map_err(io::Error::other));
@@ -143,7 +145,7 @@ impl SnapshotStore {
         };
         let mut temp_file = self.new_temp_file(meta);
         temp_file.names = Some(names);
-        // Left over from one that failed, if removing them failed too.
+        // A failed snapshot may have left these behind, if its cleanup also failed.
         self.remove_value_files(meta)?;
         let mut written = self
             .link_and_write(meta, &source, &temp_file.path)
@@ -173,13 +175,14 @@ impl SnapshotStore {
             }
         }
         writer.finish()?;
-        // The links must be durable before the snapshot gets its name.
+        // The links must be durable before the snapshot is renamed.
         self.fs.sync_dir(&self.dir)?;
         Ok(verify(&self.fs, path)?.snapshot)
     }
 
-    /// Reserves the names of a snapshot's value files. None if another one up to the same entry has them: a leader sends
-    /// its snapshot again if it missed the answer, and two leaders may send the same.
+    /// Reserves the names of a snapshot's value files. Returns `None` if another snapshot of the same entry
+    /// holds them. This can happen because a leader resends its snapshot if it misses the response, and two
+    /// leaders may send the same snapshot.
     fn reserve_names(&self, meta: &SnapshotMeta) -> Option<ReservedNames> {
         let _none_becomes_current = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let is_current = |current: Snapshot| prefix(&current.meta) == prefix(meta);
@@ -201,9 +204,9 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Whether the disk has space for a snapshot and for the log to go on. The snapshot takes `exclusive`
-    /// bytes if value files can be hard-linked, else `total`. If the free space is unknown, the answer is
-    /// yes.
+    /// Whether the disk has space for a snapshot and for the log to keep growing. The snapshot takes
+    /// `exclusive` bytes if value files can be hard-linked, and `total` bytes otherwise. Returns true if the
+    /// free space is unknown.
     pub fn has_space(&self, total: u64, exclusive: u64) -> bool {
         let Ok(free) = self.fs.free_bytes(&self.dir) else {
             return true;
@@ -212,7 +215,8 @@ impl SnapshotStore {
         has(total) || (has(exclusive) && self.has_hard_links())
     }
 
-    /// Bytes that a new snapshot would free: value files that the current one links, and the state has removed.
+    /// The bytes that a new snapshot would free: value files that the current snapshot links but the state
+    /// has removed.
     pub fn stale_bytes(&self) -> u64 {
         let exclusive = self
             .current()
@@ -277,7 +281,7 @@ impl SnapshotStore {
         ))
     }
 
-    /// Receives the rest. When this returns the snapshot is durable, but not current.
+    /// Receives the remaining chunks. When this returns the snapshot is durable, but not current.
     pub async fn receive(
         &self,
         head: &SnapshotHead,
@@ -315,7 +319,7 @@ impl SnapshotStore {
         Ok(found)
     }
 
-    /// Refuses a snapshot that would fill the disk: for a moment there are its file and the state that is loaded from it.
+    /// Rejects a snapshot that would fill the disk. Its file and the state loaded from it briefly coexist.
     fn check_room(&self, size: u64) -> Result<(), Status> {
         let needed = 2 * size + self.budget.log_floor();
         match self.fs.free_bytes(&self.dir) {
@@ -327,8 +331,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Makes a snapshot current that became this member's state. Its file is copied if it is in another
-    /// directory.
+    /// Makes a snapshot current after it has become this member's state. Its file is copied if it is in
+    /// another directory.
     pub fn mark_installed(&self, file: &SnapshotFile, meta: &SnapshotMeta) -> io::Result<()> {
         if self.is_current(meta) {
             return Ok(());
@@ -345,7 +349,7 @@ impl SnapshotStore {
         self.make_current(file, meta).map(drop)
     }
 
-    /// Whether the current snapshot is as new as this one.
+    /// Whether the current snapshot is at least as new as `meta`.
     fn is_current(&self, meta: &SnapshotMeta) -> bool {
         self.current()
             .is_some_and(|current| current.meta.last_log_id >= meta.last_log_id)
@@ -363,8 +367,8 @@ impl SnapshotStore {
         }
     }
 
-    /// Renames a complete and verified file, makes it current and removes the previous one. Returns the
-    /// current one instead if that is as new.
+    /// Renames a complete and verified file, makes it current, and removes the previous snapshot. If the
+    /// current snapshot is at least as new, returns that instead.
     fn make_current(&self, file: SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
         let _one_at_a_time = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(current) = self.current().filter(|_| self.is_current(meta)) {
@@ -417,7 +421,7 @@ mod tests {
     use crate::storage::fs::{RealFs, SimFs};
 
     #[test]
-    fn has_space_compares_with_free_space_and_assumes_yes_if_that_is_unknown() {
+    fn has_space_checks_free_space_and_defaults_to_true() {
         let dir = tempfile::tempdir().expect("a directory");
         let store = SnapshotStore::open(Arc::new(RealFs), dir.path()).expect("a store");
         assert!(store.has_space(0, 0));
