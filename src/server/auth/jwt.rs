@@ -1,8 +1,9 @@
-//! Signed tokens (`--auth-token jwt,…`): JSON Web Tokens that carry their user.
+//! Signed tokens (`--auth-token jwt,…`): JSON Web Tokens that contain the user name.
 //!
-//! The member that issues a token signs it with the private key, and every member with the public key can verify it.
-//! Members store nothing, so tokens outlive restarts and can't be revoked one by one. Instead each carries the auth
-//! revision at which it was issued, and is void once users or roles have changed.
+//! The member that issues a token signs it with the private key, and every member with the public key can
+//! verify it. Members store nothing, so tokens survive restarts and can't be revoked individually. Instead,
+//! each token carries the auth revision at which it was issued, and becomes invalid once users or roles
+//! change.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -26,9 +27,9 @@ const DEFAULT_TTL: Duration = Duration::from_secs(300);
 /// The user and the auth revision in a valid token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claims {
-    /// Its user.
+    /// The user name.
     pub username: String,
-    /// The auth revision at which it was issued.
+    /// The auth revision at which the token was issued.
     pub revision: u64,
 }
 
@@ -97,7 +98,7 @@ impl Jwt {
         Ok(jwt)
     }
 
-    /// Finds mismatched keys at start, rather than when users authenticate.
+    /// Detects mismatched keys at startup, rather than when users authenticate.
     fn check_key_pair(&self) -> anyhow::Result<()> {
         let Some(sign) = &self.sign else { return Ok(()) };
         let claims = json!({"username": "", "revision": 0});
@@ -108,7 +109,7 @@ impl Jwt {
             .context("priv-key and pub-key are no pair")
     }
 
-    /// Issues a token for a user, as of an auth revision. A member that has only the public key can't.
+    /// Issues a token for a user at an auth revision. Fails if this member has only the public key.
     pub fn issue(&self, user: &str, revision: u64) -> Result<String, Error> {
         let exp = (unix_time() + self.ttl).as_secs();
         let claims = json!({"username": user, "revision": revision, "exp": exp});
@@ -116,7 +117,7 @@ impl Jwt {
         jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(|_| Error::AuthFailed)
     }
 
-    /// The content of a token, if its signature is valid and it is valid now.
+    /// Returns the claims of a token, if its signature is valid and it is within its validity period.
     pub fn verify(&self, token: &str) -> Result<Claims, Error> {
         let mut validation = Validation::new(self.algorithm);
         // The library ignores a time that it cannot parse, so `valid_claims` checks the times.
@@ -129,7 +130,8 @@ impl Jwt {
     }
 }
 
-/// Applies etcd's rules: each time is optional, but must be a number if present, and counts in whole seconds.
+/// Applies etcd's rules: each time claim is optional, must be a number if present, and is rounded down to
+/// whole seconds.
 fn valid_claims(claims: &Map<String, Value>, now: Duration) -> Option<Claims> {
     let now = now.as_secs() as f64;
     let holds = |name, check: fn(&f64, &f64) -> bool| {
@@ -186,7 +188,7 @@ fn parse_signing_key(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<Encodin
     key.with_context(|| format!("priv-key is no key for {algorithm:?}"))
 }
 
-/// Object identifiers in DER: that of an elliptic-curve public key, and of the curves.
+/// DER object identifiers for an elliptic-curve public key and for the curves.
 const EC_PUBLIC_KEY: &[u8] = &[0x06, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
 const P256: &[u8] = &[0x06, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
 const P384: &[u8] = &[0x06, 5, 0x2b, 0x81, 4, 0, 0x22];
@@ -209,8 +211,8 @@ fn pkcs8(curve: &[u8], sec1: &[u8]) -> Vec<u8> {
     der(SEQUENCE, &[version, algorithm, der(OCTETS, sec1)].concat())
 }
 
-/// Encodes a DER value, with the shortest form of its length. Keys are far shorter than the 65,535 bytes that fit
-/// here.
+/// Encodes a DER value, with the shortest form of its length. Keys are far shorter than the 65,535 bytes that
+/// fit here.
 fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     let [.., high, low] = content.len().to_be_bytes();
     let head = match content.len() {
@@ -221,7 +223,7 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
     [&head, content].concat()
 }
 
-/// A private key contains the public one.
+/// Derives the public key from a private key.
 fn public_half(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<DecodingKey> {
     let context = || format!("priv-key is no key for {algorithm:?}");
     let curve = match algorithm {
@@ -274,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_names_its_user_until_it_expires() {
+    fn token_identifies_user_until_expiry() {
         let (_dir, jwt) = shared("1h");
         let token = jwt.issue("alice", 7).expect("made");
         let claims = jwt.verify(&token).expect("read");
@@ -285,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_with_another_signature_is_refused() {
+    fn token_with_wrong_signature_is_rejected() {
         let (_dir, jwt) = shared("1h");
         let (other, _) = (tempfile::tempdir().expect("a directory"), ());
         let key = other.path().join("secret");
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_checked() {
+    fn invalid_jwt_options_are_rejected() {
         for wrong in [
             "",
             "sign-method=XX1",

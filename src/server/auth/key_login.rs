@@ -1,4 +1,4 @@
-//! Logins by public key: checks what [`LoginProof`] claims.
+//! Public key authentication: verifies a [`LoginProof`].
 
 use bytes::Bytes;
 use ring::signature::{ECDSA_P256_SHA256_FIXED, ED25519, UnparsedPublicKey};
@@ -11,16 +11,18 @@ use crate::pb::authpb::PublicKey;
 use crate::pb::pontoon::command::KeyLogin;
 use crate::state::auth::Auth;
 
-/// How long a proof is good, in microseconds.
+/// How long a proof is valid, in microseconds.
 const MAX_AGE: i64 = 60_000_000;
-/// How far the clock of whoever signed may be ahead. Until that time has passed, no other login by the key counts.
+/// How far ahead the signer's clock may be. Other logins with the same key are rejected until the signed time
+/// has passed.
 const MAX_AHEAD: i64 = 10_000_000;
-/// Characters of a comment that are kept.
+/// The maximum length of a key's comment, in characters. Longer comments are truncated.
 const MAX_COMMENT: usize = 256;
-/// Bytes of each of the two numbers in a signature by P-256.
+/// The size of each of the two integers in a P-256 signature, in bytes.
 const P256_BYTES: usize = 32;
 
-/// The key that a proof was made with, if it is one of the user's. `now` is in microseconds since 1970.
+/// Returns the key that signed a proof, if it belongs to the user. `now` is in microseconds since the Unix
+/// epoch.
 pub fn verify(
     auth: &Auth,
     cluster_id: u64,
@@ -31,7 +33,7 @@ pub fn verify(
     let keys = auth.public_keys(user).map_err(|_| Error::AuthFailed)?;
     let statement = statement(cluster_id, user, proof.signed_at);
     let blob = signer(keys, &statement, proof).ok_or(Error::AuthFailed)?;
-    // Reported only to holders of the key.
+    // Check the age after the signature, so that only a holder of the key sees this error.
     let age = now.saturating_sub(proof.signed_at);
     match (-MAX_AHEAD..=MAX_AGE).contains(&age) {
         true => Ok(KeyLogin {
@@ -64,7 +66,8 @@ fn is_signed_by(key: &KeyData, signed: &[u8], signature: &[u8]) -> bool {
     }
 }
 
-/// SSH sends the two numbers of a signature with their lengths, and without leading zeros.
+/// Converts an SSH signature to the fixed-size form. SSH encodes the two integers with length prefixes and
+/// without leading zeros.
 fn fixed_size(signature: &[u8]) -> Option<Vec<u8>> {
     let (first, rest) = number(signature)?;
     let (second, _) = number(rest)?;
@@ -81,7 +84,7 @@ fn number(bytes: &[u8]) -> Option<([u8; P256_BYTES], &[u8])> {
     Some((number, rest))
 }
 
-/// A key as it is stored. Refuses kinds that could not be verified.
+/// Normalizes a key for storage. Rejects key types whose signatures cannot be verified.
 pub fn check_key(key: PublicKey) -> Result<PublicKey, Error> {
     let parsed = ssh_key::PublicKey::from_bytes(&key.blob).map_err(|_| Error::BadPublicKey)?;
     let p256 = EcdsaCurve::NistP256;
@@ -103,7 +106,7 @@ mod tests {
     const CLUSTER: u64 = 0xcdf8_1819_4e3a_8c32;
     const TIME: i64 = 1_767_225_600_000_000;
 
-    /// The key and the login in each row of the page's test vectors.
+    /// Parses the key and the proof in each row of the reference page's test vectors.
     fn vectors() -> Vec<(PublicKey, LoginProof)> {
         let rows = PAGE.lines().filter(|line| line.contains("| `pontoon-login:"));
         let vector = |row: &str| {
@@ -119,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_vectors_of_the_reference_are_right() {
+    fn documented_test_vectors_verify() {
         let vectors = vectors();
         assert_eq!(vectors.len(), 2);
         let keys: Vec<PublicKey> = vectors.iter().map(|(key, _)| key.clone()).collect();
@@ -134,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_is_for_one_user_cluster_and_time() {
+    fn proof_is_bound_to_user_cluster_and_time() {
         for (key, proof) in vectors() {
             for other in [
                 statement(CLUSTER + 1, "alice", TIME),
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_padded() {
+    fn signature_integers_are_padded() {
         let bytes = [&[0, 0, 0, 2, 0, 200][..], &[0, 0, 0, 1, 7], b"rest"].concat();
         let fixed = fixed_size(&bytes).expect("two numbers");
         assert_eq!((fixed.len(), fixed[31], fixed[63]), (64, 200, 7));

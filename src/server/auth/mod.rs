@@ -1,18 +1,18 @@
-//! Authentication: from what a request carries to a user.
+//! Authentication: resolves the credentials of a request to a user.
 //!
-//! A client sends its password once and gets a token, which comes with every request from then on. There are two
-//! kinds of tokens, as in etcd:
+//! A client sends its password once and receives a token, which it sends with every later request. As in
+//! etcd, there are two kinds of tokens:
 //!
-//! * **Simple tokens** (the default) are granted through the log, so that every member knows them, but are not part
-//!   of the state. Each member keeps them in memory ([`TokenStore`]) and drops those that were not used for a while.
-//!   After a restart clients have to authenticate again, which etcd's do by themselves. A token ends with the index
-//!   of the log entry that granted it, so a member that is behind waits until it has applied that entry instead of
-//!   refusing the token.
-//! * **Signed tokens** ([`jwt`]) carry their user and need no memory.
+//! * **Simple tokens** (the default) are granted through the log, so that every member has them, but are not
+//!   part of the state. Each member keeps them in memory ([`TokenStore`]) and drops tokens that have not been
+//!   used for a while. After a restart, clients must authenticate again, which etcd's clients do
+//!   automatically. A token's suffix is the index of the log entry that granted it, so a lagging member waits
+//!   until it has applied that entry instead of rejecting the token.
+//! * **Signed tokens** ([`jwt`]) contain the user name and need no server-side state.
 //!
-//! A user who has a key sends a [`LoginProof`] in place of the password ([`key_login`]).
+//! A user with a public key sends a [`LoginProof`] in place of the password ([`key_login`]).
 //!
-//! Whether a user may do something is decided by [`state::auth`](crate::state::auth).
+//! Authorization is implemented in [`state::auth`](crate::state::auth).
 
 pub mod jwt;
 pub mod key_login;
@@ -35,37 +35,39 @@ use crate::state::auth::{Auth, LoginMeans, Principal};
 use crate::state::{Reader, TokenChange};
 use crate::threads;
 
-/// Random letters in a token, as in etcd: 16 of 52 are more than 90 bits.
+/// The number of random letters in a token, as in etcd. 16 letters from an alphabet of 52 give more than 90
+/// bits.
 const SECRET_LETTERS: usize = 16;
-/// Password hashes computed at once. Each takes a core for almost a tenth of a second, by design.
+/// The maximum number of concurrent password hashes. By design, each takes almost 100 ms of CPU time.
 const MAX_CONCURRENT_HASHES: usize = 2;
-/// Attempts at a login while users keep changing.
+/// The maximum number of login attempts. A login is retried if users change concurrently.
 const MAX_LOGIN_ATTEMPTS: usize = 5;
 /// Expired tokens are removed whenever the store has grown by this many.
 const TOKENS_PER_EXPIRY_SCAN: usize = 1024;
 
-/// What a request carries to authenticate its caller.
+/// The credentials that a request carries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
     /// From the `authorization` header or the `token` field.
     pub token: Option<String>,
-    /// The common name in the connection's client certificate. With `--client-cert-auth` it is the user if there is no
-    /// token.
+    /// The common name in the connection's client certificate. With `--client-cert-auth`, it is the user name
+    /// if there is no token.
     pub common_name: Option<String>,
-    /// The user, if the call that makes this request has authenticated already. A call that waits for others outlives
+    /// The user, if the enclosing call has already authenticated. A blocking call, such as Lock, may outlive
     /// its token.
     pub verified_user: Option<VerifiedUser>,
 }
 
-/// A user who has authenticated, with what could be used for that. Somebody else may get the same name later.
+/// An authenticated user and their credentials at that time. The name alone is not enough, as it may later be
+/// reused for a different user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedUser {
     name: String,
     means: LoginMeans,
 }
 
-/// An authenticated user, as of an auth revision. Empty while authentication is disabled, and for requests without
-/// credentials.
+/// An authenticated user, as of an auth revision. Empty while authentication is disabled, and for requests
+/// without credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
     user: String,
@@ -73,7 +75,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// As permission checks take it.
+    /// Returns the caller in the form that permission checks take.
     pub fn who(&self) -> Principal<'_> {
         Principal {
             user: &self.user,
@@ -83,10 +85,10 @@ impl Caller {
     }
 }
 
-/// The simple tokens that this member knows.
+/// The simple tokens held by this member.
 pub struct TokenStore {
     tokens: Mutex<BTreeMap<String, HeldToken>>,
-    /// A token expires when it was not used for this long.
+    /// A token expires after being unused for this long.
     ttl: Duration,
 }
 
@@ -128,7 +130,7 @@ impl TokenStore {
         }
     }
 
-    /// The user of a token, whose expiry is put off by that.
+    /// Returns the user of a token, and extends the token's expiry.
     fn user(&self, token: &str) -> Option<String> {
         let now = Instant::now();
         let mut tokens = self.lock();
@@ -142,12 +144,12 @@ impl TokenStore {
     }
 }
 
-/// The settings of authentication.
+/// The authentication settings.
 #[derive(Debug, Clone, Copy)]
 pub struct AuthSettings {
     /// `--bcrypt-cost`.
     pub bcrypt_cost: u32,
-    /// `--client-cert-auth`: the common name in a certificate is a user.
+    /// `--client-cert-auth`: the common name of a client certificate is the user name.
     pub by_certificate: bool,
 }
 
@@ -156,7 +158,7 @@ pub struct AuthSettings {
 pub struct Authenticator {
     reader: Reader,
     tokens: Arc<TokenStore>,
-    /// Set if tokens are signed ones.
+    /// Set if signed tokens are configured.
     jwt: Option<Arc<Jwt>>,
     applied: watch::Receiver<u64>,
     hashing_permits: Arc<Semaphore>,
@@ -186,7 +188,7 @@ impl Authenticator {
         }
     }
 
-    /// The user behind these credentials.
+    /// Resolves credentials to a user.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Caller, Error> {
         let auth = self.reader.auth();
         if let Some(verified) = credentials.verified_user.as_ref().filter(|_| auth.enabled()) {
@@ -213,10 +215,10 @@ impl Authenticator {
         }
     }
 
-    /// The user behind these credentials, for a call that may outlive them. None while authentication is disabled, and
-    /// without credentials.
+    /// Resolves credentials to a user, for a call that may outlive them. Returns `None` if authentication is
+    /// disabled or there are no credentials.
     pub async fn verify_user(&self, credentials: &Credentials) -> Result<Option<VerifiedUser>, Error> {
-        // Read first: a password that changes meanwhile ends the call.
+        // Read the auth state first, so that a concurrent password change invalidates the call.
         let auth = self.reader.auth();
         let name = self.identify(credentials).await?.user;
         let means = auth.login_means(&name);
@@ -225,13 +227,15 @@ impl Authenticator {
 
     async fn simple_token_caller(&self, token: &str) -> Result<Caller, Error> {
         self.wait_token_applied(token).await?;
-        // The revision is read first. If the user is deleted between the two, apply notices the older revision.
+        // Read the revision first. If the user is deleted between the two reads, apply detects the stale
+        // revision.
         let revision = self.reader.auth().revision();
         let user = self.tokens.user(token).ok_or(Error::InvalidAuthToken)?;
         Ok(Caller { user, revision })
     }
 
-    /// A token of an older auth revision is void. One of a revision that is not applied here yet is waited for.
+    /// Rejects a token with an older auth revision. If this member has not applied the token's revision yet,
+    /// waits for it.
     async fn jwt_caller(&self, claims: Claims) -> Result<Caller, Error> {
         let mut applied = self.applied.clone();
         let is_known = |_: &u64| self.reader.auth().revision() >= claims.revision;
@@ -261,7 +265,7 @@ impl Authenticator {
         }
     }
 
-    /// A token for a name and a password, or a [`LoginProof`] for this cluster in its place.
+    /// Issues a token for a user name and a password. The password may be a [`LoginProof`] for this cluster.
     pub async fn authenticate(
         &self,
         proposer: &Proposer,
@@ -280,7 +284,7 @@ impl Authenticator {
                 Some(proof) => Some(key_login::verify(&auth, cluster_id, name, proof, now())?),
                 None => self.check_password(&auth, name, password).await?,
             };
-            // A proof is valid once in the whole cluster, which only the log can decide.
+            // A proof may be used only once in the whole cluster, which only the log can enforce.
             if let (Some(jwt), None) = (&self.jwt, &key) {
                 return jwt.issue(name, auth.revision());
             }
@@ -309,7 +313,7 @@ impl Authenticator {
         Err(refused)
     }
 
-    /// Fails unless it is the user's password. There is no key to it.
+    /// Fails unless `password` is the user's password. Returns `None`, as a password login uses no key.
     async fn check_password(
         &self,
         auth: &Auth,
@@ -324,13 +328,13 @@ impl Authenticator {
         }
     }
 
-    /// An unknown user takes as long as a wrong password, so that the time reveals nothing.
+    /// An unknown user takes as long as a wrong password, so that timing does not reveal which users exist.
     async fn verify_password(&self, password: String, hash: Option<String>) -> Result<bool, Error> {
         let bcrypt_cost = self.settings.bcrypt_cost;
         self.run_blocking(move || match hash {
             Some(hash) => bcrypt::verify(password, &hash).unwrap_or(false),
             None => {
-                // Only for the time that it takes.
+                // Hash only to spend the same time.
                 let _ = bcrypt::hash(password, bcrypt_cost);
                 false
             }
@@ -338,7 +342,7 @@ impl Authenticator {
         .await
     }
 
-    /// Hashes a password, before it goes into the log.
+    /// Hashes a password before it is written to the log.
     pub async fn hash_password(&self, password: String) -> Result<String, Error> {
         let bcrypt_cost = self.settings.bcrypt_cost;
         let hashed = self
@@ -347,7 +351,7 @@ impl Authenticator {
         hashed.map_err(|_| Error::PasswordTooLong)
     }
 
-    /// Runs CPU-bound work on a blocking thread, a few at once.
+    /// Runs CPU-bound work on a blocking thread, with limited concurrency.
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -362,7 +366,7 @@ impl Authenticator {
     }
 }
 
-/// Microseconds since 1970.
+/// Microseconds since the Unix epoch.
 fn now() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     since.as_micros() as i64
@@ -411,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_differ() {
+    fn random_secrets_are_distinct() {
         assert_ne!(random_secret(), random_secret());
         assert_eq!(random_secret().len(), SECRET_LETTERS);
     }
