@@ -1,4 +1,4 @@
-//! What a member without a cluster knows from its settings.
+//! The settings of a member that is not in a cluster yet.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -13,13 +13,13 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The settings that decide which cluster a member joins or creates.
 pub struct BootstrapConfig {
-    /// How this member introduces itself to others.
+    /// The identity that this member presents to its peers.
     pub peer_info: PeerInfo,
-    /// Name and peer URLs of each founding member, this one included.
+    /// The name and peer URLs of each initial member, including this one.
     pub members: BTreeMap<String, Vec<String>>,
-    /// The members come from DNS, so their URLs stand for their names.
+    /// Whether the members were discovered through DNS, in which case their URLs serve as their names.
     pub is_discovered: bool,
-    /// Where the others reach this member.
+    /// This member's advertised peer URLs.
     pub peer_urls: Vec<String>,
     /// `--initial-cluster-state existing`: never create a cluster.
     pub existing_only: bool,
@@ -27,11 +27,11 @@ pub struct BootstrapConfig {
     pub founding_wait: Duration,
     /// `--join`: peer or client URLs of members.
     pub join: Vec<String>,
-    /// The state that this member was restored with, until its cluster has it.
+    /// The state that this member was restored from, kept until the cluster has it.
     pub restored: Option<PathBuf>,
     /// The etcd member whose data this member took over.
     pub takeover: Option<Takeover>,
-    /// Where to report what this member waits for.
+    /// Reports what this member is waiting for.
     pub status: StartupStatus,
 }
 

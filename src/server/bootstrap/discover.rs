@@ -1,4 +1,4 @@
-//! Discovery: which members answer at the addresses in `--initial-cluster`.
+//! Discovers the members that are running at the addresses in `--initial-cluster`.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,21 @@ use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::replica::Replica;
 use crate::transport::root_cause::root_cause;
 
-/// A URL, and the identity of the member that answered there.
+/// A URL, and the identity of the member that responded there.
 pub(super) type PeerReply = (String, peer::IdentifyReply);
 
-/// The members that answered at the addresses in `--initial-cluster`.
+/// The members that responded at the addresses in `--initial-cluster`.
 #[derive(Default)]
 pub(super) struct DiscoveredPeers {
     /// By name.
     pub named: BTreeMap<String, PeerReply>,
-    /// Members of a cluster that answered where another one was expected: they have moved.
+    /// Members of an existing cluster that responded at another member's address, because they have moved.
     pub moved: Vec<PeerReply>,
-    /// Why nobody answered, by the name in `--initial-cluster`.
+    /// The error for each unreachable member, by its name in `--initial-cluster`.
     pub unreachable: BTreeMap<String, String>,
 }
 
-/// Asks at every address. Fails if the flags can't be right, whatever the members that are missing would answer.
+/// Queries every address. Fails if the flags are wrong regardless of how the missing members would respond.
 pub(super) async fn discover_peers(
     replica: &Replica,
     config: &BootstrapConfig,
@@ -34,7 +34,8 @@ pub(super) async fn discover_peers(
         for url in urls {
             let reply = match identify(replica, config, url).await {
                 Ok(reply) => reply,
-                // It has met itself in any case. Its URL may lead here from elsewhere only, or once it serves.
+                // A member always discovers itself. Its URL may be reachable only from other hosts, or only
+                // once it is serving.
                 Err(_) if config.peer_urls.contains(url) => config.peer_info.reply(replica.identity()),
                 Err(status) => {
                     let problem = format!("{url}: {}", root_cause(&status));

@@ -1,11 +1,11 @@
-//! DNS discovery (`--discovery-srv`): SRV records give the members' peer URLs.
+//! DNS discovery (`--discovery-srv`): reads the members' peer URLs from SRV records.
 //!
-//! The records have no member names. Until a member has been asked for its name, its URL stands for it, alike on all
-//! members. The records must list all founding members before the first of them starts: a member can't wait for
-//! others that no record mentions yet.
+//! The records contain no member names. Until a member has reported its name, all members use its URL as its
+//! name. The records must list all initial members before the first of them starts, because a member can't
+//! wait for peers that no record mentions yet.
 //!
-//! A member without a cluster waits until there are records. One that belongs to a cluster needs them only to find
-//! the others if all have moved. It looks once, and goes on without an answer.
+//! A member without a cluster waits until the records exist. A member that already belongs to a cluster needs
+//! them only to find its peers if they have all moved. It tries one lookup, and continues if that fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +16,13 @@ use crate::transport::dns::Resolver;
 
 /// The SRV service name that etcd uses for peers.
 const SERVICE: &str = "etcd-server";
-/// Between lookups while a member waits for records.
+/// The interval between lookups while a member waits for records.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member that belongs to a cluster waits for the lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The peer URLs of all members, each also standing for the name. Empty if a member of a cluster gets no answer.
+/// Returns the peer URLs of all members, with each URL also serving as the name. Returns an empty map if the
+/// lookup fails for a member that already belongs to a cluster.
 pub async fn members(
     discovery: &Discovery,
     is_member: bool,

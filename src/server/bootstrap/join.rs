@@ -1,4 +1,5 @@
-//! Joining an existing cluster: a member with an empty data directory asks its members to be admitted.
+//! Joins an existing cluster: a member with an empty data directory requests admission from the current
+//! members.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +20,13 @@ use crate::server::data_dir::DataDir;
 use crate::transport::root_cause::root_cause;
 use crate::transport::tls::ClientTls;
 
-/// Between attempts to join.
+/// The interval between attempts to join.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long a request to join may take: a leader may have to be elected first.
+/// The timeout of a join request. It allows for a leader election.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Joins an existing cluster, before Raft is opened. A directory that belongs to a cluster has done so already.
+/// Joins an existing cluster before Raft is opened. Does nothing if the data directory already belongs to a
+/// cluster.
 pub async fn join_existing(
     data_dir: &DataDir,
     config: &BootstrapConfig,
@@ -55,9 +57,11 @@ pub async fn join_existing(
     }
 }
 
-/// The request to join. `opened`: only under this id, as Raft runs with it already.
+/// Builds the join request. `opened` means that Raft is already running with `member_id`, so the member can
+/// join only under that id.
 pub(super) fn join_request(config: &BootstrapConfig, member_id: u64, opened: bool) -> peer::JoinRequest {
-    // A learner of etcd may share its name with a voter, which it must not replace. It is matched by its peer URLs alone.
+    // An etcd learner may share its name with a voter, which it must not replace, so it is matched only by
+    // its peer URLs.
     let name = match &config.takeover {
         Some(etcd) => format!("etcd member {}", etcd.member_id),
         None => config.peer_info.name.clone(),
@@ -83,7 +87,7 @@ async fn request_membership(
             Ok(joined) => return Ok(joined),
             Err(why) => problem = why,
         }
-        // It may be a client URL, where the member returns its own peer URLs.
+        // The URL may be a client URL, from which the member's peer URLs can be fetched.
         for url in fetch_peer_urls(peers, &url).await {
             match join(peers, &url, request).await {
                 Ok(joined) => return Ok(joined),
@@ -105,7 +109,7 @@ async fn fetch_peer_urls(peers: &Peers, client_url: &str) -> Vec<String> {
         Err(status) if status.code() == Code::Unimplemented => {}
         own => return own.map(|own| own.peer_urls).unwrap_or_default(),
     }
-    // An earlier version, which lists its members to anybody.
+    // Older versions lack the Discovery service, but list their members without authentication.
     let list = MemberListRequest { linearizable: false };
     let mut client = ClusterClient::with_origin(channel, origin);
     let list = with_timeout(RESPONSE_TIMEOUT, client.member_list(list)).await;
@@ -113,7 +117,7 @@ async fn fetch_peer_urls(peers: &Peers, client_url: &str) -> Vec<String> {
     members.into_iter().flat_map(|member| member.peer_ur_ls).collect()
 }
 
-/// Asks the member at `url` to be admitted, and then the leader, if it names one.
+/// Sends the join request to the member at `url`, and then to the leader if that member redirects it.
 pub(super) async fn join(
     peers: &Peers,
     url: &str,

@@ -1,46 +1,51 @@
-//! How a member without a cluster joins one, or creates one with others. A data directory that belongs to a cluster
-//! skips all this, so a member is always started by the same command.
+//! Joins an existing cluster, or bootstraps a new one with other members. A data directory that already
+//! belongs to a cluster skips this step, so a member is always started with the same command.
 //!
-//! **Joining an existing cluster** ([`join`]; `--initial-cluster-state existing` or `--join`). Before Raft is opened,
-//! the process asks the members at the addresses that it was given to admit it. It gets its member id and the
-//! cluster's id, which go to disk before anything else happens. It is admitted as the member that `member add`
-//! announced at its URL, as the member of its name whose disk was lost, or, with `--join`, as a new one (see
-//! `server::members`).
+//! **Joining an existing cluster** ([`join`]; `--initial-cluster-state existing` or `--join`). Before Raft is
+//! opened, the process requests admission from the members at the configured addresses. It receives its
+//! member id and the cluster id, and persists both before doing anything else. It is admitted as the member
+//! that `member add` registered at its URL, as the replacement for a member of the same name whose disk was
+//! lost, or, with `--join`, as a new member (see `server::members`).
 //!
-//! **Creating a cluster** ([`steps`]). Members with empty directories discover each other by asking every address in
-//! `--initial-cluster` which member answers there.
+//! **Bootstrapping a cluster** ([`steps`]). Members with empty directories discover each other by querying
+//! every address in `--initial-cluster`.
 //!
-//! * **Some of them belong to a cluster:** this member's disk was wiped or replaced. It asks the leader to let its
-//!   new id replace the old one of its name. It never votes under the old id, whose votes it has forgotten.
-//! * **None of them does:** the first by name, the *founder*, creates the cluster with all of them as voters. It must
-//!   have reached *every* member, all without a cluster and with the same `--initial-cluster` and token. With one
-//!   missing it could not exclude a cluster with data. If some members were restored from a backup, the founder is
-//!   the first of those, and the cluster starts with that state (`raft::bootstrap_from_backup`). One restored member
-//!   is enough, and all restored members must have the same state.
+//! * **Some of them belong to a cluster:** this member's disk was wiped or replaced. It requests that the
+//!   leader replace the old id for its name with its new id. It never votes under the old id, because it has
+//!   lost that id's votes.
+//! * **None of them does:** the first member by name, the *bootstrapping member*, creates the cluster with
+//!   all of them as voters. It must have reached *every* member, and all must have no cluster and the same
+//!   `--initial-cluster` and token. If one were missing, it could not rule out an existing cluster with data.
+//!   If some members were restored from a backup, the bootstrapping member is the first of those, and the
+//!   cluster starts with that state (`raft::bootstrap_from_backup`). One restored member is enough, and all
+//!   restored members must have the same state.
 //!
-//! None of them having a cluster does not prove that there is none. Members that joined later are in no flag, and may
-//! still run where the disks of the first ones were lost. But they look for those: a leader calls within a heartbeat,
-//! and a member without a leader calls within an election timeout. So the founder *listens* before it begins
-//! (`--founding-wait`), and a member that was called by a foreign cluster says so when it is discovered. A partition
-//! that lasts all that time hides the other members, and so does a majority that is down.
+//! Even if none of them has a cluster, one may still exist. Members that joined later appear in no flag, and
+//! may still be running after the disks of the initial members were lost. However, such members keep
+//! contacting the initial ones: a leader within a heartbeat interval, and a member without a leader within an
+//! election timeout. The bootstrapping member therefore *listens* before it starts (`--founding-wait`), and a
+//! member that was contacted by another cluster reports this during discovery. This check misses the other
+//! members if a partition lasts for the whole wait, or if a majority is down.
 //!
 //! ```text
-//! founder   discovers all, listens   adopts the new cluster id   has each other member adopt it   initializes Raft
+//! discover all members → listen → adopt the new cluster id → make the others adopt it → initialize Raft
 //! ```
 //!
-//! The other members *adopt the cluster id* before the cluster has any data. A founder that was paused after
-//! discovery then finds that they have adopted another founder's id. So two clusters can't share a member. If two
-//! founders got some members each, neither begins, no data is lost, and all of them log what to do. A founder that is
-//! stopped midway knows its own cluster's id and goes on after a restart.
+//! The other members *adopt the cluster id* before the cluster has any data. A bootstrapping member that was
+//! paused after discovery then finds that they have adopted another bootstrapping member's id, so two
+//! clusters can never share a member. If two bootstrapping members each claim some of the members, neither
+//! cluster starts, no data is lost, and all members log how to recover. A bootstrapping member that is
+//! stopped midway has stored its cluster id, and resumes after a restart.
 //!
-//! The members' URLs may come from DNS ([`dns_discovery`]). Their names are then what they answer when asked.
+//! The members' URLs may come from DNS ([`dns_discovery`]), in which case each member reports its own name.
 //!
-//! Members that took over etcd's data ignore these settings, and bootstrap a cluster of etcd's members ([`takeover`]).
+//! Members that took over etcd's data ignore these settings, and bootstrap a cluster from etcd's member list
+//! ([`takeover`]).
 //!
-//! A member serves clients only once it has its vote, or is a learner that stays one.
+//! A member serves clients only once it is a voter or a permanent learner.
 //!
-//! [`discover`] asks the members at the given addresses, [`new_cluster`] holds the conditions for creating a cluster,
-//! and [`status`] tells what a member waits for.
+//! [`discover`] queries the members at the configured addresses, [`new_cluster`] has the preconditions for
+//! bootstrapping a cluster, and [`status`] reports what a member is waiting for.
 
 mod config;
 mod discover;

@@ -1,4 +1,5 @@
-//! Creating a cluster: when, by which member, and with which members.
+//! Bootstraps a new cluster: checks the preconditions, and chooses the member that creates it and its initial
+//! members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,7 @@ use crate::raft::replica::Replica;
 use crate::raft::{Node, Role};
 use crate::transport::root_cause::root_cause;
 
-/// Returns why the members that were discovered can't form a new cluster yet.
+/// Returns the reason if the discovered members can't form a new cluster yet.
 pub(super) fn check_can_bootstrap(
     identity: &Identity,
     config: &BootstrapConfig,
@@ -73,8 +74,8 @@ pub(super) fn check_can_bootstrap(
     }
 }
 
-/// The member that creates the cluster: the first by name, of those that were restored from a backup if any were,
-/// as the others get their state.
+/// Chooses the member that bootstraps the cluster: the first by name. If any members were restored from a
+/// backup, it is the first of those, as the others receive its state.
 fn choose_founder(peers: &BTreeMap<String, PeerReply>) -> Result<&str, String> {
     let restored = || peers.iter().filter(|(_, (_, reply))| !reply.restored.is_empty());
     let hashes: BTreeSet<&str> = restored()
@@ -95,7 +96,7 @@ fn choose_founder(peers: &BTreeMap<String, PeerReply>) -> Result<&str, String> {
         .ok_or_else(|| "there are no members".to_string())
 }
 
-/// Creates a cluster of the members that were discovered.
+/// Bootstraps a cluster from the discovered members.
 pub(super) async fn bootstrap_cluster(
     replica: &Replica,
     config: &BootstrapConfig,
@@ -120,7 +121,7 @@ pub(super) async fn bootstrap_cluster(
     bootstrap_with(replica, config, members).await
 }
 
-/// Creates a cluster of these members. The initial members ([`Role::Initial`]) must be running.
+/// Bootstraps a cluster with these members. The initial members ([`Role::Initial`]) must be running.
 pub(super) async fn bootstrap_with(
     replica: &Replica,
     config: &BootstrapConfig,
@@ -142,8 +143,8 @@ pub(super) async fn bootstrap_with(
     }
 }
 
-/// Has all the others adopt the cluster's id. Once they have, no other member can create a cluster with any of
-/// them, however long this one is paused before it goes on.
+/// Makes all other members adopt the cluster id. After that, no other member can bootstrap a cluster with any
+/// of them, no matter how long this member is paused.
 async fn assign_cluster_id(replica: &Replica, members: &BTreeMap<u64, Node>) -> Result<(), String> {
     let me = replica.identity().member_id();
     for (id, node) in members

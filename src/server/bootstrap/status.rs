@@ -1,4 +1,4 @@
-//! What a member waits for before it serves: for health checks and clients, and now and then for the log.
+//! Reports what a starting member is waiting for to health checks and clients, and periodically to the log.
 
 use std::time::Duration;
 
@@ -7,22 +7,22 @@ use tokio::time::Instant;
 
 use crate::server::service_manager;
 
-/// Between log messages about the same wait.
+/// The interval between log messages about the same wait.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a starting member waits for, in words. Cheap to clone.
+/// A description of what a starting member is waiting for. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct StartupStatus(watch::Sender<Wait>);
 
 #[derive(Default)]
 struct Wait {
-    /// Empty if there is none.
+    /// Empty if there is no problem.
     problem: String,
     has_no_cluster: bool,
 }
 
 impl StartupStatus {
-    /// For health checks and clients.
+    /// Describes the wait for health checks and clients.
     pub fn describe(&self) -> String {
         match &self.0.borrow().problem {
             problem if problem.is_empty() => "it starts".to_string(),
@@ -30,19 +30,20 @@ impl StartupStatus {
         }
     }
 
-    /// The member is repairing its data. That may take long, so clients get this as an error instead of waiting.
+    /// Reports that the member is repairing its data. A repair can be slow, so clients get this as an error
+    /// instead of waiting.
     pub fn report_repair(&self, problem: &str) {
         StartupReporter::new(self).report(problem);
     }
 
-    /// Returns once the member has looked for a cluster, and found none.
+    /// Returns once the member has looked for a cluster and found none.
     pub async fn has_no_cluster(&self) {
-        // The sender is in `self`.
+        // This cannot fail, as `self` holds the sender.
         let _ = self.0.subscribe().wait_for(|wait| wait.has_no_cluster).await;
     }
 }
 
-/// Updates the status at each problem, and logs one every few seconds.
+/// Updates the status on every problem, and logs at most one every few seconds.
 pub(super) struct StartupReporter {
     status: StartupStatus,
     next_log: Instant,
@@ -56,12 +57,12 @@ impl StartupReporter {
         }
     }
 
-    /// Why the member has no cluster yet.
+    /// Reports why the member has no cluster yet.
     pub fn report(&mut self, problem: &str) {
         self.update(problem, true);
     }
 
-    /// Why the member is not ready yet in the cluster that it belongs to.
+    /// Reports why a member that already belongs to a cluster is not ready yet.
     pub fn report_catching_up(&mut self, problem: &str) {
         self.update(problem, false);
     }

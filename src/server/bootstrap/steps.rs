@@ -1,5 +1,5 @@
-//! The loop that takes a member without a cluster into one: the existing cluster of the members that answer, or a new
-//! one.
+//! The loop that brings a member into a cluster: either the existing cluster of the members that respond, or
+//! a new one.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use super::takeover;
 use crate::raft::replica::Replica;
 use crate::raft::{Node, Role};
 
-/// Between rounds of discovery.
+/// The interval between rounds of discovery.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns once this member belongs to a cluster, with its vote if it is to have one.
+/// Returns once this member belongs to a cluster and, unless it is a permanent learner, is a voter.
 pub async fn join_or_bootstrap(replica: &Replica, config: &BootstrapConfig) -> anyhow::Result<()> {
     let mut reporter = StartupReporter::new(&config.status);
     let mut quiet_period = QuietPeriod::default();
@@ -50,7 +50,7 @@ async fn is_unassigned(replica: &Replica, config: &BootstrapConfig) -> bool {
     }
 }
 
-/// What a member is waiting for that has a cluster id and no final role yet.
+/// Describes the wait of a member that has a cluster id but not its final role yet.
 pub(super) async fn describe_wait(replica: &Replica) -> String {
     let cluster_id = replica.identity().cluster_id();
     if replica.has_quorum_contact() {
@@ -65,19 +65,21 @@ pub(super) async fn describe_wait(replica: &Replica) -> String {
     }
 }
 
-/// A founder that was stopped before it had installed its backup has voted, but has no membership yet.
+/// A bootstrapping member that was stopped before it installed its backup has voted, but has no membership
+/// yet.
 fn must_resume_restore(replica: &Replica, config: &BootstrapConfig) -> bool {
     config.restored.is_some() && replica.membership_status().nodes.is_empty()
 }
 
-/// How long there has been no objection to creating a cluster.
+/// Tracks how long the preconditions for bootstrapping a cluster have held.
 #[derive(Default)]
 pub(super) struct QuietPeriod {
     since: Option<Instant>,
 }
 
 impl QuietPeriod {
-    /// Succeeds once there has been no objection for `wait`. `objection` is the state at `now`.
+    /// Succeeds once there has been no objection for `wait`. `objection` is the result of the checks at
+    /// `now`.
     pub(super) fn lasts(
         &mut self,
         objection: Result<(), String>,
@@ -95,7 +97,7 @@ impl QuietPeriod {
     }
 }
 
-/// Whether the Raft membership has this member in its final role: with a vote, or as a learner that stays one.
+/// Whether this member has its final role in the Raft membership: voter or permanent learner.
 fn has_final_role(replica: &Replica) -> bool {
     let me = replica.identity().member_id();
     let standing = replica.membership_status();
@@ -103,7 +105,8 @@ fn has_final_role(replica: &Replica) -> bool {
     standing.voters.contains(&me) || standing.nodes.get(&me).is_some_and(is_learner)
 }
 
-/// One attempt to rejoin the others' cluster or to create one; an error says what it waits for.
+/// Makes one attempt to rejoin the peers' cluster or to bootstrap a new one. An error describes what the
+/// member is waiting for.
 pub(super) async fn bootstrap_step(
     replica: &Replica,
     config: &BootstrapConfig,
@@ -127,13 +130,13 @@ pub(super) async fn bootstrap_step(
     bootstrap_cluster(replica, config, &peers.named).await
 }
 
-/// Rejoins the cluster that others belong to, through the first of them that admits this member.
+/// Rejoins the peers' cluster through the first peer that admits this member.
 async fn rejoin(replica: &Replica, config: &BootstrapConfig, clustered: &[&PeerReply]) -> Result<(), String> {
     let identity = replica.identity();
     let request = join_request(config, identity.member_id(), true);
     let mut problem = String::new();
     for (url, reply) in clustered {
-        // Joining would discard the restored backup, because an old cluster still runs.
+        // An old cluster is still running, and joining it would discard the restored backup.
         if config.restored.is_some() && reply.restored != config.peer_info.restored {
             problem = format!(
                 "this member was restored for a new cluster, but {url} belongs to one that has another state: stop \

@@ -1,18 +1,20 @@
 //! Bootstraps one cluster from the members that took over the data of an etcd cluster.
 //!
-//! Names and `--initial-*` settings play no part: etcd allows equal names, and ignores those settings once it has data.
-//! Each voter has the member list from etcd's log (`data_dir::etcd_takeover`), and polls the voters in it at their stored
-//! peer URLs. As in a Raft election, the voter with the most up-to-date log has every committed entry. It bootstraps the
-//! cluster with its data and its member list, and the others receive both as a snapshot. So a member that lagged behind
-//! when etcd stopped does no harm.
+//! Names and `--initial-*` settings are not used, because etcd allows duplicate names and ignores those
+//! settings once it has data. Each voter has the member list from etcd's log (`data_dir::etcd_takeover`), and
+//! polls the voters in it at their stored peer URLs. As in a Raft election, the voter with the most
+//! up-to-date log has every committed entry. It bootstraps the cluster with its data and its member list, and
+//! the others receive both as a snapshot. A member that was lagging when etcd stopped is therefore harmless.
 //!
-//! The bootstrap waits for all voters, because a voter that was left out might still be running etcd. There are two
-//! exceptions, as long as they add up to less than a quorum, so that every committed entry is on some other voter:
+//! The bootstrap waits for all voters, because a voter that was left out might still be running etcd. There
+//! are two exceptions, as long as they add up to less than a quorum, so that every committed entry is on some
+//! other voter:
 //!
 //! * A voter that was added but never ran is not polled.
 //! * A member with an empty data directory may stand in for a voter whose data is lost.
 //!
-//! Learners and voters that never ran become unstarted members, as after `member add`. They are claimed by joining.
+//! Learners and voters that never ran become unstarted members, as after `member add`. They are claimed by
+//! joining.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,7 +39,7 @@ use crate::transport::root_cause::root_cause;
 /// The `etcd_member_id` of a member with an empty data directory.
 const STAND_IN: u64 = 0;
 
-/// Reports to the other voters what this member took over.
+/// Reports to the other voters which etcd data this member took over.
 pub struct TakeoverService {
     identity: Arc<Identity>,
     name: String,
@@ -82,7 +84,7 @@ fn describe(identity: &Identity, name: &str, etcd: &Takeover) -> DescribeReply {
     }
 }
 
-/// One attempt to bootstrap the cluster. The error is what this member waits for.
+/// Makes one attempt to bootstrap the cluster. An error describes what this member is waiting for.
 pub(super) async fn step(replica: &Replica, config: &BootstrapConfig, etcd: &Takeover) -> Result<(), String> {
     let (mut replies, mut missing) = (BTreeMap::new(), Vec::new());
     for (id, member) in required_voters(etcd) {
@@ -121,7 +123,8 @@ fn quorum(etcd: &Takeover) -> usize {
     voters(etcd).count() / 2 + 1
 }
 
-/// The voters that must be running. Right after `etcdutl snapshot restore` no voter has run yet, and all are required.
+/// The voters that must be running. Right after `etcdutl snapshot restore` no voter has run yet, and all are
+/// required.
 fn required_voters(etcd: &Takeover) -> Vec<(Hex, &EtcdMember)> {
     let never_ran = |(id, member): &(Hex, &EtcdMember)| member.name.is_empty() && *id != etcd.member_id;
     let may_skip = voters(etcd).filter(|(_, member)| member.name.is_empty()).count() < quorum(etcd);
@@ -180,7 +183,8 @@ async fn poll_url(
     })
 }
 
-/// `own_cluster_id`: the id of the cluster that this member would bootstrap, or began to before a restart.
+/// `own_cluster_id` is the id of the cluster that this member would bootstrap, or started to bootstrap before
+/// a restart.
 fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id: u64) -> Result<(), String> {
     let mut replies = replies.iter();
     match replies.find(|(_, reply)| ![0, own_cluster_id].contains(&reply.cluster_id)) {
@@ -245,7 +249,8 @@ fn new_members(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> BTree
 mod tests {
     use super::*;
 
-    /// The record of member 1. Members are numbered from 1, and an empty name means that the member never ran.
+    /// The record of member 1. Members are numbered from 1, and an empty name means that the member never
+    /// ran.
     fn takeover(names: &[&str]) -> Takeover {
         let member = |name: &&str| EtcdMember {
             name: name.to_string(),

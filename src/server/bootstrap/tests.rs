@@ -1,4 +1,5 @@
-//! Discovery and cluster creation: the checks as tables, and members that answer each other over loopback.
+//! Tests of discovery and bootstrap: table tests for the preconditions, and members that connect over
+//! loopback.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -57,7 +58,8 @@ fn reply(name: &str, member_id: u64) -> peer::IdentifyReply {
     }
 }
 
-/// Why member `a`, which has `cluster_id`, can't create a cluster with the members that gave these replies.
+/// Returns why member `a`, which has `cluster_id`, can't bootstrap a cluster with the members that sent these
+/// replies.
 fn objection(cluster_id: u64, replies: &[peer::IdentifyReply]) -> String {
     let named = replies.iter().map(|reply| {
         let url = format!("http://{}", reply.name);
@@ -74,7 +76,7 @@ fn objection(cluster_id: u64, replies: &[peer::IdentifyReply]) -> String {
 }
 
 #[test]
-fn a_cluster_is_created_when_all_members_are_discovered_and_none_objects() {
+fn bootstrap_requires_all_members_and_no_conflict() {
     let mine = Identity::new(ME, 0, Box::new(|_| Ok(()))).bootstrap_cluster_id();
     let (a, b) = (reply("a", ME), reply("b", 8));
     let of_cluster = |cluster_id| peer::IdentifyReply {
@@ -103,7 +105,7 @@ fn a_cluster_is_created_when_all_members_are_discovered_and_none_objects() {
             vec![a.clone(), sought(5)],
             "cluster 5 looks for a member at http://b",
         ),
-        // It was interrupted before, and others have adopted its id already.
+        // The bootstrapping member was interrupted earlier, and other members have already adopted its id.
         (mine, vec![a.clone(), of_cluster(mine)], ""),
         (mine, vec![a.clone(), sought(mine)], ""),
         (mine, vec![a.clone(), of_cluster(5)], "belongs to cluster 5"),
@@ -114,7 +116,7 @@ fn a_cluster_is_created_when_all_members_are_discovered_and_none_objects() {
     }
 }
 
-/// Has no leases.
+/// A lease clock without leases.
 struct NoClock;
 
 #[tonic::async_trait]
@@ -124,7 +126,8 @@ impl LeaseClock for NoClock {
     }
 }
 
-/// A member without a cluster that serves its peers: its replica, its URL, and the join requests that it receives.
+/// Starts a member that has no cluster and serves its peers. Returns its replica, its URL, and the join
+/// requests that it receives.
 async fn member_without_cluster(
     dir: &Path,
     name: &str,
@@ -181,21 +184,21 @@ fn at(members: &[(&str, &str)]) -> BootstrapConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_that_was_paused_does_not_take_members_of_another_cluster() {
+async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
     let (b, b_url, _) = member_without_cluster(dir.path(), "b", 8).await;
     let config = at(&[("a", &a_url), ("b", &b_url)]);
     let peers = discover_peers(&a, &config).await.expect("peers");
     assert_eq!(check_can_bootstrap(a.identity(), &config, &peers), Ok(()));
-    // While it is paused, another founder creates a cluster.
+    // While `a` is paused, another bootstrapping member bootstraps a cluster.
     b.identity().adopt(5).expect("adopted");
     let refusal = bootstrap_cluster(&a, &config, &peers.named)
         .await
         .expect_err("must be refused");
     assert!(refusal.contains("reached cluster 5"), "{refusal}");
     assert!(!a.is_initialized().await, "nothing has begun");
-    // Should that founder be lost before its cluster starts, b says what to do.
+    // If that bootstrapping member is lost before its cluster starts, `b` reports how to recover.
     let said = describe_wait(&b).await;
     assert!(said.contains("cluster 5; if that has never served"), "{said}");
 }
@@ -205,7 +208,7 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
     let (b, b_url, _) = member_without_cluster(dir.path(), "b", 8).await;
-    // It runs where c was before it moved.
+    // `d` has moved to the address that the flags give for `c`.
     let (d, d_url, mut join_requests) = member_without_cluster(dir.path(), "d", 9).await;
     let config = at(&[("a", &a_url), ("b", &b_url), ("c", &d_url)]);
     let wrong = discover_peers(&a, &config)
@@ -228,7 +231,7 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
             }
         }
     });
-    // b, which is join_requests first, can't help.
+    // `b` is tried first, and can't admit the member.
     let peers = discover_peers(&a, &config).await.expect("peers");
     let mut quiet_period = QuietPeriod::default();
     let other = bootstrap_step(&a, &config, &peers, &mut quiet_period)
@@ -244,7 +247,7 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
 }
 
 #[test]
-fn a_founder_listens_first_and_again_after_an_objection() {
+fn quiet_period_restarts_after_objection() {
     let (start, wait) = (Instant::now(), Duration::from_secs(2));
     let mut quiet_period = QuietPeriod::default();
     let mut at = |seconds, objection: Result<(), &str>| {
