@@ -1,4 +1,4 @@
-//! Directories that survive a crash of the machine, and that one process uses at a time.
+//! Helpers for directories that survive a machine crash, and that only one process uses at a time.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions, TryLockError};
 use std::io;
@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 
-/// Creates a directory and its parents, if need be. Only its owner may read it: it holds keys, password hashes and
-/// tokens.
+/// Creates a directory and any missing parents. Only the owner may read it, as it holds keys, password hashes
+/// and tokens.
 pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent)?;
@@ -19,7 +19,8 @@ pub(super) fn create_private_dir(path: &Path) -> io::Result<()> {
     }
 }
 
-/// The same, durable when it returns: if the directory vanished, the member would forget its votes.
+/// Like `create_private_dir`, but durable on return. If the directory vanished in a crash, the member would
+/// forget its votes.
 pub(super) fn create_dir_durably(path: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().take_while(|dir| !dir.exists()).collect();
     create_private_dir(path)?;
@@ -37,12 +38,12 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Takes the rights of others away from what is directly inside, as an older release or a restored archive may have
-/// left them.
+/// Removes group and other permissions from the directory's direct entries, which an older release or a
+/// restored archive may have left.
 pub(super) fn make_private(path: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
-        // Not of what a link leads to.
+        // This does not follow symlinks.
         let file = entry.metadata()?;
         let mode = file.permissions().mode();
         if !file.is_symlink() && mode & 0o077 != 0 {
@@ -52,7 +53,8 @@ pub(super) fn make_private(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a directory. If `path` is a link to one, only empties it, as it may be the root of a file system.
+/// Removes a directory. If `path` is a symlink to one, only empties it, as it may be the root of a file
+/// system.
 pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
     if !path.is_symlink() {
         return ignore_missing(std::fs::remove_dir_all(path));
@@ -62,14 +64,14 @@ pub(super) fn remove_dir(path: &Path) -> io::Result<()> {
         if entry.file_type()?.is_file() {
             std::fs::remove_file(entry.path())?;
         } else if path.ends_with("state") {
-            // Subdirectories elsewhere, such as lost+found, are not the member's.
+            // Only in `state`: other subdirectories, such as lost+found, do not belong to the member.
             std::fs::remove_dir_all(entry.path())?;
         }
     }
     sync_dir(path)
 }
 
-/// For removals: a missing file is no error.
+/// Ignores a "not found" error from a removal.
 pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -77,14 +79,14 @@ pub(super) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// Exclusive use of a data directory, until it is dropped.
+/// An exclusive lock on a data directory, released on drop.
 pub(super) struct DirLock {
     root: PathBuf,
     files: Vec<File>,
 }
 
 impl DirLock {
-    /// Holds nothing yet.
+    /// Creates a guard that holds no locks yet.
     pub fn new(root: &Path) -> DirLock {
         DirLock {
             root: root.to_path_buf(),
@@ -92,11 +94,11 @@ impl DirLock {
         }
     }
 
-    /// Locks the directory itself, which also holds while a script removes `member/`.
+    /// Locks the directory itself, so that the lock survives a script that removes `member/`.
     pub fn acquire(root: &Path) -> anyhow::Result<DirLock> {
         let dir = File::open(root).with_context(|| format!("cannot open --data-dir {}", root.display()))?;
         let mut lock = DirLock::new(root);
-        // Not every file system can lock a directory. The lock file is mandatory.
+        // Not every file system can lock a directory, so only the lock file is mandatory.
         match dir.try_lock() {
             Err(TryLockError::WouldBlock) => bail!(lock.in_use()),
             _ => lock.files.push(dir),
@@ -104,7 +106,7 @@ impl DirLock {
         Ok(lock)
     }
 
-    /// Locks the file `lock` in `dir`, which excludes Pontoon 0.1.0 and other NFS clients too.
+    /// Locks the file `lock` in `dir`, which also excludes Pontoon 0.1.0 and other NFS clients.
     pub fn add_lock_file(&mut self, dir: &Path) -> anyhow::Result<()> {
         let mut options = OpenOptions::new();
         let file = options

@@ -1,11 +1,12 @@
-//! Keeps etcd from starting on a data directory that Pontoon uses.
+//! Prevents etcd from starting on a data directory that Pontoon uses.
 //!
-//! If an upgrade tool puts etcd's image back, etcd would serve the data from the day of the takeover, or an empty store.
-//! Every version of etcd exits if `member/snap` is not a directory. So a member replaces that directory with a file, and
-//! keeps it as `member/snap.etcd`. It does so before it stores a cluster id, and thus before it can vote or accept a
-//! write. Until then etcd can still be started.
+//! If an upgrade tool rolled back to etcd's image, etcd would serve the data as of the takeover, or an empty
+//! store. Every version of etcd exits if `member/snap` is not a directory. A member therefore renames that
+//! directory to `member/snap.etcd`, and puts a file in its place. It does so before it stores a cluster id,
+//! and thus before it can vote or accept a write. Until then, etcd can still be started.
 //!
-//! The fence also ensures that the same data is never taken over twice, whatever happens to the member's own files.
+//! The fence also ensures that the same data is never taken over twice, whatever happens to the member's own
+//! files.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -26,9 +27,10 @@ const NOTICE: &str = "This file keeps etcd from starting: the member's current d
 
 /// The fence of an open data directory.
 pub(super) struct EtcdFence {
-    /// None for a directory of Pontoon 0.1.0, which is not in `member/`.
+    /// `None` for a Pontoon 0.1.0 directory, which is not under `member/`.
     root: Option<PathBuf>,
-    /// etcd's database, locked from the takeover until the fence is up, so that etcd can't change it in between.
+    /// etcd's database, locked from the takeover until the fence is raised, so that etcd can't change it in
+    /// between.
     database: Mutex<Option<File>>,
 }
 
@@ -40,7 +42,7 @@ impl EtcdFence {
         }
     }
 
-    /// Durable when it returns.
+    /// Raises the fence. The change is durable on return.
     pub fn raise(&self) -> io::Result<()> {
         let mut database = self.database.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(root) = &self.root {
@@ -51,12 +53,12 @@ impl EtcdFence {
     }
 }
 
-/// Whether `--data-dir` has data of etcd that is not behind the fence.
+/// Whether `--data-dir` contains etcd data that is not fenced.
 pub(super) fn has_etcd_data(root: &Path) -> bool {
     match std::fs::read_dir(root.join(SNAP_DIR)) {
         Ok(mut files) => files.next().is_some(),
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => false,
-        // A WAL without its database must not pass for an empty directory.
+        // A WAL without its database must not be mistaken for an empty directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let is_used = root.join(KEPT_SNAP_DIR).exists() || super::layout::has_member(root);
             !is_used && etcd_wal::exists(&root.join(WAL_DIR))

@@ -1,14 +1,15 @@
 //! Takes over etcd's data directory, so that operators only need to swap the binary or the image.
 //!
-//! A voter converts etcd's database into a restored state, and records in `member.toml` which etcd member it was, how far
-//! its log went, and who the other members were. With that record the voters bootstrap one cluster
+//! A voter converts etcd's database into a restored state, and records in `member.toml` its etcd member id,
+//! its last log position, and the other members. The voters use that record to bootstrap one cluster
 //! (`bootstrap::takeover`). A learner converts nothing, and joins that cluster.
 //!
-//! etcd's files are only read. Until the member has a cluster, etcd can run on them again, so every start repeats the
-//! takeover ([`layout`](super::layout)). From then on [`etcd_fence`](super::etcd_fence) keeps etcd out.
+//! etcd's files are only read. Until the member has a cluster, etcd can run on them again, so every start
+//! repeats the takeover ([`layout`](super::layout)). After that, [`etcd_fence`](super::etcd_fence) prevents
+//! etcd from starting.
 //!
-//! Members get new ids. A takeover can be repeated from old files, and a member that reused its id would then have
-//! forgotten its votes and its log.
+//! Members get new ids. A takeover can be repeated from old files, and a member that reused its id would then
+//! have forgotten its votes and its log.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -72,7 +73,8 @@ impl TryFrom<String> for Hex {
     }
 }
 
-/// Creates a member in the empty directory `own` from etcd's data in `root`. Returns the fence, which is not up yet.
+/// Creates a member in the empty directory `own` from etcd's data in `root`. Returns the fence, which is not
+/// raised yet.
 pub(super) fn run(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyhow::Result<EtcdFence> {
     let take_over = || -> anyhow::Result<File> {
         let database = lock_database(root)?;
@@ -152,9 +154,10 @@ fn convert(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyho
 
 /// Replaces the `--initial-*` settings with what etcd stored.
 ///
-/// etcd ignores those settings once it has data, so they are often out of date: kubeadm's first member names only itself,
-/// later members have the state `existing`, and `member update` changes a peer URL without them. Pontoon publishes
-/// `--initial-advertise-peer-urls` at every start, so etcd's URLs replace that setting until the operator changes it.
+/// etcd ignores those settings once it has data, so they are often out of date: kubeadm's first member names
+/// only itself, later members have the state `existing`, and `member update` changes a peer URL without them.
+/// Pontoon publishes `--initial-advertise-peer-urls` at every start, so etcd's URLs replace that setting
+/// until the operator changes it.
 pub fn override_settings(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
     let mut member = data_dir.member();
     let has_cluster = member.has_cluster();

@@ -1,14 +1,15 @@
-//! Recovery of a cluster that lost its majority: one survivor becomes a new cluster with its data.
+//! Recovers from a loss of quorum: one surviving member becomes a new cluster with its data.
 //!
-//! There are three steps, each durable before the next. The directory gets a new cluster id and records that the
-//! recovery has begun; the log gets a membership of this member alone ([`crate::raft::force_new_cluster`]); the
-//! directory records that the recovery is done. A member that is stopped after the first step can talk to no other
-//! member, and finishes at its next start.
+//! There are three steps, each durable before the next. First, the directory gets a new cluster id and
+//! records that the recovery has begun. Second, the log gets a membership that contains only this member
+//! ([`crate::raft::force_new_cluster`]). Third, the directory records that the recovery is done. A member
+//! that is stopped after the first step cannot communicate with any other member, and finishes the recovery
+//! at its next start.
 //!
-//! `serve --force-new-cluster` does this once per directory. Were the flag left in a unit file, a later start would
-//! otherwise throw out the members that have joined since. For another disaster there is `pontoon recover`. That
-//! command also accepts a member that was removed from its cluster, which the flag refuses, so that none comes back
-//! by mistake.
+//! `serve --force-new-cluster` does this only once per directory. Otherwise, if the flag were left in a unit
+//! file, a later start would evict the members that have joined since. `pontoon recover` handles any later
+//! loss of quorum. That command also accepts a member that was removed from its cluster, which the flag
+//! rejects so that a removed member cannot return by mistake.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,22 +20,22 @@ use super::{DataDir, Recovery, random_id};
 use crate::raft::force_new_cluster::{LogSummary, MemberStorage, force_single_voter, inspect};
 use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
 
-/// What `pontoon recover` found and, without `--dry-run`, did.
+/// The result of `pontoon recover`, with or without `--dry-run`.
 pub struct Report {
     /// The member's name.
     pub name: String,
     pub member_id: u64,
-    /// The cluster that it belonged to.
+    /// The cluster that the member belonged to.
     pub old_cluster_id: u64,
     /// The new cluster; `None` after a dry run.
     pub new_cluster_id: Option<u64>,
-    /// Whether its cluster removed it, or was about to.
+    /// Whether the cluster had removed the member, or was about to.
     pub was_removed: bool,
-    /// The content of its log.
+    /// A summary of the member's log.
     pub findings: LogSummary,
 }
 
-/// `pontoon recover`: makes a stopped member a new cluster. With `dry_run` it changes nothing.
+/// `pontoon recover`: turns a stopped member into a new cluster. With `dry_run` it changes nothing.
 pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
     let data_dir = DataDir::open_offline(path)?;
     let (member_id, old_cluster_id) = (data_dir.member_id()?, data_dir.cluster_id()?);
@@ -59,7 +60,7 @@ pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
     })
 }
 
-/// At a member's start: carries out `--force-new-cluster`, and finishes a recovery that was interrupted.
+/// Runs at startup: applies `--force-new-cluster`, and finishes an interrupted recovery.
 pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
     match data_dir.recovery() {
         Recovery::Done if forced => {
@@ -91,7 +92,7 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
 fn force_new_cluster(data_dir: &DataDir, even_removed: bool) -> anyhow::Result<LogSummary> {
     let disk = disk(data_dir, Arc::new(RealFs))?;
     let why = "cannot recover from this member's log";
-    // Before anything is changed: a log that can't be read, or that has no membership, is refused.
+    // Before changing anything, reject a log that is unreadable or has no membership.
     let found = inspect(&disk).context(why)?;
     anyhow::ensure!(
         found.members.contains_key(&disk.member_id),

@@ -1,7 +1,7 @@
 //! Finds the member's own files in `--data-dir`.
 //!
-//! Scripts written for etcd treat `member/` as the member: they wipe it, move it, and restore into it. So the member's
-//! files are below it:
+//! Scripts written for etcd treat `member/` as the member: they wipe it, move it, and restore into it. The
+//! member's files are therefore stored under it:
 //!
 //! ```text
 //! member/pontoon/                    the member's own files
@@ -9,10 +9,12 @@
 //! member/snap.etcd/, member/wal/     etcd's files, after a takeover
 //! ```
 //!
-//! Pontoon 0.1.0 put its files directly into `--data-dir`. They stay there, so that the member can be downgraded.
+//! Pontoon 0.1.0 put its files directly into `--data-dir`. They stay there, so that the member can be
+//! downgraded.
 //!
-//! A directory can end up with two members, for example if etcd ran between two starts of Pontoon. One of ours that has no
-//! cluster yet is discarded, as it has neither voted nor accepted a write. Otherwise the operator must choose.
+//! A directory can end up with two members, for example if etcd ran between two starts of Pontoon. A Pontoon
+//! member that has no cluster yet is discarded, as it has neither voted nor accepted a write. Otherwise the
+//! operator must choose.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -28,8 +30,8 @@ use crate::backup::{Backup, etcd_wal};
 /// The directory of the member's own files, relative to `--data-dir`.
 pub(super) const OWN_DIR: &str = "member/pontoon";
 
-/// Returns the directory of the member's own files, which is created if there is none. If etcd's data remains afterwards,
-/// that directory is empty. The caller holds the [`DirLock`].
+/// Returns the directory of the member's own files, and creates it if necessary. If unfenced etcd data
+/// remains afterwards, that directory is empty. The caller must hold the [`DirLock`].
 pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
     let own = root.join(OWN_DIR);
     top_level::reclaim_files(root, &own).with_context(|| cannot_write(root))?;
@@ -87,12 +89,12 @@ pub(super) fn find(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(own)
 }
 
-/// Whether there is a member of Pontoon, in either place.
+/// Whether a Pontoon member exists in either location.
 pub(super) fn has_member(root: &Path) -> bool {
     MemberFile::exists(root) || MemberFile::exists(&root.join(OWN_DIR))
 }
 
-/// Whether Pontoon 0.1.0 created a member here, or began to.
+/// Whether Pontoon 0.1.0 created a member here, or started to.
 fn has_top_level_member(root: &Path) -> bool {
     MemberFile::exists(root) && !top_level::owns(root, "member.toml") || root.join(RESTORE_MARKER).exists()
 }
@@ -123,7 +125,7 @@ fn discard(dir: &Path) -> io::Result<()> {
         }
     }
     remove_dir(&dir.join("spool"))?;
-    // Last, so that the next start completes an interrupted removal.
+    // Remove these last, so that the next start completes an interrupted removal.
     for name in ["running", RESTORED_SNAPSHOT, "member.toml", RESTORE_MARKER] {
         ignore_missing(std::fs::remove_file(dir.join(name)))?;
     }

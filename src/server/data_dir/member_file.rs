@@ -1,4 +1,4 @@
-//! `member.toml`: which member a data directory belongs to.
+//! `member.toml`, which identifies the member that a data directory belongs to.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::durable_fs::{cannot_write, sync_dir};
 use super::etcd_takeover::Takeover;
 
-/// Format of the whole directory. A member refuses a newer one.
+/// The format version of the whole directory. A member rejects a newer version.
 const FORMAT: u32 = 1;
 
 /// The content of `member.toml`. Ids are hexadecimal, as etcdctl prints them.
@@ -18,7 +18,7 @@ const FORMAT: u32 = 1;
 pub(super) struct MemberFile {
     format: u32,
     pub member_id: String,
-    /// 0 without a cluster.
+    /// 0 if the member has no cluster.
     pub cluster_id: String,
     pub name: String,
     /// The cluster removed this member: it must not run again.
@@ -29,7 +29,7 @@ pub(super) struct MemberFile {
     pub rolled_back: bool,
     #[serde(default)]
     pub recovery: Recovery,
-    /// There must be a log. Without it the member would forget its votes.
+    /// A log must exist. Without it the member would forget its votes.
     #[serde(default)]
     pub has_log: bool,
     /// Set if the member was restored from a backup.
@@ -40,25 +40,25 @@ pub(super) struct MemberFile {
     pub takeover: Option<Takeover>,
 }
 
-/// How far this member has been made a cluster of its own (see `force_new_cluster`).
+/// The progress of turning this member into a new single-member cluster (see `force_new_cluster`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Recovery {
-    /// It has not.
+    /// No recovery has started.
     #[default]
     None,
     /// The directory has a new cluster id, and the log may still have the old membership.
     Begun,
-    /// It has.
+    /// The recovery is complete.
     Done,
 }
 
 /// The backup that a member was restored from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreOrigin {
-    /// SHA-256 of the restored state, by which members see that they have restored the same.
+    /// SHA-256 of the restored state, which members compare to check that they restored the same backup.
     pub hash: String,
-    /// The cluster that it was restored for; empty: any.
+    /// The cluster that the backup was restored for. Empty means any cluster.
     pub initial_cluster: String,
     /// That cluster's token.
     pub token: String,
@@ -95,7 +95,8 @@ impl MemberFile {
         file(dir).exists()
     }
 
-    /// Reads the file and stores `name` in it. As in etcd, the id identifies a member, and its name may change.
+    /// Reads the file and stores `name` in it. As in etcd, the id identifies a member, and its name may
+    /// change.
     pub fn read_for(dir: &Path, name: &str) -> anyhow::Result<MemberFile> {
         let mut member = MemberFile::read(dir)?;
         if member.name != name {
@@ -130,7 +131,7 @@ impl MemberFile {
         toml::from_str(&text).with_context(damaged)
     }
 
-    /// Durable when it returns: a member must not take part under an id that it could forget.
+    /// Writes the file durably, as a member must not participate under an id that it could forget.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
         let temporary = dir.join("member.toml.new");

@@ -1,23 +1,25 @@
-//! The data directory: which member it belongs to, in which format, and how the last run left it.
+//! The data directory: its member, its format version, and how the last run ended.
 //!
-//! The member's own files are in one directory, which [`layout`] finds:
+//! The member's own files are in one directory, which [`layout`] locates:
 //!
 //! ```text
-//! member.toml         format, member id, name, cluster id (0 without a cluster), whether there is a log, whether the
-//!                     cluster removed the member, whether it was made a cluster of its own
+//! member.toml         format, member id, name, cluster id (0 without a cluster), whether a log exists,
+//!                     whether the cluster removed the member, and the progress of a forced recovery
 //! lock                locked while a process uses the directory
-//! running             present while the member runs, and after it stopped without closing (see `running_marker`)
-//! restored.snapshot   state restored from a backup, until its cluster exists; `restoring` while it is being written
+//! running             present while the member runs, and after an unclean shutdown (see `running_marker`)
+//! restored.snapshot   state restored from a backup, kept until its cluster exists
+//! restoring           present while a restore is in progress
 //! spool/              backups being sent to clients
-//! wal/                the log; with `--wal-dir` a link to that (see `wal_dir`)
+//! wal/                the log; with `--wal-dir`, a link to that directory (see `wal_dir`)
 //! snapshots/          snapshot files
 //! state/<n>/          the applied state; may be a link (see `top_level`)
 //! ```
 //!
-//! [`DataDir`] is the opened and locked directory. [`member_file`] reads and writes `member.toml`, [`running_marker`]
-//! decides whether the applied state survived, [`durable_fs`] makes directories durable. [`restore`] fills a new
-//! directory from a backup, [`etcd_takeover`] from etcd's files, [`etcd_fence`] keeps etcd from starting afterwards, and
-//! [`force_new_cluster`] makes an existing member a cluster of its own.
+//! [`DataDir`] is the opened and locked directory. [`member_file`] reads and writes `member.toml`,
+//! [`running_marker`] decides whether the applied state can be trusted, and [`durable_fs`] makes directories
+//! durable. [`restore`] fills a new directory from a backup, and [`etcd_takeover`] fills one from etcd's
+//! files. [`etcd_fence`] prevents etcd from starting afterwards, and [`force_new_cluster`] turns an existing
+//! member into a new cluster.
 
 mod durable_fs;
 mod etcd_fence;
@@ -45,7 +47,7 @@ use self::member_file::{MemberFile, parse_id};
 pub use self::member_file::{Recovery, RestoreOrigin, random_id};
 use crate::journal::PreviousExit;
 
-/// Present while a restore into the directory is under way.
+/// Present while a restore into the directory is in progress.
 const RESTORE_MARKER: &str = "restoring";
 /// The restored state, until a cluster has started with it.
 const RESTORED_SNAPSHOT: &str = "restored.snapshot";
@@ -60,13 +62,13 @@ pub struct DataDir {
     member: Arc<Mutex<MemberFile>>,
     trust_state: bool,
     previous_exit: PreviousExit,
-    /// Released when the process ends, however it ends.
+    /// Released when the process exits for any reason.
     _lock: DirLock,
 }
 
 impl DataDir {
-    /// Opens `--data-dir` for the member `name`. If it has no member yet, this takes over etcd's data, or else creates a
-    /// member with a random id.
+    /// Opens `--data-dir` for the member `name`. If it has no member yet, this takes over etcd's data, or
+    /// else creates a member with a random id.
     pub fn open(root: &Path, name: &str, wal_dir: Option<&Path>) -> anyhow::Result<DataDir> {
         create_dir_durably(root).with_context(|| {
             format!(
@@ -110,7 +112,7 @@ impl DataDir {
             running_marker::last_run(&path)
         };
         if trust_state {
-            // Before the state is read or written to, so that a crash from here on is noticed.
+            // Write the marker before touching the state, so that any later crash is detected.
             running_marker::write_opening(&path).with_context(|| cannot_write(root))?;
         }
         Ok(DataDir {
@@ -124,7 +126,7 @@ impl DataDir {
         })
     }
 
-    /// Opens the directory of a member that does not run, whatever its name, without changing it.
+    /// Opens the directory of a stopped member, regardless of its name, without changing it.
     pub fn open_offline(root: &Path) -> anyhow::Result<DataDir> {
         let path = layout::find(root)?;
         let mut lock = DirLock::acquire(root)?;
@@ -174,7 +176,8 @@ impl DataDir {
         self.path.join(name)
     }
 
-    /// Returns the function that makes the cluster's id durable, for [`Identity`](crate::raft::identity::Identity).
+    /// Returns the function that makes the cluster's id durable, for
+    /// [`Identity`](crate::raft::identity::Identity).
     pub fn persist_cluster_id(&self) -> impl Fn(u64) -> io::Result<()> + Send + Sync + use<> {
         let (path, member, fence) = (self.path.clone(), self.member.clone(), self.fence.clone());
         move |cluster_id| {
@@ -185,8 +188,8 @@ impl DataDir {
         }
     }
 
-    /// Gives the member its ids as it joins a cluster. If its own id changes, what Raft has stored under the old one
-    /// goes: it is empty, as the member had no cluster.
+    /// Stores the ids that the member receives when it joins a cluster. If its member id changes, the Raft
+    /// data stored under the old id is deleted. That data is empty, as the member had no cluster.
     pub fn assign_member_id(&self, member_id: u64, cluster_id: u64) -> anyhow::Result<()> {
         let mut member = self.member();
         let new_id = format!("{member_id:x}");
@@ -222,19 +225,21 @@ impl DataDir {
         self.member().rolled_back
     }
 
-    /// Records that, as the members that noticed may have restarted by the next start of this one.
+    /// Records that this directory is an older copy. This must be persisted, as the members that detected it
+    /// may have restarted by the time this member starts again.
     pub fn mark_rolled_back(&self) -> io::Result<()> {
         let mut member = self.member();
         member.rolled_back = true;
         member.write(&self.path)
     }
 
-    /// How far this member has been made a cluster of its own.
+    /// The progress of turning this member into a new single-member cluster.
     pub fn recovery(&self) -> Recovery {
         self.member().recovery
     }
 
-    /// Records that, and the id of its new cluster, which has not removed it. Durable when it returns.
+    /// Durably records the recovery progress and the new cluster id, and clears the removed and rolled-back
+    /// flags.
     pub fn set_recovery(&self, cluster_id: u64, recovery: Recovery) -> anyhow::Result<()> {
         let mut member = self.member();
         member.cluster_id = format!("{cluster_id:x}");
@@ -244,7 +249,7 @@ impl DataDir {
         member.write(&self.path).with_context(|| cannot_write(&self.path))
     }
 
-    /// What this member was restored from.
+    /// The backup that this member was restored from.
     pub fn restore_origin(&self) -> Option<RestoreOrigin> {
         self.member().restored.clone()
     }
@@ -273,12 +278,13 @@ impl DataDir {
         self.trust_state
     }
 
-    /// Whether there must be a log.
+    /// Whether a log must exist.
     pub fn has_log(&self) -> bool {
         self.member().has_log
     }
 
-    /// Records that there is a log, and that the applied state is sound: the member continued from it, or rebuilt it.
+    /// Records that a log exists and that the applied state is valid, because the member either resumed from
+    /// it or rebuilt it.
     pub fn mark_opened(&self) -> anyhow::Result<()> {
         let mut member = self.member();
         let mut mark = || {
@@ -291,14 +297,15 @@ impl DataDir {
         mark().with_context(|| cannot_write(&self.path))
     }
 
-    /// Has the next start rebuild the applied state from snapshot and log, as the disk may have lost writes.
+    /// Makes the next start rebuild the applied state from the snapshot and the log, as the disk may have
+    /// lost writes.
     pub fn invalidate_state(&self) {
         if let Err(error) = running_marker::invalidate(&self.path) {
             tracing::warn!(%error, "cannot record in --data-dir that the applied state must be rebuilt");
         }
     }
 
-    /// Records that everything was closed and is on disk.
+    /// Records a clean shutdown: everything is closed and on disk.
     pub fn mark_clean(&self) -> io::Result<()> {
         running_marker::remove(&self.path)?;
         sync_dir(&self.path)?;

@@ -1,8 +1,8 @@
-//! `pontoon snapshot restore`: creates the data directory of a member whose new cluster starts with a backup.
+//! `pontoon snapshot restore`: creates the data directory of a member whose new cluster starts from a backup.
 //!
-//! The restored state is a file of its own until its cluster exists ([`bootstrap_from_backup`]). `member.toml` has
-//! the hash of its content, by which the members see that they have restored the same. While the directory is being
-//! written it has a marker file, with which no member starts.
+//! The restored state is kept in a separate file until its cluster exists ([`bootstrap_from_backup`]).
+//! `member.toml` stores the hash of its content, which the members compare to check that they restored the
+//! same backup. While the directory is being written, a marker file prevents any member from starting on it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,10 +20,10 @@ use crate::raft::bootstrap_from_backup;
 use crate::state::snapshot_records;
 use crate::storage::fs::RealFs;
 
-/// What a file system or `--auto-tls` leaves in a data directory that has no member.
+/// Entries that a file system or `--auto-tls` may leave in a data directory that has no member.
 const LEFTOVERS: [&str; 3] = ["lost+found", "fixtures", "tls"];
 
-/// What to restore, and for which member.
+/// The options of a restore.
 #[derive(Debug, Clone)]
 pub struct Restore {
     /// The backup.
@@ -36,24 +36,27 @@ pub struct Restore {
     pub wal_dir: Option<PathBuf>,
     /// The member's name.
     pub name: String,
-    /// The new cluster, sorted, as text. Compared with `--initial-cluster` when the member starts, unless it is empty.
+    /// The new cluster, sorted, as text. Compared with `--initial-cluster` when the member starts, unless it
+    /// is empty.
     pub initial_cluster: String,
     /// The new cluster's token.
     pub token: String,
-    /// Added to the newest revision, so that it exceeds all that clients of the old cluster may have seen.
+    /// Added to the newest revision, so that it exceeds every revision that clients of the old cluster may
+    /// have seen.
     pub bump_revision: i64,
-    /// Compacts everything before the newest revision, so that watchers from there learn that they missed events.
+    /// Compacts everything before the newest revision, so that watchers of the old cluster detect that they
+    /// missed events.
     pub mark_compacted: bool,
 }
 
-/// What was restored.
+/// A summary of the restored state.
 #[derive(Debug, Clone, Copy)]
 pub struct RestoreSummary {
     /// The newest revision.
     pub revision: i64,
     /// The compacted revision, −1 for none.
     pub compacted: i64,
-    /// Versions of keys, deletions included.
+    /// The number of key versions, including deletions.
     pub versions: u64,
 }
 
@@ -86,7 +89,7 @@ impl Restore {
             let marker = dir.join(RESTORE_MARKER);
             std::fs::write(&marker, "")?;
             sync_dir(&dir)?;
-            // etcd would start here with an empty store.
+            // Without the fence, etcd would start here with an empty store.
             EtcdFence::new(root, &dir, None).raise()?;
             let origin = RestoreOrigin {
                 hash: write_state(&backup, summary, &dir)?,
@@ -120,7 +123,7 @@ impl Restore {
 }
 
 impl RestoreSummary {
-    /// Reads all versions of the backup, so it also checks them.
+    /// Reads all versions in the backup, which also verifies them.
     pub(super) fn of(backup: &Backup) -> io::Result<RestoreSummary> {
         let (revision, versions) = backup.revision()?;
         Ok(RestoreSummary {

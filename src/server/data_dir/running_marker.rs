@@ -1,15 +1,17 @@
-//! The file `running`: whether the member may continue from the applied state on disk.
+//! The `running` marker file, which determines whether the member may resume from the applied state on disk.
 //!
-//! The file exists while the member runs, and holds the boot id of the machine. The next start finds one of these:
+//! The file exists while the member runs, and holds the machine's boot id. The next start finds one of these
+//! cases:
 //!
-//! * **No file:** the last run closed everything.
-//! * **This boot's id:** the process was killed. What the storage engine wrote is on disk or in the page cache.
-//! * **Another boot's id:** the machine crashed. sled's flush is no fsync, so its files may have lost anything, and
-//!   the state must be rebuilt from snapshot and log. The file stays as it is until that is done, so a start that
-//!   ends before does not hide the loss.
-//! * **An empty file:** the disk failed under the last run. The state must be rebuilt too.
-//! * **The word `opening`:** the process ended while it opened the state, perhaps because of damage that ends it each time
-//!   (sled panics at some). The state is rebuilt.
+//! * **No file:** the last run shut down cleanly.
+//! * **The current boot id:** the process was killed. Everything that the storage engine wrote is on disk or
+//!   in the page cache.
+//! * **Another boot id:** the machine crashed. sled's flush is not an fsync, so its files may have lost any
+//!   data, and the state must be rebuilt from the snapshot and the log. The file is left unchanged until the
+//!   rebuild is done, so that an interrupted start does not hide the loss.
+//! * **An empty file:** the disk failed during the last run. The state must also be rebuilt.
+//! * **The word `opening`:** the process exited while opening the state, possibly because of corruption that
+//!   would crash it every time (sled panics on some kinds). The state is rebuilt.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -31,12 +33,12 @@ pub(super) fn last_run(dir: &Path) -> (PreviousExit, bool) {
     }
 }
 
-/// The state is about to be opened.
+/// Records that the state is about to be opened.
 pub(super) fn write_opening(dir: &Path) -> io::Result<()> {
     write_text(dir, OPENING)
 }
 
-/// The state is open.
+/// Records that the state is open.
 pub(super) fn write(dir: &Path) -> io::Result<()> {
     write_text(dir, &boot_id().unwrap_or_default())
 }

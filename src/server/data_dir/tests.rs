@@ -1,4 +1,4 @@
-//! Ids, format, and when the applied state is trusted.
+//! Tests of ids, the format version, and when the applied state is trusted.
 
 use super::running_marker::last_run;
 use super::*;
@@ -8,7 +8,7 @@ fn open(root: &Path, name: &str) -> anyhow::Result<DataDir> {
 }
 
 #[test]
-fn a_state_that_ended_the_process_as_it_was_opened_is_not_trusted_again() {
+fn state_is_untrusted_after_crash_while_opening() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     drop(open(dir.path(), "n1").expect("made"));
     let again = open(dir.path(), "n1").expect("opened");
@@ -23,7 +23,7 @@ fn refusal(result: anyhow::Result<DataDir>) -> String {
 }
 
 #[test]
-fn ids_are_kept_and_one_process_uses_the_directory_at_a_time() {
+fn ids_persist_and_directory_lock_is_exclusive() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let first = open(dir.path(), "n1").expect("made");
     let id = first.member_id().expect("an id");
@@ -43,7 +43,7 @@ fn ids_are_kept_and_one_process_uses_the_directory_at_a_time() {
 }
 
 #[test]
-fn a_member_keeps_the_id_that_it_joined_under_and_stays_removed() {
+fn assigned_id_and_removal_survive_restart() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let first = open(dir.path(), "n1").expect("made");
     std::fs::create_dir(first.join("wal")).expect("made");
@@ -84,7 +84,7 @@ fn an_invalidated_state_is_not_trusted_and_the_directory_is_private() {
 }
 
 #[test]
-fn a_newer_format_is_refused() {
+fn newer_directory_format_is_rejected() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     drop(open(dir.path(), "n1").expect("made"));
     let file = dir.path().join("member.toml");
@@ -96,7 +96,7 @@ fn a_newer_format_is_refused() {
 }
 
 #[test]
-fn the_state_is_trusted_after_a_clean_stop_or_a_kill_but_not_after_a_reboot() {
+fn state_is_trusted_after_shutdown_or_kill_but_not_reboot() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let first = open(dir.path(), "n1").expect("made");
     first.mark_opened().expect("written");
@@ -108,7 +108,7 @@ fn the_state_is_trusted_after_a_clean_stop_or_a_kill_but_not_after_a_reboot() {
     assert!(last_run(&dir.path().join(layout::OWN_DIR)) == (PreviousExit::Clean, true));
     let marker = dir.path().join(layout::OWN_DIR).join("running");
     std::fs::write(marker, "another boot").expect("written");
-    // A start that ends before the state is rebuilt does not hide the loss.
+    // A start that exits before the state is rebuilt does not hide the loss.
     for _ in 0..2 {
         assert!(!open(dir.path(), "n1").expect("opened").trust_state());
     }
@@ -121,7 +121,7 @@ fn the_state_is_trusted_after_a_clean_stop_or_a_kill_but_not_after_a_reboot() {
 #[test]
 fn wal_dir_holds_the_log_of_one_member() {
     let [dir, other, disk] = [(); 3].map(|()| tempfile::tempdir().expect("made"));
-    // As mkfs makes it.
+    // mkfs creates this directory.
     std::fs::create_dir(disk.path().join("lost+found")).expect("made");
     drop(DataDir::open(dir.path(), "n1", Some(disk.path())).expect("made"));
     let segment = dir.path().join("wal/0000000000000001.wal");
@@ -129,7 +129,7 @@ fn wal_dir_holds_the_log_of_one_member() {
     assert!(disk.path().join("0000000000000001.wal").exists());
     assert!(refusal(DataDir::open(dir.path(), "n1", Some(other.path()))).contains("this member's log is in"));
 
-    // The log goes with the old id, and its place stays.
+    // The log is deleted with the old id, but its directory is kept.
     let member = DataDir::open(dir.path(), "n1", Some(disk.path())).expect("opened");
     member.assign_member_id(5, 77).expect("written");
     assert!(!segment.exists() && disk.path().join("lost+found").exists());

@@ -6,9 +6,9 @@
 //! state.id                                      ties state/ to the member/ that wrote it
 //! ```
 //!
-//! `state/` is a real directory because operators delete it to force a rebuild. It is only a cache, so `member/` is
-//! complete without it. Each start writes a new `state.id` into both directories. If the two differ, or the link is
-//! gone, the member was replaced, and the state is deleted.
+//! `state/` is a real directory because operators delete it to force a rebuild. It is only a cache, so
+//! `member/` is complete without it. Each start writes a new `state.id` into both directories. If the two
+//! differ, or the link is gone, the member was replaced, and the state is deleted.
 //!
 //! A member that was restored or taken over has no files outside `member/`, as with etcd.
 
@@ -78,8 +78,9 @@ fn update_state(root: &Path, own: &Path, owner: Option<&String>) -> io::Result<(
         .split_once(' ')
         .and_then(|(_, starts)| starts.parse::<u64>().ok());
     let id = format!("{owner} {}", starts.unwrap_or(0).wrapping_add(1));
-    // The contents are not synced: if a crash loses them, the state is rebuilt. The file's name must be durable before
-    // `state/` is, or that directory would count as someone else's.
+    // The contents are not synced: if a crash loses them, the state is rebuilt. The file's directory entry
+    // must be durable before that of `state/`, or this module would no longer recognize that directory as its
+    // own.
     std::fs::write(root.join(STATE_ID), &id)?;
     std::fs::write(own.join(STATE_ID), &id)?;
     if !outer.exists() {

@@ -1,7 +1,8 @@
 //! `--wal-dir`: keeps the log in a separate directory, usually on another disk.
 //!
-//! The member's `wal` is a link to that directory, so later starts find the log with or without the setting. If the
-//! directory has the WAL of an etcd that was taken over, the log goes into a subdirectory, and etcd's files stay.
+//! The member's `wal` is a symlink to that directory, so later starts find the log with or without the
+//! setting. If the directory contains etcd's WAL from before a takeover, the log goes into a subdirectory,
+//! and etcd's files are kept.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +30,7 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
         }
         create_dir_durably(&dir).with_context(context)?;
     }
-    // `dir` may have been the default place.
+    // `dir` may be the default location, in which case creating it has also created `link`.
     if link.exists() {
         let present = link.canonicalize().with_context(context)?;
         ensure!(
@@ -65,7 +66,7 @@ fn link_target(root: &Path, own: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// Whether a directory has segments of Pontoon's log. etcd's have a dash in their names.
+/// Whether a directory contains segments of Pontoon's log. etcd's segment names contain a dash.
 pub(super) fn has_log(dir: &Path) -> bool {
     let names = std::fs::read_dir(dir).into_iter().flatten().flatten();
     names
