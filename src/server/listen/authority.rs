@@ -1,18 +1,19 @@
 //! Repairs requests whose `:authority` is a URL.
 //!
-//! HTTP/2's `:authority` is a host and a port (RFC 9113 §8.3.1). Clients built with etcd's own library send other
-//! things there: version 3.4 a whole URL in calls to one chosen endpoint (`endpoint status`, `defrag`), early 3.5 the
-//! list of all endpoints behind a `#`. etcd's server ignores the field, but ours would reset the stream, as h2
-//! considers it malformed. So [`AuthorityRewriter`] reads along with a connection, and replaces an invalid authority
-//! by a valid one.
+//! HTTP/2's `:authority` is a host and a port (RFC 9113 §8.3.1). Clients built with etcd's own library send
+//! other values: version 3.4 sends a whole URL in calls to a specific endpoint (`endpoint status`, `defrag`),
+//! and early 3.5 sends the list of all endpoints after a `#`. etcd's server ignores the field, but h2
+//! considers it malformed and would reset the stream. [`AuthorityRewriter`] therefore inspects the incoming
+//! bytes of a connection, and replaces an invalid authority with a valid one.
 //!
-//! It checks the first request only. If that is valid the rest passes through unchecked, at no cost. If not, all
-//! later requests on the connection are checked too.
+//! If the first request is valid, the rest of the connection passes through unchecked, at no cost. Otherwise,
+//! all later requests on the connection are checked too.
 //!
-//! The replacement does not need to track header compression (HPACK, RFC 7541), although both ends keep a table of
-//! the headers that were sent. Its entries are counted from the newest, and the oldest are evicted by the table's
-//! size. [`PLACEHOLDER`] is shorter than anything that it replaces. So the table on our side keeps at least the
-//! entries that the client refers to, in the same order, and every reference finds its entry.
+//! The rewriter does not need to track header compression (HPACK, RFC 7541), even though both ends keep a
+//! table of the headers sent so far. Table entries are indexed from the newest, and the oldest are evicted
+//! when the table exceeds its size. [`PLACEHOLDER`] is shorter than any value that it replaces. The server's
+//! table therefore keeps at least the entries that the client refers to, in the same order, and every
+//! reference resolves correctly.
 
 use std::io;
 use std::pin::Pin;
@@ -21,9 +22,9 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How every HTTP/2 connection begins (RFC 9113 §3.4).
+/// The HTTP/2 connection preface (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// Length, type, flags and stream, in bytes.
+/// The size of a frame header (length, type, flags and stream id), in bytes.
 const FRAME_HEADER_LEN: usize = 9;
 /// The largest payload that a client may send in a frame: HTTP/2's default.
 const MAX_FRAME_LEN: usize = 16 << 10;
@@ -35,8 +36,8 @@ const PRIORITY: u8 = 0x20;
 const AUTHORITY: usize = 1;
 /// Replaces an invalid authority: an HPACK string, not Huffman-coded, with its length in front.
 const PLACEHOLDER: &[u8] = b"\x04etcd";
-/// How invalid authorities begin: as text; in HPACK's Huffman code, padded with ones; and how many bits of that
-/// count.
+/// The prefixes of invalid authorities. Each is given as plain text, as HPACK Huffman code padded with ones,
+/// and with the number of significant bits in that code.
 const INVALID_PREFIXES: [(&[u8], &[u8], usize); 4] = [
     (b"http://", &[0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x7f], 41),
     (b"https://", &[0x9d, 0x29, 0xad, 0x17, 0x18, 0x63], 46),
@@ -52,7 +53,7 @@ const INVALID_PREFIXES: [(&[u8], &[u8], usize); 4] = [
 pub struct AuthorityRewriter<S> {
     inner: S,
     phase: Phase,
-    /// Received and not checked yet: at most one frame and what arrived with its end.
+    /// Bytes received but not checked yet: at most one frame, plus the bytes that arrived with its end.
     unread: BytesMut,
     /// Checked, and ready for the reader.
     ready: BytesMut,
@@ -64,14 +65,14 @@ enum Phase {
     Preface,
     /// At the start of a frame. `erred`: an earlier request had an invalid authority.
     Frame { erred: bool },
-    /// Within a frame of another kind, with this many bytes left.
+    /// Inside a frame other than HEADERS, with this many bytes left.
     Body { left: usize, erred: bool },
     /// Passes everything through.
     Passthrough,
 }
 
 impl<S> AuthorityRewriter<S> {
-    /// `inner` must be at its beginning.
+    /// Wraps `inner`, from which nothing may have been read yet.
     pub fn new(inner: S) -> Self {
         AuthorityRewriter {
             inner,
@@ -81,12 +82,12 @@ impl<S> AuthorityRewriter<S> {
         }
     }
 
-    /// Checks what has been received, and moves it from `unread` to `ready`.
+    /// Checks the received bytes, and moves them from `unread` to `ready`.
     fn scan(&mut self) {
         while self.step() {}
     }
 
-    /// One step of that. Returns whether another one may be possible.
+    /// Performs one step of the scan. Returns whether another step may make progress.
     fn step(&mut self) -> bool {
         match self.phase {
             Phase::Preface => self.preface(),
@@ -110,7 +111,7 @@ impl<S> AuthorityRewriter<S> {
     fn preface(&mut self) -> bool {
         let seen = self.unread.len().min(PREFACE.len());
         if self.unread[..seen] != PREFACE[..seen] {
-            // HTTP/1, or no HTTP at all.
+            // HTTP/1, or not HTTP at all.
             self.phase = Phase::Passthrough;
             return true;
         }
@@ -129,7 +130,7 @@ impl<S> AuthorityRewriter<S> {
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
         let (kind, flags) = (head[3], head[4]);
         if length > MAX_FRAME_LEN {
-            // The reader will refuse it.
+            // h2 will reject the frame.
             self.phase = Phase::Passthrough;
             return true;
         }
@@ -152,7 +153,7 @@ impl<S> AuthorityRewriter<S> {
         true
     }
 
-    /// Passes on the frame at the start, with the placeholder instead of its bytes `from..to`.
+    /// Forwards the first buffered frame, with bytes `from..to` replaced by the placeholder.
     fn replace(&mut self, from: usize, to: usize, length: usize) {
         let mut frame = self.unread.split_to(FRAME_HEADER_LEN + length);
         let shorter = (length - (to - from) + PLACEHOLDER.len()) as u32;
@@ -171,7 +172,8 @@ impl<S> AuthorityRewriter<S> {
     }
 }
 
-/// Finds an invalid authority in the payload of a HEADERS frame: the range of its string, with the length in front.
+/// Finds an invalid authority in the payload of a HEADERS frame. Returns the range of its string, including
+/// the length prefix.
 fn find_invalid_authority(payload: &[u8], flags: u8) -> Option<(usize, usize)> {
     let mut at = usize::from(flags & PADDED != 0) + if flags & PRIORITY != 0 { 5 } else { 0 };
     // Pseudo-headers come first. The loop ends at the first authority, or where the payload can't be parsed.
@@ -219,7 +221,7 @@ fn begins_with_bits(text: &[u8], beginning: &[u8], bits: usize) -> bool {
                 .is_some_and(|byte| !differs(*byte, beginning[whole])))
 }
 
-/// An integer of HPACK whose first byte has `bits` for it (RFC 7541 §5.1).
+/// Decodes an HPACK integer with a prefix of `bits` bits (RFC 7541 §5.1).
 fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let most = (1 << bits) - 1;
     let mut value = usize::from(*block.get(*at)?) & most;
@@ -227,7 +229,7 @@ fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     if value < most {
         return Some(value);
     }
-    // No frame is large enough for a value of more than three further bytes.
+    // No frame is large enough to need more than three continuation bytes.
     for shift in [0, 7, 14] {
         let byte = *block.get(*at)?;
         *at += 1;
@@ -239,7 +241,7 @@ fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     None
 }
 
-/// A string of HPACK (RFC 7541 §5.2), and whether it is Huffman-coded.
+/// Decodes an HPACK string (RFC 7541 §5.2), and returns whether it is Huffman-coded.
 fn string<'a>(block: &'a [u8], at: &mut usize) -> Option<(&'a [u8], bool)> {
     let is_huffman = *block.get(*at)? & 0x80 != 0;
     let length = integer(block, at, 7)?;
@@ -269,7 +271,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityRewriter<S> {
             let mut chunk = ReadBuf::uninit(&mut chunk);
             ready!(Pin::new(&mut this.inner).poll_read(cx, &mut chunk))?;
             match chunk.filled() {
-                // The end of the connection. The reader gets what is left.
+                // End of stream: pass the remaining bytes to the reader.
                 [] => this.phase = Phase::Passthrough,
                 read => this.unread.extend_from_slice(read),
             }
@@ -298,13 +300,13 @@ mod tests {
 
     use super::*;
 
-    /// A frame with its head.
+    /// Builds a frame, including its header.
     fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
         let length = (payload.len() as u32).to_be_bytes();
         [&length[1..], &[kind, flags, 0, 0, 0, 1], payload].concat()
     }
 
-    /// The fields of a POST over http, then the authority as a literal that goes into the table, then a path.
+    /// Builds a header block: POST, http, the authority as a literal with indexing, and a path.
     fn request(authority: &[u8]) -> Vec<u8> {
         [&[0x83, 0x86, 0x41][..], authority, b"\x44\x02/a"].concat()
     }
@@ -313,7 +315,7 @@ mod tests {
         [&[text.len() as u8][..], text.as_bytes()].concat()
     }
 
-    /// What is read if `sent` arrives in pieces of `piece` bytes.
+    /// Returns the rewriter's output when `sent` arrives in pieces of `piece` bytes.
     async fn received(sent: &[u8], piece: usize) -> Vec<u8> {
         let (mut client, server) = tokio::io::duplex(piece);
         let send = async move {
@@ -327,8 +329,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_url_for_an_authority_is_replaced() {
-        // "http://127.0.0.1:2379" as Go's client codes it.
+    async fn url_authority_is_replaced() {
+        // "http://127.0.0.1:2379" as Go's client encodes it.
         let coded: &[u8] = &[
             0x90, 0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x04, 0x3d, 0xb5, 0xb9, 0x70, 0x5c, 0x42, 0xe2, 0xe0, 0xb9,
             0xff,
@@ -364,7 +366,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn padding_and_priority_stand_before_the_fields() {
+    async fn authority_is_found_after_padding_and_priority() {
         let fields = request(&plain("http://a:1"));
         let repaired = request(PLACEHOLDER);
         for (flags, before, behind) in [(PADDED, &[2][..], &[0, 0][..]), (PRIORITY, &[0, 0, 0, 0, 7], &[])] {
@@ -386,7 +388,7 @@ mod tests {
             PREFACE[..10].to_vec(),
             [PREFACE, &valid, &later].concat(),
             [PREFACE, &long].concat(),
-            // A string that is longer than its frame, and an integer that does not end.
+            // A string that is longer than its frame, and an unterminated integer.
             [PREFACE, &frame(HEADERS, 4, &[0x41, 0x20, b'h'])].concat(),
             [PREFACE, &frame(HEADERS, 4, &[0xff; 20])].concat(),
             [PREFACE, &valid[..12]].concat(),
@@ -398,14 +400,14 @@ mod tests {
     }
 
     #[test]
-    fn the_placeholder_is_shorter_than_what_it_replaces() {
+    fn placeholder_is_shorter_than_invalid_authorities() {
         for (plain, _, _) in INVALID_PREFIXES {
             assert!(PLACEHOLDER.len() - 1 <= plain.len());
         }
     }
 
     #[test]
-    fn damaged_frames_pass_in_their_length() {
+    fn damaged_frames_give_same_output_for_any_chunk_size() {
         let request = frame(HEADERS, 4, &request(&plain("http://a:1")));
         let sample = [PREFACE, &frame(4, 0, &[]), &request, &frame(0, 1, b"data")].concat();
         let runtime = tokio::runtime::Builder::new_current_thread()

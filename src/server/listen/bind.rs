@@ -1,7 +1,8 @@
-//! The sockets that a member listens on. Each URL has one or more, and its scheme decides whether they are encrypted.
+//! Binds the sockets that a member listens on. Each URL has one or more sockets, and its scheme determines
+//! whether they use TLS.
 //!
-//! Sockets are bound before anything is written to disk, so that a port that is taken is noticed first. Certificates
-//! are added later, as they may be in the data directory.
+//! Sockets are bound before anything is written to disk, so that a port conflict is detected first.
+//! Certificates are added later, as they may be in the data directory.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -32,16 +33,16 @@ pub struct Socket {
 /// Whether the connections of a socket are encrypted.
 #[derive(Clone)]
 pub enum Encryption {
-    /// None is.
+    /// No connection uses TLS.
     Off,
-    /// All are.
+    /// Every connection uses TLS.
     On(Arc<ServerTls>),
-    /// Some are, by their first byte.
+    /// The first byte of each connection determines whether it uses TLS.
     Optional(Arc<ServerTls>),
 }
 
 impl Socket {
-    /// Accepts connections on the current runtime, not on the one that bound it.
+    /// Moves the socket from the runtime that bound it to the current runtime.
     pub fn on_current_runtime(self) -> std::io::Result<Socket> {
         let listener = self.listener.on_current_runtime()?;
         Ok(Socket { listener, ..self })
@@ -49,8 +50,8 @@ impl Socket {
 }
 
 impl BoundListener {
-    /// Sets up TLS for `https://` URLs, and only for those. Without certificates that is an error: such a URL is
-    /// never served unencrypted.
+    /// Sets up TLS for `https://` URLs only. Fails if there are no certificates, as such a URL is never
+    /// served unencrypted.
     pub fn encrypt(bound: Vec<BoundListener>, tls: Option<&Arc<ServerTls>>) -> anyhow::Result<Vec<Socket>> {
         if tls.is_some() {
             for plain in bound
@@ -103,7 +104,7 @@ pub async fn bind(urls: &[String], flag: &str) -> anyhow::Result<Vec<BoundListen
     Ok(bound)
 }
 
-/// What follows the scheme.
+/// The part of a URL after the scheme.
 fn address(url: &str) -> &str {
     let address = url.split_once("://").map_or(url, |(_, address)| address);
     address.trim_end_matches('/')
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_scheme_of_each_url_decides_whether_it_is_encrypted() {
+    async fn url_scheme_selects_tls() {
         let dir = tempfile::TempDir::new().expect("a directory");
         let files = self_signed(dir.path(), vec!["localhost".to_string()]).expect("made");
         let tls = Arc::new(ServerTls::new(Options::from(files)).expect("usable"));
@@ -179,14 +180,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn https_without_certificates_is_refused() {
+    async fn https_without_certificates_is_rejected() {
         let error = BoundListener::encrypt(bound(&["https://127.0.0.1:0"]).await, None).err();
         let error = error.expect("refused").to_string();
         assert!(error.contains("there are no certificates for it"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_port_that_is_taken_is_named() {
+    async fn port_conflict_error_names_flag_and_address() {
         let first = bound(&["http://127.0.0.1:0"]).await;
         let address = first[0].listener.address();
         let again = bind(&[format!("http://{address}")], "--listen-client-urls").await;

@@ -1,4 +1,4 @@
-//! The certificates that a member uses, by its settings.
+//! Loads a member's certificates according to its settings.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::transport::tls::{ClientTls, Options, ServerTls};
 /// The certificates that a member presents, by port: `client` or `peer`.
 pub type PresentedCertificates = Arc<[(&'static str, Arc<ServerTls>)]>;
 
-/// TLS for each direction; `None` where it is off.
+/// The TLS configuration for each direction, or `None` where TLS is disabled.
 pub struct Certificates {
     /// For connections from clients.
     pub clients: Option<Arc<ServerTls>>,
@@ -64,7 +64,7 @@ impl Certificates {
     }
 }
 
-/// The same with another certificate, if there is one for connections to others.
+/// Replaces the certificate in `options`, if a separate one is configured for outgoing connections.
 fn shown_by(certificate: Option<&(PathBuf, PathBuf)>, mut options: Options) -> Options {
     if let Some((cert, key)) = certificate {
         options.files.cert.clone_from(cert);
@@ -73,7 +73,8 @@ fn shown_by(certificate: Option<&(PathBuf, PathBuf)>, mut options: Options) -> O
     options
 }
 
-/// TLS for accepting connections, if there is a certificate. A member that only connects to `https://` needs none.
+/// TLS for accepting connections, if there is a certificate. A member that only connects to `https://` needs
+/// none.
 fn server(options: Option<Options>, flag: &str) -> anyhow::Result<Option<Arc<ServerTls>>> {
     let options = options.filter(|options| !options.files.cert.as_os_str().is_empty());
     let tls = options.map(ServerTls::new).transpose();
@@ -95,10 +96,11 @@ fn options(tls: &Tls, urls: &[String], data_dir: &Path, port: &str) -> anyhow::R
     }
 }
 
-/// The directory of a self-signed certificate. It is etcd's, because scripts pass its files to `etcdctl`, and because clients
-/// that trust the certificate must keep working after a takeover.
+/// The directory of a self-signed certificate. The path is the same as etcd's, because scripts pass its files
+/// to `etcdctl`, and because clients that trust the certificate must keep working after a takeover.
 ///
-/// Release 0.1.0 used `tls/`. A certificate there stays in use for the same reason, and gets a link from etcd's path.
+/// Release 0.1.0 used `tls/`. A certificate there stays in use for the same reason, and etcd's path is linked
+/// to it.
 fn auto_tls_dir(data_dir: &Path, port: &str) -> anyhow::Result<PathBuf> {
     let fixtures = data_dir.join("fixtures");
     let (dir, old) = (fixtures.join(port), Path::new("tls").join(port));
@@ -128,7 +130,7 @@ mod tests {
     use super::host;
 
     #[test]
-    fn hosts_of_urls() {
+    fn host_is_extracted_from_url() {
         assert_eq!(host("https://n1:2380"), "n1");
         assert_eq!(host("https://[::1]:2380"), "::1");
         assert_eq!(host("https://10.0.0.1:2380"), "10.0.0.1");

@@ -1,16 +1,16 @@
-//! Connections to a member: accepting them, and serving gRPC and HTTP on the same port.
+//! Accepts connections to a member, and serves gRPC and HTTP on the same port.
 //!
-//! The first bytes of a connection tell HTTP/2 from HTTP/1. Whether a request is gRPC is for the service to see.
-//! Several bounds protect the member:
+//! The first bytes of a connection distinguish HTTP/2 from HTTP/1. The service determines whether a request
+//! is gRPC. Several limits protect the member:
 //!
-//! * A connection that sends nothing, an HTTP/1 head that does not end, and an idle HTTP/1 connection are closed
-//!   after [`IDLE_TIMEOUT`]. An HTTP/2 connection is closed when it does not answer pings.
-//! * Heads are limited to [`MAX_HTTP1_HEAD_BYTES`]; bodies by the services.
+//! * A connection that sends nothing, an incomplete HTTP/1 request head, and an idle HTTP/1 connection time
+//!   out after [`IDLE_TIMEOUT`]. An HTTP/2 connection is closed when it does not respond to pings.
+//! * Request heads are limited to [`MAX_HTTP1_HEAD_BYTES`]. The services limit bodies.
 //! * The number of connections is limited. Further clients wait to be accepted.
-//! * TCP keepalive finds connections whose other side vanished.
+//! * TCP keepalive detects connections whose peer has disappeared.
 //!
-//! [`bind`] opens the sockets ([`socket`]), [`certificates`] prepares TLS, and [`authority`] tolerates a mistake of
-//! etcd's Go client. What a client can cause again and again is logged once in a while ([`warnings`]).
+//! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`authority`] works around a
+//! bug in etcd's Go client. Warnings that a client can trigger repeatedly are rate-limited ([`warnings`]).
 
 mod authority;
 pub mod bind;
@@ -47,21 +47,21 @@ use crate::transport::tls::{CommonName, Encrypted};
 use crate::transport::upgrade::AfterUpgrade;
 use crate::transport::{ConnectionTask, InlineExecutor, defer_flushes};
 
-/// How long a connection may be silent at first, and an HTTP/1 client may take to send the head of its next
-/// request.
+/// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
+/// next request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Between TCP keepalive probes. After nine without a response the kernel drops the connection.
+/// The interval between TCP keepalive probes. The kernel drops the connection after nine unanswered probes.
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Bytes in the head of an HTTP/1 request.
+/// The maximum size of an HTTP/1 request head, in bytes.
 const MAX_HTTP1_HEAD_BYTES: usize = 64 << 10;
-/// Metadata of a gRPC call: tokens and baggage can be large.
+/// The maximum size of a gRPC call's metadata, in bytes. Tokens and baggage can be large.
 const MAX_HTTP2_HEAD_BYTES: u32 = 1 << 20;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
-/// Pause after a failed accept, most often for lack of file descriptors.
+/// The delay after a failed accept, which usually means that the process is out of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
 
-/// A service for HTTP requests: short for its many bounds.
+/// An alias for the trait bounds of an HTTP service.
 pub trait HttpService<B>:
     Service<
         http::Request<Incoming>,
@@ -84,7 +84,7 @@ where
 {
 }
 
-/// Adds to each request what is known of its connection: whether it is encrypted, and the common name in the client's
+/// Adds connection information to each request: whether it uses TLS, and the common name in the client's
 /// certificate.
 #[derive(Clone)]
 struct WithConnection<S> {
@@ -113,19 +113,19 @@ impl<S: Service<http::Request<Incoming>>> Service<http::Request<Incoming>> for W
     }
 }
 
-/// Connections between members: any number of streams, and frequent pings.
+/// The settings for peer connections: unlimited streams and frequent pings.
 pub const PEER_CONNECTIONS: Connections = Connections {
     max_streams: None,
     ping_interval: Some(Duration::from_secs(10)),
     ping_timeout: Duration::from_secs(20),
 };
 
-/// Tasks that accept connections, one per socket. Each ends once it was told to stop and its connections have
-/// closed.
+/// The tasks that accept connections, one per socket. Each exits after shutdown is signalled and its
+/// connections have closed.
 pub(super) type Tasks = Vec<tokio::task::JoinHandle<()>>;
 
-/// Serves all sockets until `stopping`, with at most this many connections in all. The requests that were begun by
-/// then are finished.
+/// Serves all sockets until `stopping` is set, with at most `max_connections` connections in total. Requests
+/// in flight at that point are completed.
 pub fn serve<B>(
     sockets: Vec<Socket>,
     max_connections: usize,
@@ -163,7 +163,7 @@ fn builder(connections: Connections, executor: InlineExecutor) -> auto::Builder<
         .http2()
         .timer(TokioTimer::new())
         .adaptive_window(false)
-        // gRPC does not need it. `http` adds it to plain HTTP responses.
+        // gRPC does not need a `Date` header. `http` adds it to plain HTTP responses.
         .auto_date_header(false)
         .initial_stream_window_size(4 << 20)
         .initial_connection_window_size(8 << 20)
@@ -214,7 +214,7 @@ async fn accept_connections<B>(
             Some(_) = connections.join_next() => {}
         }
     }
-    // From here on new connections are refused, and open ones are served to their end.
+    // Refuse new connections, and drain the open ones.
     drop(listener);
     while connections.join_next().await.is_some() {}
 }
@@ -240,8 +240,8 @@ struct Opened {
     name: Option<CommonName>,
 }
 
-/// Waits for the first bytes, and performs the TLS handshake if the socket has certificates. None if the connection ends before that, or
-/// may not be opened.
+/// Waits for the first bytes, and performs the TLS handshake if the socket has certificates. Returns `None`
+/// if the connection closes first or is rejected.
 async fn open_in_time(
     stream: Stream,
     encryption: &Encryption,
@@ -256,7 +256,7 @@ async fn open_in_time(
     };
     match opened {
         Ok(opened) => Some(opened),
-        // Probes of a port connect and leave.
+        // Port probes connect and disconnect immediately.
         Err(error)
             if matches!(
                 error.kind(),
@@ -280,9 +280,9 @@ fn set_options(stream: &Stream) {
     let Either::Left(stream) = stream else {
         return;
     };
-    // Responses are small and awaited. Failing to set it only costs latency.
+    // Responses are small and latency-sensitive. A failure here only costs latency.
     let _ = stream.set_nodelay(true);
-    // Without these a dead connection stays for longer.
+    // If these fail, a dead connection only takes longer to detect.
     let _ = set_socket_keepalive(stream, true)
         .and_then(|()| set_tcp_keepidle(stream, IDLE_TIMEOUT))
         .and_then(|()| set_tcp_keepintvl(stream, TCP_KEEPALIVE_INTERVAL));
@@ -311,18 +311,18 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
     }
 }
 
-/// Whether the client speaks TLS.
+/// Whether the client starts a TLS handshake.
 async fn begins_handshake(stream: &Stream) -> io::Result<bool> {
     let mut first = [0];
     match stream {
         Either::Left(stream) => stream.peek(&mut first).await?,
-        // A file has one scheme or the other.
+        // A Unix socket never has both schemes.
         Either::Right(_) => return Ok(false),
     };
     Ok(first[0] == TLS_HANDSHAKE)
 }
 
-/// Serves a connection to its end.
+/// Serves a connection until it closes.
 async fn serve_connection<B>(
     Opened { stream, name }: Opened,
     limits: Connections,

@@ -1,4 +1,4 @@
-//! A bound socket: a port, or a Unix socket in the file system.
+//! A listener on a TCP port or a Unix socket.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -12,13 +12,13 @@ use crate::transport::address::Stream;
 
 /// A bound socket.
 pub enum Listener {
-    /// A port.
+    /// A TCP port.
     Tcp(TcpListener),
-    /// A Unix socket, and its file, which goes with it.
+    /// A Unix socket and its file, which is removed with it.
     Unix(UnixListener, SocketFile),
 }
 
-/// The file of a Unix socket. It is removed in the end.
+/// The file of a Unix socket. It is removed on drop.
 pub struct SocketFile(PathBuf);
 
 impl Drop for SocketFile {
@@ -34,7 +34,8 @@ impl Listener {
         TcpListener::bind(address).await.map(Listener::Tcp)
     }
 
-    /// Binds a Unix socket. Its file is replaced if nobody listens there any more, as after a crash.
+    /// Binds a Unix socket. An existing socket file is replaced if no process is listening on it, as after a
+    /// crash.
     pub fn unix(path: &Path) -> io::Result<Listener> {
         if is_abandoned(path) {
             std::fs::remove_file(path)?;
@@ -51,7 +52,7 @@ impl Listener {
         }
     }
 
-    /// Moves it to the current runtime from the one that bound it.
+    /// Moves the listener from the runtime that bound it to the current runtime.
     pub fn on_current_runtime(self) -> io::Result<Listener> {
         Ok(match self {
             Listener::Tcp(listener) => Listener::Tcp(TcpListener::from_std(listener.into_std()?)?),
@@ -61,7 +62,7 @@ impl Listener {
         })
     }
 
-    /// The address, for people.
+    /// The address, for display.
     pub fn address(&self) -> String {
         match self {
             Listener::Tcp(listener) => listener
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_file_of_a_socket_goes_with_it() {
+    async fn socket_file_is_removed_on_drop() {
         let dir = tempfile::TempDir::new().expect("a directory");
         let path = dir.path().join("a.sock");
         let first = Listener::unix(&path).expect("bound");
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_a_crash_left_is_replaced() {
+    async fn stale_socket_file_is_replaced() {
         let dir = tempfile::TempDir::new().expect("a directory");
         let path = dir.path().join("a.sock");
         drop(std::os::unix::net::UnixListener::bind(&path).expect("bound"));
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_of_another_kind_stays() {
+    async fn regular_file_at_socket_path_is_kept() {
         let dir = tempfile::TempDir::new().expect("a directory");
         let path = dir.path().join("notes");
         std::fs::write(&path, "mine").expect("written");

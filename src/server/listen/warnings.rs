@@ -1,20 +1,20 @@
-//! Warnings that a client can cause as often as it connects.
+//! Rate-limits warnings that a client can trigger on every connection.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Between two warnings of one kind.
+/// The minimum interval between two warnings of the same kind.
 const INTERVAL: Duration = Duration::from_secs(60);
-/// Kinds of warnings in an interval. More are not logged.
+/// The maximum number of kinds of warnings per interval. Further kinds are not logged.
 const MAX_KINDS: usize = 8;
 
-/// When each kind was logged last, and how often it came since.
+/// When each kind was last logged, and how many times it has been suppressed since.
 #[derive(Default)]
 pub struct Warnings(Mutex<HashMap<String, (Instant, u64)>>);
 
 impl Warnings {
-    /// Whether it is time to log a warning of this kind: then, how many were left out since the last one.
+    /// If a warning of this kind should be logged now, returns how many were suppressed since the last one.
     pub fn due(&self, kind: &str) -> Option<u64> {
         self.due_at(kind, Instant::now())
     }
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_comes_once_in_an_interval() {
+    fn each_warning_kind_is_logged_once_per_interval() {
         let (warnings, start) = (Warnings::default(), Instant::now());
         assert_eq!(warnings.due_at("a", start), Some(0));
         assert_eq!(warnings.due_at("a", start), None);
@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_kinds_is_bounded() {
+    fn warning_kinds_are_bounded() {
         let (warnings, start) = (Warnings::default(), Instant::now());
         let logged = |at: Instant| {
             let kinds =
