@@ -1,8 +1,8 @@
-//! A backup of this member's state, made while it serves.
+//! Online backups of this member's state.
 //!
-//! A client must be told the size first, and the front of a bbolt file is known last. So the file is written to the
-//! data directory from a pinned view of the state, and sent from there. It is unlinked as soon as it is created, so
-//! nothing is left of it after it was sent, or after a crash.
+//! The client must receive the size first, and the start of a bbolt file can only be computed last. The file
+//! is therefore written to the data directory from a pinned view of the state, and sent from there. It is
+//! unlinked as soon as it is created, so nothing is left behind after it is sent, or after a crash.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter};
@@ -23,14 +23,15 @@ use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
 use crate::threads;
 
-/// Backups at once, each of which takes as much disk as the store. More are refused.
+/// The maximum number of concurrent backups, each of which takes as much disk space as the store. Further
+/// requests are rejected.
 const MAX_CONCURRENT_BACKUPS: usize = 4;
 /// Bytes in one message of the stream: a quarter of the message size that every client accepts.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes that are written to the file at once.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// Makes backups, a few at a time.
+/// Creates backups, with limited concurrency.
 #[derive(Clone)]
 pub struct Backups {
     dir: PathBuf,
@@ -39,13 +40,13 @@ pub struct Backups {
     quota_guard: QuotaGuard,
 }
 
-/// Why there is no backup.
+/// Why a backup failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// Refused, as any other request could be.
+    /// The request was rejected with an ordinary API error.
     #[error(transparent)]
     Refused(#[from] Error),
-    /// The file could not be written, perhaps as the disk is full. The member goes on.
+    /// The file could not be written, for example because the disk is full. The member keeps running.
     #[error("cannot write the backup: {0}")]
     Disk(#[from] io::Error),
 }
@@ -65,11 +66,11 @@ impl Backups {
         })
     }
 
-    /// Writes a backup of everything that is applied here now.
+    /// Writes a backup of this member's current applied state.
     pub async fn take(&self) -> Result<SpooledBackup, BackupError> {
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
-        // Pages are not full, so the file is about half as large again.
+        // Pages are not full, so the file is about 50% larger than the data.
         let size = self.replica.reader().size_in_use() / 2 * 3;
         if !self.quota_guard.has_disk_space_for(size) {
             return Err(BackupError::Disk(io::Error::new(
@@ -86,7 +87,7 @@ impl Backups {
         };
         let revision = source.revision();
         let dir = self.dir.clone();
-        // The slot goes along, as the file is written to its end even if the client disconnects.
+        // Move the slot into the task, as the file is written to completion even if the client disconnects.
         let written = threads::spawn_blocking(move || {
             let file = create_unlinked_file(&dir)?;
             let out = BufWriter::with_capacity(WRITE_BYTES, &file);
@@ -107,7 +108,7 @@ impl Backups {
     }
 }
 
-/// Creates a file that vanishes when it is closed.
+/// Creates a file that is deleted when it is closed.
 fn create_unlinked_file(dir: &Path) -> io::Result<File> {
     std::fs::create_dir_all(dir)?;
     let path = dir.join(format!("{:x}", random_id()));
@@ -131,7 +132,7 @@ pub struct SpooledBackup {
 }
 
 impl SpooledBackup {
-    /// The newest revision in it.
+    /// The newest revision in the backup.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -159,7 +160,7 @@ impl SpooledBackup {
         Ok(Some(chunk))
     }
 
-    /// SHA-256 of what has been sent.
+    /// The SHA-256 of the bytes sent so far.
     pub fn checksum(&self) -> Bytes {
         Bytes::copy_from_slice(&self.hash.clone().finalize())
     }

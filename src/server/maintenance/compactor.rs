@@ -1,14 +1,16 @@
-//! Automatic compaction, by age or by count of revisions (`--auto-compaction-mode`, `--auto-compaction-retention`).
+//! Automatic compaction, by age or by number of revisions (`--auto-compaction-mode`,
+//! `--auto-compaction-retention`).
 //!
-//! [`Schedule`] decides when to compact to which revision. It is driven with the time and the store's revision, so
-//! tests need no clock:
+//! [`Schedule`] decides when to compact, and to which revision. The caller passes in the time and the store's
+//! revision, so tests need no clock:
 //!
-//! * **periodic:** it samples the revision ten times a period (at least every 6 minutes). Once a whole period has
-//!   passed, and then once a period (at least hourly), it compacts everything that is older than a period.
-//! * **revision:** every 5 minutes it compacts all but the newest revisions.
+//! * **periodic:** samples the revision ten times per period (at least every 6 minutes). After the first full
+//!   period, and then once per period (at least hourly), it compacts everything that is older than one
+//!   period.
+//! * **revision:** compacts all but the newest revisions every 5 minutes.
 //!
-//! Every member takes samples, so a new leader need not start over. Only the leader compacts, through the log, as if
-//! a client had asked for it.
+//! Every member takes samples, so a new leader does not have to start over. Only the leader compacts, by
+//! proposing the same command that a client would.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,25 +23,25 @@ use crate::pb::etcdserverpb::CompactionRequest;
 use crate::pb::pontoon::command::command::Op;
 use crate::server::Server;
 
-/// Periods longer than this are compacted this often nevertheless.
+/// The maximum interval between compactions, even if the retention period is longer.
 const MAX_COMPACTION_INTERVAL: Duration = Duration::from_secs(3600);
-/// Samples of the revision in a period.
+/// The number of revision samples per period.
 const SAMPLES_PER_PERIOD: u32 = 10;
 
-/// When to compact to which revision.
+/// Decides when to compact, and to which revision.
 #[derive(Debug)]
 pub struct Schedule {
     retention: Retention,
-    /// When the last compaction was made, or the schedule began.
+    /// The time of the last compaction, or of the start of the schedule.
     last: Duration,
     /// The revision of the last compaction.
     compacted: i64,
-    /// Periodic mode: time and revision, for the last period.
+    /// In periodic mode, the (time, revision) samples of the last period.
     samples: VecDeque<(Duration, i64)>,
 }
 
 impl Schedule {
-    /// Begins at `now`, the time since any fixed moment.
+    /// Starts a schedule at `now`, which is measured from an arbitrary fixed instant.
     pub fn new(retention: Retention, now: Duration) -> Schedule {
         Schedule {
             retention,
@@ -91,7 +93,7 @@ impl Schedule {
     }
 }
 
-/// Compacts by the schedule while this member leads. Runs until it is aborted.
+/// Compacts on schedule while this member is the leader. Runs until it is aborted.
 pub async fn run(server: Server, retention: Retention) {
     let began = Instant::now();
     let mut schedule = Schedule::new(retention, Duration::ZERO);
@@ -126,7 +128,7 @@ mod tests {
 
     const MINUTE: u64 = 60;
 
-    /// The compactions that a schedule makes if the revision grows by one a second: when, and to which revision.
+    /// Returns the time and revision of each compaction, if the revision grows by one per second.
     fn compactions(retention: Retention, seconds: u64) -> Vec<(u64, i64)> {
         let mut schedule = Schedule::new(retention, Duration::ZERO);
         let (mut now, mut found) = (Duration::ZERO, Vec::new());
@@ -141,10 +143,10 @@ mod tests {
     }
 
     #[test]
-    fn a_period_is_kept_and_the_first_compaction_waits_for_a_whole_one() {
+    fn periodic_compaction_retains_one_full_period() {
         let period = Retention::Period(Duration::from_secs(10 * MINUTE));
-        // The first sample is taken after one interval, so the first compaction comes that much after the first
-        // period.
+        // The first sample is taken after one interval, so the first compaction happens one interval after
+        // the first period.
         assert_eq!(
             compactions(period, 35 * MINUTE),
             [(11 * MINUTE, 60), (21 * MINUTE, 11 * 60), (31 * MINUTE, 21 * 60)]
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_revisions_are_kept() {
+    fn revision_compaction_keeps_newest_revisions() {
         let retention = Retention::Revisions {
             keep: 1000,
             every: Duration::from_secs(5 * MINUTE),
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_store_is_not_compacted_again_and_a_failed_attempt_is_repeated() {
+    fn failed_compaction_is_retried_and_idle_store_is_skipped() {
         let mut schedule = Schedule::new(Retention::Period(Duration::from_secs(10)), Duration::ZERO);
         let mut tick = |second: u64| schedule.tick(Duration::from_secs(second), 7);
         assert_eq!((1..=10).filter_map(&mut tick).count(), 0);

@@ -1,13 +1,14 @@
-//! Corruption checks: comparing the members' data by checksum.
+//! Corruption checks, which compare the members' data by checksum.
 //!
-//! Members apply the same log by the same rules, so at the same revision and compacted revision their checksums are
-//! equal. If not, a disk, memory or a bug has changed something, and clients of that member read what nobody wrote.
-//! The leader compares at an interval (`--corrupt-check-time`, off by default). A member that differs from a majority
-//! gets the CORRUPT alarm, which stops reads and writes until an operator has acted. Without a majority the wrong
-//! member can't be told, and the alarm names none (member id 0).
+//! Members apply the same log by the same rules, so their checksums are equal at the same revision and
+//! compacted revision. A mismatch means that a disk fault, a memory fault or a bug has changed the data, and
+//! that clients of that member can read values that were never written. The leader compares checksums
+//! periodically (`--corrupt-check-time`, off by default). A member that differs from a majority gets the
+//! CORRUPT alarm, which stops reads and writes until an operator intervenes. Without a majority, the corrupt
+//! member can't be identified, and the alarm has member id 0.
 //!
-//! With `--initial-corrupt-check` a member compares itself with the others before it serves, and refuses to serve if
-//! it differs from a majority.
+//! With `--initial-corrupt-check` a member compares itself with the others before it serves, and refuses to
+//! serve if it differs from a majority.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::pb::pontoon::command::command::Op;
 use crate::raft::replica::Checksum;
 use crate::server::Server;
 
-/// How long a member may take for its checksum: it reads all its data.
+/// How long a member may take to compute its checksum, which reads all its data.
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The outcome of a comparison.
@@ -34,8 +35,8 @@ enum Verdict {
     NoMajority,
 }
 
-/// Compares checksums by member. Only those at `own`'s revision and compacted revision can be compared. A majority
-/// is one of all `members`, also of those that did not answer.
+/// Compares the members' checksums. Only those with the same revision and compacted revision as `own` can be
+/// compared. A majority is counted out of all `members`, including those that did not respond.
 fn compare_checksums(
     own: &Checksum,
     others: &BTreeMap<u64, Checksum>,
@@ -76,7 +77,7 @@ async fn collect_checksums(server: &Server) -> anyhow::Result<(Checksum, BTreeMa
         match answer {
             Ok(checksum) => Some((id, checksum)),
             Err(error) => {
-                // It lags, has compacted further, or is down: it is compared next time.
+                // The member is lagging, has compacted further, or is down. It is compared next time.
                 tracing::debug!(member = %node, %error, "no checksum to compare with");
                 None
             }
@@ -86,7 +87,7 @@ async fn collect_checksums(server: &Server) -> anyhow::Result<(Checksum, BTreeMa
     Ok((own, answers.into_iter().flatten().collect(), members))
 }
 
-/// Compares at an interval while this member leads. Runs until it is aborted.
+/// Compares checksums periodically while this member is the leader. Runs until it is aborted.
 pub async fn run_periodic_check(server: Server, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
@@ -130,7 +131,7 @@ async fn raise_alarm(server: &Server, wrong: Vec<u64>) {
     }
 }
 
-/// Compares this member with the others before it serves. Fails if it is the one that differs.
+/// Compares this member with the others before it serves. Fails if it differs from the majority.
 pub async fn check_own(server: &Server) -> anyhow::Result<()> {
     let (own, others, members) = collect_checksums(server).await?;
     let me = server.member_id();
@@ -140,7 +141,7 @@ pub async fn check_own(server: &Server) -> anyhow::Result<()> {
              from it; remove --data-dir, and it comes back with a copy of theirs",
             own.revision
         ),
-        // Without a majority nothing speaks against this member in particular.
+        // Without a majority, there is no evidence that this member is the corrupt one.
         verdict => {
             tracing::info!(
                 ?verdict,
@@ -164,8 +165,8 @@ mod tests {
         }
     }
 
-    /// The verdict on these checksums (hash, compacted revision), by member id from 1. Member 1 compares; `None`
-    /// did not answer.
+    /// Returns the verdict on these (hash, compacted revision) pairs, for member ids starting at 1. Member 1
+    /// runs the comparison, and `None` is a member that did not respond.
     fn verdict(checksums: &[Option<(u32, i64)>]) -> Verdict {
         let known = |(at, found): (usize, &Option<(u32, i64)>)| {
             found.map(|(hash, compacted)| (at as u64 + 1, checksum(hash, compacted)))
@@ -176,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn who_differs_from_a_majority_is_found_be_it_the_one_that_asks() {
+    fn minority_is_reported_corrupt_including_local_member() {
         let (a, b, c) = (Some((1, -1)), Some((2, -1)), Some((3, -1)));
         assert_eq!(verdict(&[a, a, a]), Verdict::Consistent);
         assert_eq!(verdict(&[a]), Verdict::Consistent);
@@ -186,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn without_a_majority_nobody_is_named() {
+    fn no_member_is_blamed_without_majority() {
         let (a, b, c) = (Some((1, -1)), Some((2, -1)), Some((3, -1)));
         assert_eq!(verdict(&[a, b]), Verdict::NoMajority);
         assert_eq!(verdict(&[a, b, c]), Verdict::NoMajority);
-        // One is down: neither of the two checksums has a majority of three.
+        // One member is down, so neither checksum has a majority of the three.
         assert_eq!(verdict(&[a, b, None]), Verdict::NoMajority);
         assert_eq!(verdict(&[a, a, b, None, None]), Verdict::NoMajority);
     }

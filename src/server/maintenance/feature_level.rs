@@ -14,15 +14,16 @@ use crate::raft::peer_service::PeerInfo;
 use crate::server::Server;
 use crate::state::FIRST_LEVEL;
 
-/// Between two checks while this member leads and the level could be higher. A new cluster has its level after the first.
+/// The interval between checks while this member is the leader and the level could be higher. A new cluster
+/// gets its level after the first check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a request waits that needs a level: as long as a new cluster takes.
+/// How long a request waits for a feature level: long enough for a new cluster to reach it.
 const LEVEL_PATIENCE: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a member may take to answer.
+/// How long a member may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until the cluster has the level of this member.
+/// Runs until the cluster reaches this member's feature level.
 pub async fn raise(server: Server, peer_info: PeerInfo) {
     while server.reader().feature_level() < peer_info.feature_level {
         tokio::time::sleep(CHECK_INTERVAL).await;
@@ -47,7 +48,8 @@ pub async fn raise(server: Server, peer_info: PeerInfo) {
 }
 
 impl Server {
-    /// Fails if some member may not know the commands of this level.
+    /// Waits for the cluster to reach `level`. Fails if some member may not support the commands of that
+    /// level.
     pub async fn wait_feature_level(&self, level: u32) -> Result<(), Error> {
         let reached = async {
             while self.reader().feature_level() < level {
@@ -59,7 +61,7 @@ impl Server {
     }
 }
 
-/// The lowest level of all members; none unless all answer.
+/// Returns the lowest level of all members, or `None` unless all of them respond.
 async fn lowest_level(server: &Server, peer_info: &PeerInfo) -> Option<u32> {
     let membership = server.replica().membership_status();
     let others = membership

@@ -1,5 +1,5 @@
-//! Background upkeep: [`backup`]s for clients, automatic compaction ([`compactor`]), and comparing the members' data
-//! ([`corruption`]).
+//! Background maintenance: [`backup`]s for clients, automatic compaction ([`compactor`]), and corruption
+//! checks ([`corruption`]).
 
 pub mod backup;
 pub mod compactor;
