@@ -1,14 +1,14 @@
-//! File descriptors: the process raises its limit, and reserves some for itself.
+//! Raises the process's file descriptor limit, and reserves some descriptors for internal use.
 //!
-//! A member that can't open the next segment of its log must stop. So clients never get the last descriptors: those
-//! that connect when few are left wait until others disconnect, as in etcd.
+//! A member that can't open the next segment of its log must stop, so clients never get the last descriptors.
+//! As in etcd, clients that connect when few are left wait until others disconnect.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Descriptors reserved for the log, the applied state, snapshots and the other members.
 const RESERVED_DESCRIPTORS: u64 = 150;
 
-/// Raises the soft limit to the hard limit. The soft one is low for the sake of old programs (`select`).
+/// Raises the soft limit to the hard limit. The soft limit is low only for old programs that use `select`.
 pub fn raise_fd_limit() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let raised = Rlimit {
@@ -20,13 +20,14 @@ pub fn raise_fd_limit() {
     }
 }
 
-/// Client connections at once.
+/// The maximum number of concurrent client connections.
 pub fn max_client_connections() -> usize {
     let limit = getrlimit(Resource::Nofile).current;
     limit.map_or(usize::MAX, |limit| client_share(limit) as usize)
 }
 
-/// At least a half, where the limit is low.
+/// The number of descriptors available to clients. It is at least half of the limit, even if the limit is
+/// low.
 fn client_share(limit: u64) -> u64 {
     limit
         .saturating_sub(RESERVED_DESCRIPTORS.max(limit / 8))

@@ -1,5 +1,5 @@
-//! The file system with metrics. How long the disk takes to make the log durable is the first thing to check on a
-//! slow member.
+//! A file system wrapper that records metrics. WAL fsync latency is the first thing to check on a slow
+//! member.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,12 +14,12 @@ use crate::journal::{Event, Journal};
 use crate::metrics::{Histogram, Metrics};
 use crate::storage::fs::{File, Fs};
 
-/// An fsync that takes this long goes to the journal: a tenth of the default election timeout.
+/// An fsync that takes this long is recorded in the journal. It is a tenth of the default election timeout.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
-/// Between journal records of slow fsyncs.
+/// The minimum interval between journal records of slow fsyncs.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Records slow fsyncs in the journal, not too often.
+/// Records slow fsyncs in the journal, with rate limiting.
 #[derive(Default)]
 struct SlowSyncReporter {
     /// Time of the last record, and the number of slow fsyncs since.
@@ -52,7 +52,7 @@ impl SlowSyncReporter {
 /// A file system, with metrics of writes and fsyncs.
 pub struct InstrumentedFs {
     fs: Arc<dyn Fs>,
-    /// Files in it belong to the log, others to snapshots.
+    /// Files in this directory belong to the log. All others belong to snapshots.
     wal_dir: PathBuf,
     metrics: Arc<Metrics>,
     slow: Arc<SlowSyncReporter>,
@@ -182,7 +182,7 @@ mod tests {
     use crate::storage::fs::RealFs;
 
     #[test]
-    fn fsyncs_of_the_log_are_counted_apart() {
+    fn wal_and_snapshot_fsyncs_are_counted_separately() {
         let dir = tempfile::tempdir().expect("a directory");
         let metrics = Arc::new(Metrics::new(false));
         let fs = InstrumentedFs::new(Arc::new(RealFs), dir.path().join("wal"), metrics.clone());
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_fsyncs_are_recorded_now_and_then() {
+    fn slow_fsync_records_are_rate_limited() {
         let (slow, journal) = (SlowSyncReporter::default(), Journal::default());
         for _ in 0..3 {
             slow.report(&journal, true, SLOW_SYNC);

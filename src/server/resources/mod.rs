@@ -1,5 +1,5 @@
 //! Resources that a member must not run out of: storage and disk space ([`quota`]), and file descriptors
-//! ([`fd_limit`]). Also the time that its disk takes ([`instrumented_fs`]).
+//! ([`fd_limit`]). [`instrumented_fs`] measures disk latency.
 
 pub mod fd_limit;
 pub mod instrumented_fs;

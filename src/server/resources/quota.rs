@@ -1,28 +1,30 @@
 //! Storage limits: the quota on the applied state, and a reserve of free disk space.
 //!
-//! Both can raise the same NOSPACE alarm for this member, through the log, which makes every member refuse writes that
-//! add data (`state/alarm.rs`). The request that exceeds the limit fails too. To recover, an operator compacts,
-//! defragments and disarms the alarm, as with etcd. Reads, deletes and compactions go on meanwhile.
+//! Either limit can raise the NOSPACE alarm for this member. The alarm goes through the log, and makes every
+//! member reject writes that add data (`state/alarm.rs`). The request that exceeds the limit also fails. To
+//! recover, an operator compacts, defragments and disarms the alarm, as with etcd. Reads, deletes and
+//! compactions continue to work in the meantime.
 //!
-//! **The quota** applies to `dbSize`: the applied state on disk, plus what is applied and not written yet. As with
-//! etcd's file, that size does not shrink when data is deleted or compacted (the space is reused), only by
-//! defragmentation. The log and snapshot files are not counted, as in etcd.
+//! **The quota** applies to `dbSize`: the applied state on disk, plus the data that is applied but not yet
+//! written. As with etcd's file, only defragmentation reduces that size; space freed by deletes and
+//! compactions is reused. As in etcd, the log and snapshot files are not counted.
 //!
-//! **The disk.** A member stops if its log meets a full disk. So it acts before that, when less than
-//! `--disk-reserve-bytes` is free in addition to what is still to be written. The reserve is what deleting, compacting and
-//! defragmenting need to free space.
+//! **The disk.** A member stops if a log write hits a full disk. It therefore acts earlier, when the free
+//! space, minus pending writes, falls below `--disk-reserve-bytes`. The reserve is the space that deletes,
+//! compactions and defragmentation need in order to free more.
 //!
-//! * While the others can commit entries without it, one small disk does not stop writes. A leader transfers its
-//!   leadership, and a member that has only half of the reserve left accepts no entries that add data. It catches up when
-//!   there is room.
-//! * Otherwise the alarm is raised, which stops new data at its source. The member accepts all entries down to a hard floor
-//!   ([`DiskBudget`](crate::storage::DiskBudget)): a put that is in the log already must not block the deletes after it.
+//! * As long as the other members can commit entries without this one, one small disk does not stop writes. A
+//!   leader transfers its leadership, and a member with only half of the reserve left accepts no entries that
+//!   add data. It catches up once there is space.
+//! * Otherwise the alarm is raised, which stops new data at its source. The member then accepts all entries
+//!   down to a hard floor ([`DiskBudget`](crate::storage::DiskBudget)), because a put that is already in the
+//!   log must not block the deletes after it.
 //!
-//! Before either limit raises the alarm, space is reclaimed as fast as possible: compacted versions, the log, and value
-//! files that only the snapshot links.
+//! Before either limit raises the alarm, space is reclaimed as fast as possible from compacted versions, the
+//! log, and value files that only the snapshot links.
 //!
-//! Measuring sizes costs system calls, so it is done at an interval. In between, admitted writes are charged by their
-//! estimated cost: once against the quota, and against the disk as often as they are written there.
+//! Measuring sizes costs system calls, so it is done periodically. In between, each admitted write is charged
+//! its estimated cost: once against the quota, and against the disk once for each copy that is written.
 
 use std::io;
 use std::path::PathBuf;
@@ -42,7 +44,7 @@ use crate::server::proposals::Proposer;
 use crate::state;
 use crate::storage::fs::Fs;
 
-/// How often sizes are measured. A disk of 1 GB/s fills the default reserve in that time.
+/// How often sizes are measured. A disk that writes 1 GB/s fills the default reserve in this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a write may wait for garbage collection before the alarm is raised.
 const MAX_RECLAIM: Duration = Duration::from_secs(5);
@@ -50,21 +52,21 @@ const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A write goes to the log and to the applied state.
 const WRITES_PER_COMMAND: u64 = 2;
 
-/// The limits.
+/// The storage limits.
 #[derive(Clone)]
 pub struct QuotaConfig {
-    /// `--quota-backend-bytes`; none: no quota.
+    /// `--quota-backend-bytes`. `None` means no quota.
     pub quota: Option<u64>,
-    /// `--disk-reserve-bytes`; 0: free disk space is not checked.
+    /// `--disk-reserve-bytes`. 0 disables the check of free disk space.
     pub reserve: u64,
-    /// The disk that is checked.
+    /// The file system to check.
     pub fs: Arc<dyn Fs>,
-    /// The directory of the data.
+    /// The data directory.
     pub data_dir: PathBuf,
 }
 
 impl QuotaConfig {
-    /// Free space of the disk, or of that of the log if there is less.
+    /// The free space on the data disk or the WAL disk, whichever is lower.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let of_log = self.fs.free_bytes(&self.data_dir.join("wal")).unwrap_or(u64::MAX);
         Ok(self.fs.free_bytes(&self.data_dir)?.min(of_log))
@@ -83,18 +85,19 @@ struct Inner {
     limits: QuotaConfig,
     /// The applied state's size when it was last measured.
     size: AtomicU64,
-    /// Cost of the writes admitted since.
+    /// The cost of the writes admitted since the last measurement.
     charged: AtomicU64,
-    /// Free disk space then, beyond the reserve and what was still to be written; `u64::MAX` if it is not checked.
+    /// The free disk space at the last measurement, minus the reserve and pending writes. `u64::MAX` if disk
+    /// space is not checked.
     disk_room: AtomicU64,
-    /// The disk is low, and the others cannot commit without this member.
+    /// Disk space is low, and the other members cannot commit without this one.
     is_needed: AtomicBool,
-    /// Held while an alarm is raised.
+    /// Held while an alarm is being raised.
     raising: Mutex<()>,
 }
 
 impl QuotaGuard {
-    /// Measures the sizes once.
+    /// Creates the guard and takes the first measurement.
     pub fn new(replica: Replica, proposer: Proposer, limits: QuotaConfig) -> QuotaGuard {
         let guard = QuotaGuard {
             inner: Arc::new(Inner {
@@ -117,22 +120,22 @@ impl QuotaGuard {
         self.inner.limits.quota.unwrap_or(0)
     }
 
-    /// Whether the disk has space for a file of this size beside the reserve. Assumed so if the free space is
-    /// unknown.
+    /// Whether the disk has space for a file of this size in addition to the reserve. Returns true if the
+    /// free space is unknown.
     pub fn has_disk_space_for(&self, bytes: u64) -> bool {
         let inner = &*self.inner;
         let wanted = inner.limits.reserve + inner.replica.reader().unsaved_bytes() + bytes;
         inner.limits.free_bytes().map_or(true, |free| free >= wanted)
     }
 
-    /// Refuses a write for which there is no space, and raises the alarm. An alarm that is raised already is
-    /// checked when the command is proposed, as in etcd.
+    /// Rejects a write for which there is no space, and raises the alarm. As in etcd, an alarm that is
+    /// already active is checked when the command is proposed.
     pub async fn admit(&self, op: &Op) -> Result<(), Error> {
         let cost = state::quota_cost(op);
         if cost == 0 || self.try_charge(cost) {
             return Ok(());
         }
-        // There may be space again: after a defragmentation, the next put must not bring the alarm back.
+        // Space may have been freed. After a defragmentation, the next put must not raise the alarm again.
         self.refresh();
         if self.try_charge(cost) || self.reclaim(cost).await {
             return Ok(());
@@ -143,7 +146,8 @@ impl QuotaGuard {
         }
     }
 
-    /// Waits until enough is freed for this cost, if that is possible. Once the alarm is raised nobody waits.
+    /// Waits until enough space is freed for `cost`, if that is possible. Does not wait if the alarm is
+    /// already active.
     async fn reclaim(&self, cost: u64) -> bool {
         let reader = self.inner.replica.reader();
         if reader.has_alarm(AlarmType::Nospace) {
@@ -160,7 +164,7 @@ impl QuotaGuard {
         false
     }
 
-    /// Starts to free space for this cost. Returns whether there is any to free.
+    /// Starts freeing space for `cost`. Returns whether there is any to free.
     fn request_space(&self, cost: u64) -> bool {
         let replica = &self.inner.replica;
         let has_garbage = replica.reclaim_garbage();
@@ -182,15 +186,15 @@ impl QuotaGuard {
         self.inner.limits.quota.is_none_or(|quota| size < quota)
     }
 
-    /// Whether this much could be written since the last measurement.
+    /// Whether `charged` bytes fit into the disk space found by the last measurement.
     fn disk_fits(&self, charged: u64) -> bool {
         let room = self.inner.disk_room.load(Ordering::Relaxed);
         self.inner.replica.disk_space() == DiskSpace::Enough
             && charged.saturating_mul(WRITES_PER_COMMAND) <= room
     }
 
-    /// Measures the sizes at an interval, as other members admit writes too and other processes use the disk. Frees space
-    /// while the disk is low. Runs until it is aborted.
+    /// Measures the sizes periodically, as other members also admit writes and other processes use the disk.
+    /// Frees space while disk space is low. Runs until it is aborted.
     pub async fn measure(self) {
         let inner = &*self.inner;
         loop {
@@ -211,7 +215,8 @@ impl QuotaGuard {
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
             if replica.disk_space() != DiskSpace::Enough && replica.is_snapshot_waiting_for_entry() {
-                // Listing the alarms is an entry that changes nothing. On failure the next round tries again.
+                // Listing the alarms appends an entry that changes nothing. On failure, the next round
+                // retries.
                 let _ = self
                     .inner
                     .proposer
@@ -228,9 +233,9 @@ impl QuotaGuard {
     fn refresh(&self) {
         let inner = &*self.inner;
         let reader = inner.replica.reader();
-        // What is not written yet needs space too.
+        // Data that is not written yet also needs space.
         let unsaved = reader.unsaved_bytes();
-        // Before the charges are reset: a write may count twice for a moment, but never not at all.
+        // Store the size before resetting the charges: a write may briefly count twice, but is never missed.
         inner.size.store(reader.size(), Ordering::Relaxed);
         inner.charged.store(0, Ordering::Relaxed);
         if inner.limits.reserve == 0 {
@@ -272,8 +277,9 @@ impl QuotaGuard {
         }
     }
 
-    /// Raises NOSPACE for this member, unless it is raised already, or only its own disk is the reason. Returns whether
-    /// writes are to be refused. If that fails, the next request tries again.
+    /// Raises NOSPACE for this member, unless the alarm is already active or the only problem is this
+    /// member's own disk. Returns whether writes must be rejected. If raising the alarm fails, the next
+    /// request retries.
     async fn raise_alarm(&self, cost: u64) -> bool {
         let _one_at_a_time = self.inner.raising.lock().await;
         let replica = &self.inner.replica;
