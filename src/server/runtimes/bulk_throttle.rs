@@ -1,11 +1,13 @@
-//! Holds bulk reads to a share of the cores while the member has other requests to serve.
+//! Limits bulk reads to a share of the CPU while the member has other requests to serve.
 //!
-//! A thread of their own is not enough where cores are few. A put wakes a dozen threads on its way, and each that finds no
-//! idle core waits for the end of another's time slice, some milliseconds. So bulk work is done in short slices, and pays
-//! for each with a pause: reading, converting and sending, of all clients together.
+//! A dedicated thread is not enough on a machine with few cores. A put wakes a dozen threads along its path,
+//! and each one that finds no idle core waits several milliseconds for another thread's time slice to end.
+//! Bulk work therefore runs in short slices, each followed by a pause. The limit covers reading, converting
+//! and sending, across all clients.
 //!
-//! It is a token bucket: what was not used in the last [`SAVED_FOR`] may be used at once. So a list now and then has no
-//! pauses, and neither has any number of them on a member that does nothing else.
+//! The throttle is a token bucket: budget that went unused in the last [`SAVED_FOR`] may be spent at once. An
+//! occasional list request therefore never pauses, and neither does any number of them on an otherwise idle
+//! member.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,28 +20,28 @@ use tokio::time::Instant;
 use crate::metrics::Counter;
 
 const SAVED_FOR: Duration = Duration::from_secs(2);
-/// After another request, more of them are expected for this long.
+/// The member counts as busy for this long after a non-bulk request.
 const BUSY_FOR: Duration = Duration::from_millis(100);
-/// A shorter pause would cost more than it gives. It is added to the next one.
+/// A shorter pause would cost more than it gains, so it is added to the next pause.
 const MIN_PAUSE: Duration = Duration::from_micros(200);
 
 pub struct BulkThrottle {
-    /// What bulk work gets, in percent of one core.
+    /// The budget for bulk work, in percent of one core.
     share: u32,
     pauses: Counter,
-    /// Whether another request came since the last slice.
+    /// Whether a non-bulk request has arrived since the last slice.
     has_others: AtomicBool,
     bucket: Mutex<Bucket>,
 }
 
 struct Bucket {
-    /// When it will be full again, if no more work is done.
+    /// When the bucket will be full again if no more work is done.
     full_at: Instant,
     busy_until: Instant,
 }
 
 impl BulkThrottle {
-    /// For `percent` of so many cores.
+    /// Creates a throttle that allows `percent` percent of `cores` cores.
     pub fn new(cores: usize, percent: u32) -> BulkThrottle {
         let now = Instant::now();
         BulkThrottle {
@@ -53,20 +55,21 @@ impl BulkThrottle {
         }
     }
 
-    /// How many pauses it has asked for.
+    /// The number of pauses so far.
     pub fn pauses(&self) -> u64 {
         self.pauses.get()
     }
 
-    /// A request was served that is no bulk read.
+    /// Records that a non-bulk request was served.
     pub fn note_other_request(&self) {
-        // Mostly it is set, and reading leaves it in the caches of all cores.
+        // The flag is usually set already, and only reading it keeps it in every core's cache.
         if !self.has_others.load(Ordering::Relaxed) {
             self.has_others.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Pays for a slice of the current task. Other tasks get their turn in any case.
+    /// Charges a slice of the current task, and pauses if the budget is exhausted. Always yields to other
+    /// tasks.
     pub async fn pause_task(&self, slice: Duration) {
         match self.pause_after(slice, Instant::now()) {
             Some(pause) => tokio::time::sleep(pause).await,
@@ -74,7 +77,8 @@ impl BulkThrottle {
         }
     }
 
-    /// Pays for all that this thread has done since the last call. For threads that do nothing but bulk work.
+    /// Charges the CPU time that this thread has used since the last call, and sleeps if the budget is
+    /// exhausted. Only for threads that do nothing but bulk work.
     pub fn pause_thread(&self) {
         thread_local!(static PAID: Cell<Duration> = const { Cell::new(Duration::ZERO) });
         let used = thread_cpu_time();
@@ -100,7 +104,7 @@ impl BulkThrottle {
     }
 }
 
-/// Runs a slice, and returns how much time of a core it took.
+/// Runs a slice, and returns its result and the CPU time that it used.
 pub fn timed<T>(slice: impl FnOnce() -> T) -> (T, Duration) {
     let before = thread_cpu_time();
     (slice(), thread_cpu_time().saturating_sub(before))
@@ -116,7 +120,7 @@ mod tests {
 
     const SLICE: Duration = Duration::from_micros(100);
 
-    /// A reader that never rests, on a clock of its own.
+    /// A reader that reads continuously, on a simulated clock.
     struct Reader {
         throttle: BulkThrottle,
         now: Instant,
@@ -130,7 +134,7 @@ mod tests {
             }
         }
 
-        /// The percent of a core that it gets in the next milliseconds.
+        /// Returns the percentage of a core that the reader gets in the next `ms` milliseconds.
         fn percent(&mut self, ms: u64, has_others: bool) -> u64 {
             let (end, mut slices) = (self.now + Duration::from_millis(ms), 0);
             while self.now < end {
@@ -146,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_other_requests_it_gets_its_share_of_the_cores_and_alone_all_it_takes() {
+    fn bulk_reads_are_throttled_only_alongside_other_requests() {
         for (cores, percent) in [(2, 24), (4, 48), (16, 100)] {
             let mut reader = Reader::on(cores);
             assert_eq!(reader.percent(10_000, false), 100);
@@ -157,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_now_and_then_has_no_pauses() {
+    fn occasional_bulk_read_is_not_paused() {
         let mut reader = Reader::on(2);
         for _ in 0..3 {
             assert_eq!(reader.percent(600, true), 100);

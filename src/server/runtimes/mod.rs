@@ -1,20 +1,22 @@
-//! The runtimes of a member: what waits for what.
+//! The runtimes of a member, which isolate latency-sensitive work from slow work.
 //!
-//! A runtime runs its tasks in turns, so each waits for the turns of the others. What a client asks for decides how long
-//! its turns are. So there are four, apart from the threads that write the log, apply entries and send events:
+//! A runtime schedules its tasks cooperatively, so each task waits while the others run, and a client's
+//! request determines how long its task runs. There are therefore four runtimes, in addition to the threads
+//! that write the log, apply entries and send events:
 //!
 //! | runtime | runs | must not wait for |
 //! |---|---|---|
 //! | [`ConsensusRuntime`] | openraft, and the connections between members | anything that a client sends |
-//! | that of the process | clients' connections and small requests, and the member's own tasks | long reads |
-//! | [`LongWork`] | long reads, and the conversion of what they return | bulk reads |
-//! | its second one | bulk reads: those of a large part of the store ([`ReadSize`]) | |
+//! | the main runtime | client connections, small requests, and the member's own tasks | long reads |
+//! | [`LongWork`] | long reads, and the conversion of their results | bulk reads |
+//! | `LongWork`'s bulk runtime | bulk reads, which cover a large part of the store ([`ReadSize`]) | |
 //!
-//! Bulk reads also make pauses, so that the others find an idle core ([`bulk_throttle`]).
+//! Bulk reads also pause, so that other work finds an idle core ([`bulk_throttle`]).
 //!
-//! Of the requests between members only those of Raft itself run with consensus;
-//! [`PeerService`](crate::raft::peer_service::PeerService) passes the others on. Whether nothing holds up consensus can be
-//! seen: [`ConsensusRuntime::measure_delays`] records how late it gets to its tasks.
+//! Of the peer requests, only Raft's own run on the consensus runtime;
+//! [`PeerService`](crate::raft::peer_service::PeerService) hands off the others.
+//! [`ConsensusRuntime::measure_delays`] records the scheduling delay of that runtime, which shows whether
+//! anything is blocking consensus.
 
 pub mod bulk_throttle;
 
@@ -35,16 +37,16 @@ use crate::metrics::Metrics;
 use crate::state::{ReadBudget, ReadSize};
 use crate::threads;
 
-/// To convert and send a larger response is bulk work.
+/// Converting and sending a larger response counts as bulk work.
 pub const BULK_RESPONSE_BYTES: usize = ReadSize::Long.max_bytes() as usize;
 
-/// Between two measurements. A delay is missed by this much at most.
+/// The interval between measurements. A delay is underestimated by at most this much.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs votes, heartbeats and replication, on a thread of their own. Its tasks end when it is dropped.
+/// Runs votes, heartbeats and replication on a dedicated thread. Dropping it cancels its tasks.
 pub struct ConsensusRuntime(OwnedRuntime);
 
-/// Runs long work of clients. Cheap to clone.
+/// Runs long-running client work. Cheap to clone.
 #[derive(Clone)]
 pub struct LongWork {
     long: Arc<OwnedRuntime>,
@@ -52,10 +54,10 @@ pub struct LongWork {
     throttle: Arc<BulkThrottle>,
 }
 
-/// A runtime that can be dropped in a task of another one, which may not wait for its threads.
+/// A runtime that can be dropped inside another runtime's task, which must not block on its threads.
 struct OwnedRuntime {
     handle: Handle,
-    /// `None` if it is the current one, as there is only one thread.
+    /// `None` if the current runtime is used because there is only one thread.
     runtime: Option<Runtime>,
 }
 
@@ -78,7 +80,8 @@ impl OwnedRuntime {
         })
     }
 
-    /// Runs a task, and waits for its result. If the caller gives up before, the task leaves the queue.
+    /// Runs a task and waits for its result. If the caller is cancelled first, the task is removed from the
+    /// queue.
     async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -98,17 +101,17 @@ impl Drop for OwnedRuntime {
 }
 
 impl ConsensusRuntime {
-    /// Starts its thread.
+    /// Starts the consensus thread.
     pub fn start() -> io::Result<Self> {
         OwnedRuntime::start("consensus", 1).map(ConsensusRuntime)
     }
 
-    /// Spawns tasks on it.
+    /// The handle for spawning tasks on this runtime.
     pub fn handle(&self) -> &Handle {
         &self.0.handle
     }
 
-    /// Records from now on how much later than due a task runs.
+    /// Starts recording the scheduling delay of this runtime.
     pub fn measure_delays(&self, metrics: Arc<Metrics>) {
         self.handle().spawn(async move {
             loop {
@@ -121,8 +124,8 @@ impl ConsensusRuntime {
 }
 
 impl LongWork {
-    /// Starts its threads: one for each core, as more would only hold more results in memory. Bulk reads get half as
-    /// many, so that they leave cores to everything else.
+    /// Starts one thread per core, as more would only hold more results in memory. Bulk reads get half as
+    /// many threads, to leave cores for other work.
     pub fn start(bulk_cpu_percent: u32) -> io::Result<Self> {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         Ok(LongWork {
@@ -132,7 +135,7 @@ impl LongWork {
         })
     }
 
-    /// Runs a task there, and waits for its result.
+    /// Runs a task on the long-work runtime, and waits for its result.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -140,7 +143,7 @@ impl LongWork {
         self.long.run(work).await
     }
 
-    /// Runs a read with those of its size.
+    /// Runs a read on the runtime for its size class.
     pub async fn read<T: Send + 'static>(
         &self,
         size: ReadSize,
@@ -153,7 +156,7 @@ impl LongWork {
         }
     }
 
-    /// What a read of this size may take, where [`read`](Self::read) runs it.
+    /// The budget for a read of this size class, when it is run by [`read`](Self::read).
     pub fn budget(&self, size: ReadSize) -> ReadBudget {
         ReadBudget {
             max_bytes: Some(size.max_bytes()),
@@ -178,7 +181,8 @@ impl LongWork {
         Ok(done)
     }
 
-    /// The pieces of a response of `len` bytes, each made as a slice when the client takes it.
+    /// Streams the pieces of a response of `len` bytes. Each piece is produced as one slice when the client
+    /// is ready for it.
     pub fn pieces<I>(&self, len: usize, pieces: I) -> impl Stream<Item = Result<I::Item, Error>> + use<I>
     where
         I: Iterator<Item: Send> + Send + 'static,
@@ -195,7 +199,7 @@ impl LongWork {
         &self.throttle
     }
 
-    /// Runs a task there.
+    /// Spawns a task on the long-work runtime.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         self.long.handle.spawn(work);
     }
@@ -211,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bulk_reads_hold_up_no_others_and_leave_with_their_callers() {
+    fn bulk_reads_do_not_block_others_and_cancel_on_drop() {
         const READS: usize = 1000;
         let caller = Builder::new_current_thread()
             .enable_time()
@@ -242,7 +246,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_task_that_holds_the_thread_shows_as_a_delay() {
+    async fn blocking_task_is_recorded_as_consensus_delay() {
         let (consensus, metrics) = (
             ConsensusRuntime::start().expect("a thread"),
             Arc::<Metrics>::default(),
