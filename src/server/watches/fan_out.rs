@@ -1,8 +1,9 @@
-//! Sorts events by watcher and packs them into batches: alike for live events and for those that are read back from
-//! the store.
+//! Groups events by watcher and packs them into batches. It serves both live events and events that are read
+//! back from the store.
 //!
-//! [`FanOut`] alternates between two steps. `select` finds the watchers of some events, and is short enough to run under the
-//! hub's lock. `encode` may read previous pairs from the disk, and needs no watcher data.
+//! [`FanOut`] alternates between two steps. `select` finds the watchers of a bounded number of events, and is
+//! fast enough to run under the hub's lock. `encode` may read previous key-value pairs from disk, and needs
+//! no watcher data.
 
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -13,23 +14,23 @@ use crate::pb::mvccpb::event::EventType;
 use crate::pb::mvccpb::{Event, KeyValue};
 use crate::storage;
 
-/// Events of several revisions are packed into one message up to about this size, which is below the default limit
-/// of clients.
+/// Events of several revisions are packed into one message up to about this size, which is below the default
+/// message size limit of clients.
 const BATCH_BYTES: usize = 512 << 10;
 
 /// One call of [`FanOut::select`] ends after this many events or matches.
 const MAX_SELECTED: usize = 1024;
 
-/// Which events of its keys a watcher receives.
+/// Selects which events on its keys a watcher receives.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchFilter {
-    /// Events of earlier revisions were delivered already, or not asked for.
+    /// The first revision to deliver. Earlier events were already delivered or not requested.
     pub next: i64,
-    /// Without puts.
+    /// Omit put events.
     pub no_put: bool,
-    /// Without deletes.
+    /// Omit delete events.
     pub no_delete: bool,
-    /// With the previous key-value pair.
+    /// Include the previous key-value pair.
     pub prev_kv: bool,
 }
 
@@ -43,19 +44,19 @@ impl WatchFilter {
     }
 }
 
-/// Encoded events for one message: all that a watcher receives of one revision, or of several.
+/// The encoded events of one message: all of a watcher's events for one or more revisions.
 #[derive(Debug, Default, PartialEq)]
 pub struct EventBatch {
-    /// Revision of the first.
+    /// The revision of the first event.
     pub first: i64,
-    /// Revision of the last.
+    /// The revision of the last event.
     pub last: i64,
-    /// Each is a complete protobuf field.
+    /// Each event is a complete protobuf field.
     pub events: Events,
     bytes: usize,
 }
 
-/// A watcher's batches: mostly one.
+/// A watcher's batches. There is usually only one.
 pub type EventBatches = SmallVec<[EventBatch; 1]>;
 
 /// The batches of all watchers that have any, ordered by watcher number.
@@ -63,7 +64,7 @@ pub type EventBatches = SmallVec<[EventBatch; 1]>;
 pub struct BatchesByWatcher(Vec<(u64, EventBatches)>);
 
 impl BatchesByWatcher {
-    /// Removes and returns those of a watcher.
+    /// Removes and returns the batches of a watcher.
     pub fn take(&mut self, number: u64) -> EventBatches {
         match self.0.binary_search_by_key(&number, |(number, _)| *number) {
             Ok(at) => std::mem::take(&mut self.0[at].1),
@@ -88,7 +89,7 @@ struct Delivery {
     event: Bytes,
 }
 
-/// A watcher that wants an event.
+/// A watcher that matches an event.
 struct Match {
     watcher: u64,
     /// The event's position.
@@ -96,7 +97,7 @@ struct Match {
     prev_kv: bool,
 }
 
-/// Packs events for all the watchers that want them.
+/// Packs events for all matching watchers.
 pub struct FanOut<'a> {
     events: &'a [Event],
     /// The events before this position are selected.
@@ -132,7 +133,7 @@ impl<'a> FanOut<'a> {
             let (position, event) = (self.selected, &self.events[self.selected]);
             self.selected += 1;
             let Some(kv) = &event.kv else { continue };
-            // A created key has no previous pair, also if it was deleted in the same revision.
+            // A newly created key has no previous value, even if it was deleted in the same revision.
             let is_creation = kv.create_revision == kv.mod_revision;
             index.watchers_of(&kv.key, &mut |watcher| {
                 if let Some(filter) = filter(watcher).filter(|it| it.wants(event, kv.mod_revision)) {
@@ -146,7 +147,7 @@ impl<'a> FanOut<'a> {
         }
     }
 
-    /// Encodes the selected events. `previous` reads the pair that an event's pair replaced.
+    /// Encodes the selected events. `previous` reads the key-value pair that an event replaced.
     pub fn encode(
         &mut self,
         mut previous: impl FnMut(&KeyValue) -> storage::Result<Option<KeyValue>>,
@@ -219,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_watcher_gets_its_events_in_their_order() {
+    fn events_are_grouped_by_watcher_in_order() {
         let delivery = |(watcher, revision)| Delivery {
             watcher,
             revision,

@@ -1,8 +1,8 @@
 //! Finds the watchers of a key.
 //!
-//! Watchers of a single key are in an ordered set. Those of a range are intervals in a tree that is ordered by their
-//! starts. Each node knows the furthest end in its subtree (its *reach*), so a lookup skips every subtree that ends
-//! before the key. Random priorities keep the tree balanced (a treap).
+//! Watchers of a single key are in an ordered set. Those of a range are intervals in a tree that is ordered
+//! by their starts. Each node knows the furthest end in its subtree (its *reach*), so a lookup skips every
+//! subtree that ends before the key. Random priorities keep the tree balanced (a treap).
 //!
 //! ```text
 //! [b, f)  reach k            looking up g: [b, f) ends before it; the left subtree reaches only c and is skipped;
@@ -21,15 +21,16 @@ use bytes::Bytes;
 pub enum Keys {
     /// One key.
     One(Bytes),
-    /// From a key up to another, exclusive, or to the end of all keys.
+    /// A range from a start key up to an exclusive end key, or to the end of the keyspace.
     Span(Bytes, Option<Bytes>),
 }
 
 impl Keys {
-    /// From a request's key and range end, by etcd's conventions. `None` if the range is empty. An empty key is the
-    /// first of all keys.
+    /// Converts a request's key and range end, following etcd's conventions. Returns `None` if the range is
+    /// empty. An empty key means the smallest possible key.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Option<Keys> {
-        // Copies, as the arguments would keep the stream's receive buffer in memory for the watcher's lifetime.
+        // Copy the keys, as the arguments would keep the stream's receive buffer in memory for the watcher's
+        // lifetime.
         let key = Bytes::copy_from_slice(if key.is_empty() { b"\0" } else { key });
         match &range_end[..] {
             [] => Some(Keys::One(key)),
@@ -38,7 +39,7 @@ impl Keys {
         }
     }
 
-    /// As a request's key and range end.
+    /// Converts back to a request's key and range end.
     pub fn as_range(&self) -> (&Bytes, Bytes) {
         match self {
             Keys::One(key) => (key, Bytes::new()),
@@ -56,7 +57,7 @@ pub struct WatcherIntervalTree {
 }
 
 impl WatcherIntervalTree {
-    /// Adds a watcher that is not in it.
+    /// Adds a watcher, which must not be in the tree already.
     pub fn insert(&mut self, keys: &Keys, number: u64) {
         match keys {
             Keys::One(key) => {
@@ -69,7 +70,7 @@ impl WatcherIntervalTree {
         }
     }
 
-    /// Removes a watcher, if it is in it.
+    /// Removes a watcher, if present.
     pub fn remove(&mut self, keys: &Keys, number: u64) {
         match keys {
             Keys::One(key) => {
@@ -79,7 +80,7 @@ impl WatcherIntervalTree {
         }
     }
 
-    /// Whether it has no watchers.
+    /// Whether the tree has no watchers.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.ones.is_empty() && self.spans.is_none()
@@ -98,12 +99,12 @@ type Tree = Option<Box<Node>>;
 
 struct Node {
     start: Bytes,
-    /// `None` is beyond every key.
+    /// `None` means unbounded.
     end: Option<Bytes>,
     number: u64,
     /// The furthest end in this subtree.
     reach: Option<Bytes>,
-    /// Never above its parent's.
+    /// Never greater than the parent's priority.
     priority: u32,
     left: Tree,
     right: Tree,
@@ -169,7 +170,7 @@ fn insert(tree: Tree, mut node: Box<Node>) -> Tree {
     }
 }
 
-/// The nodes before a sort key, and the others.
+/// Splits a tree into the nodes before `sort_key` and the rest.
 fn split(tree: Tree, sort_key: (&Bytes, u64)) -> (Tree, Tree) {
     let Some(mut root) = tree else {
         return (None, None);
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_follow_etcds_conventions() {
+    fn key_ranges_follow_etcd_conventions() {
         let keys = |key: &str, end: &str| Keys::new(&bytes(key), &bytes(end));
         assert_eq!(keys("a", ""), Some(Keys::One(bytes("a"))));
         assert_eq!(keys("", ""), Some(Keys::One(bytes("\0"))));
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_what_a_search_through_all_finds() {
+    fn tree_lookup_matches_linear_search() {
         let seed = 3;
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
@@ -305,7 +306,7 @@ mod tests {
                 && let Some(keys) = all.remove(&number)
             {
                 index.remove(&keys, number);
-                // Not there any more: nothing happens.
+                // Removing it again has no effect.
                 index.remove(&keys, number);
             }
             let key = key(&mut rng);

@@ -1,5 +1,6 @@
-//! Watch responses, cheap to make by the thousand. An event is encoded once for all watchers that receive it alike. A
-//! message is a small struct around encoded events that it shares with other messages.
+//! Watch responses that are cheap to create in large numbers. An event is encoded once for all watchers that
+//! receive it in the same form. A message is a small struct that shares its encoded events with other
+//! messages.
 
 use std::cell::OnceCell;
 
@@ -16,20 +17,21 @@ const HEADER: u32 = 1;
 const WATCH_ID: u32 = 2;
 const FRAGMENT: u32 = 7;
 const EVENTS: u32 = 11;
-/// Memory of a message beside its events, roughly.
+/// The approximate memory use of a message, excluding its events.
 const MESSAGE_OVERHEAD_BYTES: usize = 256;
 /// The longest varint field on the wire, with its key.
 const MAX_VARINT_FIELD_LEN: usize = 11;
-/// The longest header: a key, a length, four numbers.
+/// The maximum size of an encoded header: a key, a length and four varints.
 const MAX_HEADER_LEN: usize = 2 + 4 * MAX_VARINT_FIELD_LEN;
 
-/// Encoded events, each a complete protobuf field. Mostly there is one, which needs no allocation.
+/// Encoded events, each a complete protobuf field. The common case of one event needs no allocation.
 pub type Events = SmallVec<[Bytes; 1]>;
 
-/// A response of a watch stream. One thread makes thousands of them for others to send, so it is small.
+/// A response on a watch stream. It is kept small, as one thread creates thousands of them for other threads
+/// to send.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Message {
-    /// For the header, whose other fields the service adds.
+    /// The revision for the header. The service adds the other header fields.
     pub revision: i64,
     content: Content,
 }
@@ -41,7 +43,7 @@ enum Content {
     /// A watcher's events.
     Events {
         watch_id: i64,
-        /// More of the same revision follows.
+        /// More events of the same revision follow.
         fragment: bool,
         events: Events,
     },
@@ -77,7 +79,7 @@ impl Message {
         self.encoded_events().len()
     }
 
-    /// Memory that it takes, roughly. Shared events count in full.
+    /// The approximate memory use. Shared events count in full.
     pub fn size(&self) -> usize {
         MESSAGE_OVERHEAD_BYTES + self.events_len()
     }
@@ -136,7 +138,7 @@ impl Message {
         }
     }
 
-    /// Decodes the events, for callers that don't put the response on the wire. Its header has only the revision.
+    /// Decodes the response, for callers that don't put it on the wire. Its header has only the revision.
     pub fn into_response(self) -> WatchResponse {
         let header = ResponseHeader {
             revision: self.revision,
@@ -148,7 +150,7 @@ impl Message {
     }
 }
 
-/// An encoded header, which thousands of responses at one revision have in common.
+/// An encoded header, shared by all responses at one revision.
 pub struct EncodedHeader {
     bytes: [u8; MAX_HEADER_LEN],
     length: usize,
@@ -194,7 +196,7 @@ pub struct EncodedEvent<'a> {
 }
 
 impl<'a> EncodedEvent<'a> {
-    /// Encodes nothing yet.
+    /// Wraps an event without encoding it.
     pub fn new(event: &'a Event) -> Self {
         EncodedEvent {
             event,
@@ -203,12 +205,12 @@ impl<'a> EncodedEvent<'a> {
         }
     }
 
-    /// Without the previous pair.
+    /// The encoded event without the previous key-value pair.
     pub fn plain(&self) -> Bytes {
         self.plain.get_or_init(|| encode_event(self.event)).clone()
     }
 
-    /// With the previous pair, which `previous` reads from the store.
+    /// The encoded event with the previous key-value pair, which `previous` reads from the store.
     pub fn with_previous<E>(
         &self,
         previous: impl FnOnce() -> Result<Option<crate::pb::mvccpb::KeyValue>, E>,
@@ -262,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_are_encoded_as_prost_would() {
+    fn response_encoding_matches_prost() {
         let header = ResponseHeader {
             cluster_id: u64::MAX,
             member_id: 1 << 40,
@@ -307,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_previous_pair_is_read_once() {
+    fn prev_kv_is_read_once() {
         let (event, before) = (event("a", 3), event("a", 1).kv);
         let encoded = EncodedEvent::new(&event);
         let mut lookups = 0;

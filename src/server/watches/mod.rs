@@ -1,33 +1,35 @@
-//! Watches: every change of the watched keys, in order, exactly once.
+//! Watches: deliver every change to the watched keys, in order and exactly once.
 //!
-//! Apply publishes each change to a feed that never blocks it. One thread takes changes from the feed and delivers
-//! them to the watchers that are up to date (*synced*). Another reads past changes from the store for those that are
-//! behind (*unsynced*).
+//! Apply publishes each change to a feed that never blocks it. One thread takes changes from the feed and
+//! delivers them to the watchers that are up to date (*synced*). Another reads historical changes from the
+//! store for the watchers that are behind (*unsynced*).
 //!
-//! * [`hub`] delivers events, and decides who is synced
+//! * [`hub`] delivers events, and tracks which watchers are synced
 //! * [`registry`] holds the streams and watchers
 //! * [`interval_tree`] finds the watchers of a key
-//! * [`fan_out`] sorts events by watcher
+//! * [`fan_out`] groups events by watcher
 //! * [`message`] encodes an event once for all of its watchers
 //! * [`send_queue`] is the bounded queue to a client
 //!
-//! **How to use it.** A stream has two halves. Requests and responses are etcd's, with the events already encoded:
+//! **Usage.** A stream has two halves. Requests and responses are etcd's, with the events already encoded:
 //!
 //! ```ignore
 //! let (requests, mut responses) = server.watches().open();
 //! requests.create(Ok(caller), &WatchCreateRequest { key, start_revision, ..Default::default() }).await?;
 //! loop {
-//!     let response = responses.next().await?.into_response(); // or encode the message into a larger response
-//!     // The first one has `created`, then come events. `canceled` with a `compact_revision` if they are compacted.
+//!     let response = responses.next().await?.into_response(); // or encode it into a larger response
+//!     // The first response has `created`, and events follow. If they have been compacted, the response has
+//!     // `canceled` and a `compact_revision`.
 //! }
 //! ```
 //!
-//! Dropping the responses closes the stream and its watchers; dropping the requests has no effect. An error is the
-//! end of the stream: the member stops. Client requests go through [`Requests::send`], together with the caller: its
-//! permissions are checked when a watcher is created, and again whenever users or roles change. The header of a
-//! response has only its revision; `api::header` adds the rest.
+//! Dropping the responses closes the stream and its watchers; dropping the requests has no effect. An error
+//! ends the stream, and means that the member is stopping. Client requests go through [`Requests::send`]
+//! together with the caller, whose permissions are checked when a watcher is created, and again whenever
+//! users or roles change. The header of a response has only its revision; `api::header` adds the rest.
 //!
-//! To wait for a key to change after it was read at revision r, watch it from r + 1. Then nothing is missed.
+//! To wait for a key to change after reading it at revision r, watch it from r + 1, so that no change is
+//! missed.
 
 mod fan_out;
 pub mod hub;
@@ -64,11 +66,11 @@ pub use message::{EncodedHeader, Message};
 
 /// How often idle watchers are checked, per progress interval.
 const TICKS_PER_INTERVAL: u32 = 10;
-/// The minimum between two checks.
+/// The minimum interval between checks.
 const SHORTEST_TICK: Duration = Duration::from_millis(10);
-/// Bytes of messages that a stream takes at once, roughly.
+/// The approximate number of message bytes that a stream takes at once.
 const MAX_BATCH_BYTES: usize = 64 << 10;
-/// The maximum.
+/// The maximum interval between checks.
 const LONGEST_TICK: Duration = Duration::from_secs(1);
 
 /// All watch streams of a member. Cheap to clone.
@@ -84,7 +86,7 @@ struct Running {
 }
 
 impl Watches {
-    /// Starts the two threads; they end with the last clone.
+    /// Starts the two delivery threads. They exit when the last clone is dropped.
     pub fn start(
         reader: Reader,
         feed: ChangeFeed,
@@ -137,7 +139,7 @@ impl Watches {
         (requests, responses)
     }
 
-    /// Ends all streams, as the member stops.
+    /// Ends all streams when the member stops.
     pub fn close(&self) {
         self.running.hub.close();
     }
@@ -151,7 +153,7 @@ impl Drop for Running {
     }
 }
 
-/// Delivers changes as they come, and progress notifications.
+/// Delivers live changes and progress notifications.
 async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storage::Result<()> {
     let mut next_tick = Instant::now() + tick;
     loop {
@@ -167,7 +169,7 @@ async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storag
     }
 }
 
-/// Delivers what watchers have missed.
+/// Delivers historical events to unsynced watchers.
 async fn deliver_past(hub: Arc<Hub>) -> storage::Result<()> {
     loop {
         match hub.catch_up(Instant::now())? {
@@ -177,8 +179,8 @@ async fn deliver_past(hub: Arc<Hub>) -> storage::Result<()> {
     }
 }
 
-/// The request half of a stream. Each request first waits for space in the stream's queue, so a client that does
-/// not read its responses can't make them pile up. An error is the end of the stream.
+/// The request half of a stream. Each request first waits for space in the stream's queue, so that responses
+/// can't pile up for a client that does not read them. An error means that the stream has ended.
 #[derive(Clone)]
 pub struct Requests {
     hub: Arc<Hub>,
@@ -187,8 +189,8 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Handles a client's request. If the caller could not be authenticated, creating a watcher is refused with
-    /// that error. An empty request is ignored.
+    /// Handles a client's request. If the caller could not be authenticated, a create request is rejected
+    /// with that error. An empty request is ignored.
     pub async fn send(&self, caller: Result<Caller, Error>, request: WatchRequest) -> Result<(), Error> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(caller, &create).await,
@@ -198,7 +200,7 @@ impl Requests {
         }
     }
 
-    /// Creates a watcher, or refuses it. Answered by one response with `created`, before any event.
+    /// Creates or rejects a watcher. Either way, one response with `created` is sent before any event.
     pub async fn create(
         &self,
         caller: Result<Caller, Error>,
@@ -210,16 +212,16 @@ impl Requests {
         Ok(())
     }
 
-    /// Removes a watcher. Answered by one response with `canceled`, after which no event of it follows. An unknown
-    /// id is not answered.
+    /// Removes a watcher. One response with `canceled` is sent, and no events of the watcher follow it. An
+    /// unknown id gets no response.
     pub async fn cancel(&self, id: i64) -> Result<(), Error> {
         self.queue.wait_for_room().await?;
         self.hub.cancel(self.stream, id);
         Ok(())
     }
 
-    /// Requests a progress notification: one response with watch id −1 and a revision, up to which all the stream's
-    /// watchers have received everything. Not answered while one of them is unsynced.
+    /// Requests a progress notification: one response with watch id −1 and the revision up to which all the
+    /// stream's watchers have received every event. No response is sent while any of them is unsynced.
     pub async fn progress(&self) -> Result<(), Error> {
         self.queue.wait_for_room().await?;
         self.hub.progress(self.stream);
@@ -240,7 +242,7 @@ pub struct Responses {
 }
 
 impl Responses {
-    /// Waits for the next response. Cancel-safe. An error is the end of the stream.
+    /// Waits for the next response. Cancel-safe. An error means that the stream has ended.
     pub async fn next(&mut self) -> Result<Message, Error> {
         loop {
             let taken = poll_fn(|cx| self.queue.poll_take(cx, 1)).await?;
@@ -250,7 +252,7 @@ impl Responses {
         }
     }
 
-    /// The next responses, several at once, for a task that polls.
+    /// Polls for the next batch of responses.
     pub fn poll_batch(&mut self, cx: &Context<'_>) -> Poll<Result<Messages, Error>> {
         self.queue.poll_take(cx, MAX_BATCH_BYTES)
     }

@@ -1,5 +1,5 @@
-//! The streams and watchers of a member: who watches what, up to where each has received everything, and which
-//! watchers are synced.
+//! The streams and watchers of a member: the keys that each watcher covers, its delivery position, and
+//! whether it is synced.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::server::auth::Caller;
 use crate::state::auth::{Access, Auth, Principal};
 
-/// Watchers on one member. More are refused.
+/// The maximum number of watchers on one member. Further watchers are rejected.
 const MAX_WATCHERS: usize = 1 << 20;
 
 /// etcd's error text for an empty range.
@@ -24,8 +24,8 @@ const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 /// etcd's error text for a watch id that is in use.
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// By number. Numbers are assigned here and looked up for each event of each watcher, so a fast hash is safe and
-/// pays off.
+/// A map keyed by stream or watcher number. Numbers are assigned here, so a fast hash is safe. It pays off
+/// because there is a lookup for each event of each watcher.
 pub(super) type ById<T> = HashMap<u64, T, foldhash::fast::FixedState>;
 
 /// All streams and watchers.
@@ -34,13 +34,13 @@ pub(super) struct Registry {
     pub watchers: ById<Watcher>,
     /// Finds the synced watchers of a key.
     pub synced: WatcherIntervalTree,
-    /// Unsynced watchers, the longest waiting first. May contain some that were removed.
+    /// Unsynced watchers, longest waiting first. May include watchers that have been removed.
     pub unsynced: VecDeque<u64>,
-    /// Synced watchers have received everything up to here.
+    /// Synced watchers have received every event up to this revision.
     pub revision: i64,
     next_number: u64,
     pub closed: bool,
-    /// The users and roles by which all watchers were last checked.
+    /// The users and roles against which all watchers were last checked.
     pub auth: Arc<Auth>,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Watcher {
     pub last_sent: i64,
 }
 
-/// The user of a watcher. Empty without authentication.
+/// The user who owns a watcher. Empty if authentication is disabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner(String);
 
@@ -92,7 +92,7 @@ impl Owner {
     }
 }
 
-/// An error in the form that etcd uses for the reason of a cancel.
+/// Formats an error as etcd formats a cancel reason.
 pub(super) fn cancel_reason(error: Error) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }
@@ -101,12 +101,12 @@ pub(super) fn cancel_reason(error: Error) -> String {
 pub(super) struct UnsyncedGroup {
     pub index: WatcherIntervalTree,
     pub filters: ById<WatchFilter>,
-    /// In the order of waiting.
+    /// Longest waiting first.
     pub numbers: Vec<u64>,
 }
 
 impl UnsyncedGroup {
-    /// The first revision that one of them still needs.
+    /// The earliest revision that any of the watchers still needs.
     pub fn first(&self) -> i64 {
         let nexts = self.filters.values().map(|filter| filter.next);
         nexts.min().unwrap_or(i64::MAX)
@@ -114,7 +114,7 @@ impl UnsyncedGroup {
 }
 
 impl Registry {
-    /// No streams and watchers, as of this revision.
+    /// Creates an empty registry at this revision.
     pub fn new(revision: i64, auth: Arc<Auth>) -> Registry {
         Registry {
             streams: ById::default(),
@@ -141,7 +141,7 @@ impl Registry {
         number
     }
 
-    /// Whether there are no streams and watchers, and no remains of any.
+    /// Whether there are no streams or watchers, and no leftover state from any.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.streams.is_empty()
@@ -150,13 +150,13 @@ impl Registry {
             && self.unsynced.is_empty()
     }
 
-    /// A number for a stream or watcher, never used again.
+    /// Allocates a number for a stream or watcher. Numbers are never reused.
     fn number(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number
     }
 
-    /// Checks a request to create a watcher. Returns the watcher, to be added, or the reason of the refusal.
+    /// Validates a request to create a watcher. Returns the watcher to add, or the reason for rejecting it.
     pub fn validate(
         &mut self,
         number: u64,
@@ -198,8 +198,9 @@ impl Registry {
         })
     }
 
-    /// Adds a watcher, and returns whether it is unsynced. It is if it wants revisions that the store has already,
-    /// even those that are still in the feed: the store knows whether they are compacted.
+    /// Adds a watcher, and returns whether it is unsynced. It is unsynced if it needs revisions that the
+    /// store already has, even if they are still in the feed, because only the store can detect whether they
+    /// are compacted.
     pub fn add(&mut self, mut watcher: Watcher, store_revision: i64) -> bool {
         let number = self.number();
         let is_unsynced = watcher.filter.next <= store_revision;
@@ -255,7 +256,8 @@ impl Registry {
         }
     }
 
-    /// An unsynced watcher has received everything up to `last`. It becomes synced if that is all there is.
+    /// Records that an unsynced watcher has received every event up to `last`. It becomes synced if it has
+    /// caught up.
     pub fn advance(&mut self, number: u64, last: i64) {
         let Some(watcher) = self.watchers.get_mut(&number) else {
             return;
@@ -264,7 +266,8 @@ impl Registry {
         watcher.filter.next = watcher.filter.next.max(last + 1);
         if watcher.filter.next <= self.revision {
             match was_beyond {
-                // This read was for others that are far behind. It goes next, or it would wait for all of theirs.
+                // This read served watchers that are further behind. Put this one first, or it would wait for
+                // all of their reads.
                 true => self.unsynced.push_front(number),
                 false => self.unsynced.push_back(number),
             }
@@ -277,7 +280,8 @@ impl Registry {
         }
     }
 
-    /// The feed has skipped everything up to `revision`: synced watchers that need it become unsynced.
+    /// Records that the feed has skipped everything up to `revision`. Synced watchers that need those
+    /// revisions become unsynced.
     pub fn skip_to(&mut self, revision: i64) {
         let mut missed = Vec::new();
         for (number, watcher) in self.watchers.iter_mut().filter(|(_, watcher)| watcher.is_synced) {
@@ -291,7 +295,8 @@ impl Registry {
         self.revision = self.revision.max(revision);
     }
 
-    /// The longest waiting watcher whose client has space, and all others that the same read may serve.
+    /// Returns the longest waiting watcher whose queue has space, and all other watchers that the same read
+    /// can serve.
     pub fn next_unsynced_group(&mut self) -> Option<UnsyncedGroup> {
         let mut group = UnsyncedGroup {
             index: WatcherIntervalTree::default(),

@@ -1,8 +1,9 @@
 //! The bounded queue of messages to one client.
 //!
-//! When it is full nothing is dropped and nobody blocks. Watchers whose events don't fit become unsynced, and
-//! continue from the store once there is space. So a slow client costs at most the bound, the messages that it took
-//! last, and one more message, as the events of one revision are never split.
+//! A full queue neither drops messages nor blocks. Watchers whose events don't fit become unsynced, and
+//! continue from the store once there is space. The memory cost of a slow client is therefore at most the
+//! limit, plus the messages that it took last, plus one more message, as the events of one revision are never
+//! split.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,9 +15,9 @@ use tokio::sync::Notify;
 use super::message::Message;
 use crate::error::Error;
 
-/// Bytes that may be queued for a client,
+/// The base limit of a client's queue, in bytes.
 const LIMIT: usize = 1 << 20;
-/// and in addition for each of its watchers, as one event may be for all of them.
+/// The additional limit for each of the client's watchers, as one event may match all of them.
 const LIMIT_PER_WATCHER: usize = 1 << 10;
 
 /// The queue of one stream.
@@ -34,19 +35,19 @@ struct Inner {
     limit: usize,
     /// Why the stream has ended.
     end: Option<Error>,
-    /// An unsynced watcher waits for space.
+    /// An unsynced watcher is waiting for space.
     has_unsynced: bool,
-    /// The task that waits for a message or for the end, unless it was woken already.
+    /// The task that is waiting for a message or for the end of the stream, unless it has been woken already.
     receiver: Option<Waker>,
 }
 
 impl Inner {
-    /// Unsynced watchers continue when the queue has drained to this.
+    /// The low watermark. Unsynced watchers continue once the queue has drained below it.
     fn low(&self) -> usize {
         self.limit / 2
     }
 
-    /// Nothing is sent after the end.
+    /// Adds a message, unless the stream has ended.
     fn add(&mut self, message: Message) {
         if self.end.is_none() {
             self.bytes += message.size();
@@ -55,11 +56,11 @@ impl Inner {
     }
 }
 
-/// Messages that are taken at once. Mostly there is one, which needs no allocation.
+/// Messages that are taken together. The common case of one message needs no allocation.
 pub type Messages = SmallVec<[Message; 1]>;
 
-/// Queued messages. An event may be for all of a stream's million watchers, and is taken in thousands of parts, so
-/// taking one must not move the rest.
+/// Queued messages. One event may match a million watchers on a stream and be taken in thousands of batches,
+/// so taking a message must not move the rest.
 #[derive(Default)]
 struct Queue {
     first: Option<Message>,
@@ -117,19 +118,19 @@ impl SendQueue {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the bound, by the number of watchers.
+    /// Sets the limit according to the number of watchers.
     pub fn set_watchers(&self, watchers: usize) {
         self.lock().limit = LIMIT + watchers * LIMIT_PER_WATCHER;
     }
 
-    /// Whether one more message fits. Control messages are sent without asking: whoever requests one has waited for
-    /// space.
+    /// Whether one more message fits. Control messages skip this check, as the request that causes one has
+    /// already waited for space.
     pub fn has_room(&self) -> bool {
         let inner = self.lock();
         inner.bytes < inner.limit
     }
 
-    /// Whether there is space for past events. If not, the catch-up thread is notified when there is.
+    /// Whether there is space for historical events. If not, the catch-up thread is notified when there is.
     pub fn has_room_or_notify(&self) -> bool {
         let mut inner = self.lock();
         let has_room = inner.bytes < inner.low();
@@ -137,7 +138,7 @@ impl SendQueue {
         has_room
     }
 
-    /// Queued events.
+    /// The number of queued events.
     pub fn events(&self) -> usize {
         self.lock().queue.iter().map(Message::count).sum()
     }
@@ -152,8 +153,8 @@ impl SendQueue {
         receiver.into_iter().for_each(Waker::wake);
     }
 
-    /// Adds messages that belong together, if there is space for one. The caller must wake the returned task once
-    /// it has added all that there is, so that it goes out together.
+    /// Adds a group of messages atomically, if there is space for at least one. The caller must wake the
+    /// returned task after adding all its messages, so that they are sent together.
     pub fn offer(&self, messages: impl IntoIterator<Item = Message>) -> Result<Option<Waker>, Full> {
         let mut inner = self.lock();
         if inner.bytes >= inner.limit {
@@ -173,8 +174,9 @@ impl SendQueue {
         self.room.notify_waiters();
     }
 
-    /// Takes the next message, and more up to about this many bytes. Without any, the task is woken when there is
-    /// one. An error is the end of the stream, and is returned every time. Only one task may take.
+    /// Takes the next message, and further messages up to about `bytes` bytes. If the queue is empty, the
+    /// task is woken when a message arrives. An error means that the stream has ended, and is returned on
+    /// every later call. Only one task may call this.
     pub fn poll_take(&self, cx: &Context<'_>, bytes: usize) -> Poll<Result<Messages, Error>> {
         let mut inner = self.lock();
         if inner.queue.is_empty() {
@@ -205,7 +207,7 @@ impl SendQueue {
         Poll::Ready(Ok(taken))
     }
 
-    /// Waits until there is space for control messages. An error is the end of the stream.
+    /// Waits until there is space for control messages. An error means that the stream has ended.
     pub async fn wait_for_room(&self) -> Result<(), Error> {
         loop {
             let room = self.room.notified();
@@ -275,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_sent_after_the_end() {
+    fn messages_after_end_of_stream_are_dropped() {
         let queue = SendQueue::new(Arc::default());
         queue.push(message(1));
         queue.end(Error::Stopped);

@@ -1,4 +1,4 @@
-//! The hub step by step, without threads.
+//! Tests that drive the hub step by step, without threads.
 
 mod random;
 
@@ -30,14 +30,14 @@ use crate::storage::{Engine, MemoryEngine};
 const PROGRESS: Duration = Duration::from_secs(600);
 const FRAGMENT: usize = 2000;
 
-/// A state, a hub over it, and the changes that apply has yet to publish.
+/// A state, a hub on top of it, and the changes that have not been dispatched to the hub yet.
 struct World {
     state: State,
     engine: Arc<dyn Engine>,
     saver: Persister,
     hub: Hub,
     undispatched: VecDeque<(Changes, View)>,
-    /// Everything that ever happened, with the pairs from before.
+    /// All events so far, with their previous key-value pairs.
     past: Vec<Event>,
     now: Instant,
 }
@@ -166,7 +166,7 @@ struct Client {
 }
 
 impl Client {
-    /// What has arrived.
+    /// Takes all responses that have arrived.
     fn take(&self) -> Vec<WatchResponse> {
         std::iter::from_fn(|| self.take_one()).collect()
     }
@@ -176,7 +176,7 @@ impl Client {
         taken.into_iter().next().map(super::Message::into_response)
     }
 
-    /// The same, short: who, what, up to where.
+    /// Takes all responses that have arrived, as short summaries: watch id, content and revision.
     fn received(&self) -> Vec<String> {
         self.take().iter().map(short).collect()
     }
@@ -276,7 +276,7 @@ fn live_events_reach_the_watchers_of_their_keys() {
 }
 
 #[test]
-fn the_past_is_read_and_the_live_feed_goes_on_from_there() {
+fn watcher_replays_history_then_receives_live_events() {
     let mut world = World::new();
     for value in ["1", "2", "3"] {
         world.put("a", value);
@@ -284,7 +284,7 @@ fn the_past_is_read_and_the_live_feed_goes_on_from_there() {
     let client = world.open();
     world.create(&client, watch("a", "", 3));
     assert_eq!(client.received(), ["0 created @4"]);
-    // The store is ahead of what was dispatched: nothing may come twice.
+    // The store is ahead of the dispatched changes, and no event may be delivered twice.
     world.put("a", "4");
     assert!(world.hub.catch_up(world.now).expect("read"));
     assert_eq!(client.received(), ["0 +a=2 +a=3 +a=4 @5"]);
@@ -295,7 +295,7 @@ fn the_past_is_read_and_the_live_feed_goes_on_from_there() {
 }
 
 #[test]
-fn a_watcher_that_is_almost_synced_does_not_wait_for_one_far_behind() {
+fn nearly_synced_watcher_does_not_wait_for_lagging_one() {
     let mut world = World::new();
     for _ in 0..40 {
         world.put("a", &"long".repeat(25_000));
@@ -326,7 +326,7 @@ fn a_future_watch_waits_for_its_revision() {
 }
 
 #[test]
-fn a_watch_without_a_revision_starts_after_what_can_be_read() {
+fn watch_without_revision_starts_after_current_revision() {
     let mut world = World::new();
     let client = world.open();
     world.put("a", "1");
@@ -337,7 +337,7 @@ fn a_watch_without_a_revision_starts_after_what_can_be_read() {
 }
 
 #[test]
-fn a_compacted_start_is_cancelled_and_the_compacted_revision_itself_is_not() {
+fn watch_is_cancelled_only_below_compacted_revision() {
     let mut world = World::new();
     world.put("a", "1");
     world.delete("a");
@@ -364,7 +364,7 @@ fn a_compacted_start_is_cancelled_and_the_compacted_revision_itself_is_not() {
 }
 
 #[test]
-fn ids_are_the_clients_or_the_lowest_not_counted_yet() {
+fn watch_id_is_client_chosen_or_next_free() {
     let mut world = World::new();
     let client = world.open();
     let with_id = |watch_id| WatchCreateRequest {
@@ -398,7 +398,7 @@ fn ids_are_the_clients_or_the_lowest_not_counted_yet() {
 }
 
 #[test]
-fn nothing_comes_after_a_cancel() {
+fn cancelled_watcher_receives_no_more_events() {
     let mut world = World::new();
     let client = world.open();
     world.put("a", "1");
@@ -416,7 +416,7 @@ fn nothing_comes_after_a_cancel() {
 }
 
 #[test]
-fn filters_leave_out_and_previous_pairs_are_added() {
+fn filters_drop_events_and_prev_kv_is_included() {
     let mut world = World::new();
     let client = world.open();
     let create = |filters: Vec<i32>, prev_kv| WatchCreateRequest {
@@ -515,7 +515,7 @@ fn idle_watchers_get_progress_notifications() {
 }
 
 #[test]
-fn a_slow_client_holds_up_nobody_and_misses_nothing() {
+fn slow_client_blocks_no_others_and_misses_no_events() {
     let mut world = World::new();
     let (slow, quick) = (world.open(), world.open());
     for client in [&slow, &quick] {
@@ -614,9 +614,9 @@ fn large_revisions_are_fragmented_on_request() {
     );
 }
 
-/// Kubernetes can't do without the pair from before a deletion.
+/// Kubernetes depends on the previous key-value pair of a deletion.
 #[test]
-fn a_compaction_keeps_previous_pairs_of_undelivered_events() {
+fn compaction_keeps_prev_kv_of_undelivered_events() {
     let mut world = World::new();
     let client = world.open();
     let request = WatchCreateRequest {
@@ -674,7 +674,7 @@ fn a_stopping_member_ends_every_stream() {
 }
 
 #[test]
-fn a_client_that_left_leaves_nothing_behind() {
+fn closed_stream_leaves_no_state_in_hub() {
     let mut world = World::new();
     let client = world.open();
     for start in [0, 1, 50] {

@@ -1,4 +1,4 @@
-//! Catching up: past events from the store, for unsynced watchers.
+//! Reads historical events from the store, so that unsynced watchers can catch up.
 
 use std::sync::MutexGuard;
 use std::time::Duration;
@@ -15,15 +15,16 @@ use crate::server::watches::registry::{Registry, UnsyncedGroup};
 use crate::state::Changes;
 use crate::storage;
 
-/// Bytes of versions that are read from the store at once.
+/// The amount of history that is read from the store at once, in bytes.
 const CATCH_UP_READ_BYTES: usize = 1 << 20;
-/// Live delivery is paused during the read for a watcher that is at most this many revisions behind. Otherwise the watcher
-/// might never catch up with a busy writer.
+/// Live delivery is paused during the read for a watcher that is at most this many revisions behind.
+/// Otherwise the watcher might never catch up with a busy writer.
 const MAX_PAUSED_REVISIONS: i64 = 1000;
-/// One revision can be of any size, so live delivery resumes after this long even if the read is not finished.
+/// One revision can be of any size, so live delivery resumes after this long even if the read is not
+/// finished.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-/// Holds up live delivery for a limited time.
+/// Pauses live delivery for a limited time.
 struct LivePause<'a> {
     delivery: Option<MutexGuard<'a, ()>>,
     until: Instant,
@@ -37,17 +38,17 @@ impl LivePause<'_> {
     }
 }
 
-/// What was read for a group of watchers.
+/// The result of one read for a group of watchers.
 struct CatchUpRead {
     batches: BatchesByWatcher,
     /// The last revision that was read.
     last: i64,
-    /// Watchers that need earlier revisions come too late.
+    /// The compacted revision. Watchers that need earlier revisions are cancelled.
     compacted: i64,
 }
 
 impl Hub {
-    /// Reads one slice of the past for unsynced watchers. Returns whether there may be more to do at once.
+    /// Reads one slice of history for unsynced watchers. Returns whether more work may be ready.
     pub fn catch_up(&self, now: Instant) -> storage::Result<bool> {
         let mut registry = self.lock();
         let Some(group) = registry.next_unsynced_group() else {
@@ -109,7 +110,7 @@ impl Hub {
         self.recheck_permissions(registry);
         let mut enqueued = Enqueued::default();
         for number in group.numbers {
-            // It may have been cancelled meanwhile.
+            // The watcher may have been cancelled in the meantime.
             let Some(watcher) = registry.watchers.get_mut(&number) else {
                 continue;
             };

@@ -1,4 +1,4 @@
-//! Delivery: live events to the synced watchers, and how events of either kind are queued.
+//! Delivers live events to synced watchers, and queues both live and historical events.
 
 use std::task::Waker;
 
@@ -36,8 +36,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Delivers the events after revision `delivered`. A watcher that is created meanwhile cannot miss any: they are in
-    /// the store already, so it either starts after them or is unsynced.
+    /// Delivers the events after revision `delivered`. A watcher that is created concurrently cannot miss
+    /// any: they are already in the store, so it either starts after them or is unsynced.
     fn deliver_changes(
         &self,
         changes: &Changes,
@@ -68,8 +68,8 @@ impl Hub {
         Ok(())
     }
 
-    /// Queues a watcher's events, and returns whether all of them fit. If not, it becomes unsynced from the first
-    /// revision that did not.
+    /// Queues a watcher's events, and returns whether all of them fit. If not, the watcher becomes unsynced,
+    /// starting at the first revision that did not fit.
     pub(super) fn enqueue(
         &self,
         registry: &mut Registry,
@@ -101,8 +101,8 @@ impl Hub {
         true
     }
 
-    /// Wakes the streams. That is cheap from a task of their runtime; from this thread each would cost a lock, and
-    /// perhaps a system call.
+    /// Wakes the streams. Waking is cheap from a task on their runtime, whereas from this thread each wake-up
+    /// would cost a lock and possibly a system call.
     pub(super) fn wake_streams(&self, enqueued: Enqueued) {
         self.metrics.watch_events.add(enqueued.events);
         match &self.runtime {
@@ -114,10 +114,10 @@ impl Hub {
     }
 }
 
-/// What was queued under one hold of the lock.
+/// The events that were queued while the lock was held once.
 #[derive(Default)]
 pub(super) struct Enqueued {
-    /// The streams that wait for messages. Each is woken once, for all of them.
+    /// The streams that are waiting for messages. Each is woken once for all its messages.
     receivers: Vec<Waker>,
     events: u64,
 }
@@ -133,7 +133,7 @@ fn mod_revision(event: &Event) -> i64 {
 }
 
 impl Watcher {
-    /// Queues a batch if there is space, and returns whether there was.
+    /// Queues a batch if there is space, and returns whether it was queued.
     fn send(
         &mut self,
         revision: i64,

@@ -1,8 +1,9 @@
-//! The hub delivers events to the watchers, each in order and exactly once.
+//! The hub delivers events to watchers, in order and exactly once.
 //!
-//! A watcher is *synced* or *unsynced*. Synced watchers receive each event as apply publishes it ([`live`]). Unsynced
-//! ones need events of the past: they started there, or their client was too slow, or the feed skipped revisions.
-//! They are served from the store, a slice at a time, until they have reached the present ([`catch_up`]).
+//! A watcher is either *synced* or *unsynced*. Synced watchers receive each event as apply publishes it
+//! ([`live`]). Unsynced watchers need historical events, because they started at a past revision, their
+//! client was too slow, or the feed skipped revisions. They are served from the store, one slice at a time,
+//! until they reach the current revision ([`catch_up`]).
 //!
 //! ```text
 //!                   next = 3                revision = 7 (synced watchers have received everything up to here)
@@ -12,17 +13,19 @@
 //!
 //! Three rules make every watcher's events ordered, unique and complete:
 //!
-//! * A watcher's `next` is the first revision that it has not received. Whatever delivers events to it skips earlier
-//!   ones and advances `next`, under the hub's lock.
-//! * It becomes synced only when `next` is beyond the hub's revision, under the same hold of the lock.
+//! * A watcher's `next` is the first revision that it has not received. Every delivery skips earlier events
+//!   and advances `next`, under the hub's lock.
+//! * A watcher becomes synced only when `next` is greater than the hub's revision, in the same critical
+//!   section.
 //! * The events of one revision are queued together or not at all. If there is no space, the watcher becomes
-//!   unsynced, from that revision on.
+//!   unsynced, starting at that revision.
 //!
-//! Client requests take the hub's lock on the runtime's workers, so events are never read or encoded under it. A second
-//! lock, which only the two delivery threads take, keeps watchers from changing sides in the middle of a delivery.
+//! Client requests take the hub's lock on the runtime's workers, so events are never read or encoded under
+//! it. A second lock, which only the two delivery threads take, prevents watchers from switching between
+//! synced and unsynced in the middle of a delivery.
 //!
-//! Permissions are checked again whenever users or roles have changed, before anything more is delivered. So nobody
-//! receives what was written after the permission to read it was revoked.
+//! Whenever users or roles change, permissions are rechecked before anything more is delivered. A client
+//! therefore never receives data that was written after its read permission was revoked.
 
 mod catch_up;
 mod live;
@@ -49,7 +52,7 @@ use crate::state::Reader;
 pub struct Options {
     /// `--watch-progress-notify-interval`.
     pub progress_interval: Duration,
-    /// Messages of watchers that asked for fragments are split at about this size.
+    /// Messages for watchers that requested fragments are split at about this size.
     pub fragment_bytes: usize,
 }
 
@@ -59,22 +62,22 @@ pub struct Hub {
     /// Held to change the registry's revision, or to make a watcher synced. Taken before `registry`.
     delivery: Mutex<()>,
     reader: Reader,
-    /// Told whether there are watchers.
+    /// Notified of whether there are watchers.
     feed: ChangeFeed,
     metrics: Arc<Metrics>,
     options: Options,
     /// Wakes the thread that serves unsynced watchers.
     pub(super) catch_up_signal: Arc<Notify>,
-    /// Where the streams' tasks run; `None` outside tokio.
+    /// The runtime of the streams' tasks, or `None` outside tokio.
     runtime: Option<Handle>,
 }
 
-/// The current numbers.
+/// The current counts of streams, watchers and queued events.
 #[derive(Debug, Clone, Copy)]
 pub struct Counts {
     /// Open streams.
     pub streams: usize,
-    /// Watchers on them.
+    /// Watchers on those streams.
     pub watchers: usize,
     /// Watchers that are catching up.
     pub unsynced: usize,
@@ -130,7 +133,7 @@ impl Hub {
         }
     }
 
-    /// Whether there are no streams and watchers, and no remains of any.
+    /// Whether there are no streams or watchers, and no leftover state from any.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.lock().is_empty()
@@ -148,7 +151,7 @@ impl Hub {
         self.feed.set_has_watchers(!registry.watchers.is_empty());
     }
 
-    /// Ends all streams, and those that are opened later.
+    /// Ends all streams, including any that are opened later.
     pub fn close(&self) {
         let mut registry = self.lock();
         registry.closed = true;
@@ -157,7 +160,7 @@ impl Hub {
         }
     }
 
-    /// Creates a watcher, or sends the reason why not. If `owner` is an error, that is the reason.
+    /// Creates a watcher, or sends the reason for rejecting it. If `owner` is an error, that is the reason.
     pub fn create(
         &self,
         stream: u64,
@@ -167,8 +170,8 @@ impl Hub {
     ) {
         let mut registry = self.lock();
         self.recheck_permissions(&mut registry);
-        // From here on the feed has every change. Under the lock, so that no change falls between the revision that
-        // is read next and the watcher's registration.
+        // From here on, the feed receives every change. This happens under the lock, so that no change is
+        // lost between reading the revision below and registering the watcher.
         self.feed.set_has_watchers(true);
         let revision = self.reader.revision().max(registry.revision);
         let mut response = WatchResponse {
@@ -202,7 +205,7 @@ impl Hub {
         self.feed.set_has_watchers(!registry.watchers.is_empty());
     }
 
-    /// Removes a watcher, and confirms it. An unknown id is not answered.
+    /// Removes a watcher and sends a confirmation. An unknown id gets no response.
     pub fn cancel(&self, stream: u64, id: i64) {
         let mut registry = self.lock();
         let revision = self.reader.revision().max(registry.revision);
@@ -212,9 +215,10 @@ impl Hub {
         self.feed.set_has_watchers(!registry.watchers.is_empty());
     }
 
-    /// Sends the revision up to which all of a stream's watchers have received everything. Not if there are none, or
-    /// one is unsynced. Nor if one waits for a revision that this member has yet to reach: it has seen later ones
-    /// elsewhere, and would be set back.
+    /// Sends the revision up to which all of a stream's watchers have received every event. Sends nothing if
+    /// the stream has no watchers or one of them is unsynced. Also sends nothing if a watcher is waiting for
+    /// a revision that this member has not reached: its client has seen later revisions elsewhere, and would
+    /// go back in time.
     pub fn progress(&self, stream: u64) {
         let registry = self.lock();
         let Some(stream) = registry.streams.get(&stream) else {
@@ -234,7 +238,7 @@ impl Hub {
         }
     }
 
-    /// If users or roles have changed, cancels the watchers whose owners may not read their keys any more.
+    /// If users or roles have changed, cancels the watchers whose owners may no longer read their keys.
     fn recheck_permissions(&self, registry: &mut Registry) {
         let auth = self.reader.auth();
         if Arc::ptr_eq(&auth, &registry.auth) {
@@ -259,14 +263,14 @@ impl Hub {
         registry.auth = auth;
     }
 
-    /// Sends progress notifications to idle watchers that asked for them.
+    /// Sends progress notifications to idle watchers that requested them.
     pub fn tick(&self, now: Instant) {
         let mut registry = self.lock();
         self.recheck_permissions(&mut registry);
         let registry = &mut *registry;
         for watcher in registry.watchers.values_mut() {
             let is_due = watcher.progress.is_some_and(|due| due <= now);
-            // A watcher that waits for a future revision would be set back by an earlier one.
+            // An earlier revision would move a watcher that is waiting for a future revision backwards.
             let is_current = watcher.is_synced && watcher.filter.next <= registry.revision + 1;
             if is_due && is_current && watcher.queue.has_room() {
                 let response = WatchResponse {
@@ -279,7 +283,8 @@ impl Hub {
         }
     }
 
-    /// Up to a tenth later at random, so that watchers created together are not notified together.
+    /// The time of the next progress notification. It has up to 10% jitter, so that watchers created together
+    /// are not notified together.
     fn next_progress(&self, now: Instant) -> Instant {
         now + self
             .options

@@ -1,5 +1,5 @@
-//! A randomized test: whatever happens in whatever order, each watcher receives its events in order, once and
-//! completely.
+//! A randomized test: under any interleaving of operations, each watcher receives all its events in order and
+//! exactly once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::raft::apply::change_feed::FeedItem;
 use crate::state::State;
 use crate::storage::MemoryEngine;
 
-/// A watcher of the random test, and what it received.
+/// A watcher in the randomized test, and the events that it received.
 struct Watched {
     request: WatchCreateRequest,
     next: i64,
@@ -52,7 +52,8 @@ impl Watched {
         }
     }
 
-    /// Checks that it received all the events that it asked for, or those up to where it was cancelled.
+    /// Checks that the watcher received all the events that it requested, up to its cancellation if it was
+    /// cancelled.
     fn check(&self, past: &[Event], compacted: i64) {
         let keys = crate::mvcc::KeyRange::new(&self.request.key, &self.request.range_end);
         let wanted = past.iter().filter(|event| {
@@ -102,7 +103,7 @@ fn random_op(rng: &mut StdRng, revision: i64) -> Op {
                 range_end: bytes("\0"),
                 prev_kv: false,
             })];
-            // Puts beside a delete of everything are allowed: two changes of one key at one revision.
+            // A transaction may put keys and also delete all keys, which changes a key twice in one revision.
             ops.extend(["a", "c", "e"].map(|key| Request::RequestPut(put(key, value(rng)))));
             ops.rotate_left(rng.random_range(0..2));
             let op = |request| RequestOp {
@@ -134,9 +135,10 @@ fn random_watch(rng: &mut StdRng, revision: i64) -> WatchCreateRequest {
     }
 }
 
-/// Writers, compaction, saving, reclaiming, snapshots, jumps, slow clients and watchers of all kinds, in any order.
+/// Interleaves writes, compaction, persistence, garbage collection, snapshots, feed gaps, slow clients and
+/// all kinds of watchers at random.
 #[test]
-fn every_watcher_gets_its_events_in_order_once_and_completely() {
+fn every_watcher_gets_all_events_in_order_exactly_once() {
     let mut events = 0;
     for seed in 0..30 {
         println!("seed {seed}");
@@ -227,7 +229,7 @@ fn install_snapshot(world: &mut World, revision: i64) {
         .expect("read");
 }
 
-/// Sorts one client's answers by watcher.
+/// Routes one client's responses to their watchers.
 struct Judge<'a> {
     who: usize,
     waiting: &'a mut VecDeque<WatchCreateRequest>,
@@ -261,7 +263,7 @@ impl Judge<'_> {
             return;
         }
         if response.watch_id == -1 {
-            // Everything up to here has come: nothing older may follow.
+            // Every event up to this revision has been delivered, so no older event may follow.
             let mine = self.watched.iter_mut().filter(|((who, _), _)| *who == self.who);
             mine.for_each(|(_, watched)| watched.complete_to = watched.complete_to.max(revision(response)));
             return;
