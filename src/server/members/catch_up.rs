@@ -1,8 +1,9 @@
-//! When a new member has caught up, and may become a voter.
+//! Decides when a new member has caught up and may become a voter.
 //!
-//! The leader's log grows while it is copied, so a member may never have all of it. As in Raft's thesis (§4.2.1) it
-//! is copied in *rounds*: each ends when the member has what the leader had when the round began. Once a round takes
-//! less than an election timeout the member has caught up: as a voter it will not delay commits for longer than that.
+//! The leader's log grows while it is being replicated, so a member may never have all of it. As in the Raft
+//! thesis (§4.2.1), the log is replicated in *rounds*. A round ends when the member has every entry that the
+//! leader had when the round began. The member has caught up once a round takes less than an election
+//! timeout, because as a voter it will then not delay commits for longer than that.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use crate::raft::Role;
 use crate::raft::membership::{Change, MembershipStatus};
 
-/// For each new member, the round of catching up that it is in.
+/// The current catch-up round of each new member.
 #[derive(Default)]
 pub(super) struct CatchUpTracker(BTreeMap<u64, CatchUpRound>);
 
@@ -21,8 +22,9 @@ impl CatchUpTracker {
         self.0.clear();
     }
 
-    /// Returns the next change to make: to complete a joint membership, or to give a new member its vote. The
-    /// member must have responded lately: one that has caught up and gone down would be missing from the quorum.
+    /// Returns the next change to make: leaving a joint configuration, or promoting a new member to voter.
+    /// The member must have responded recently, as one that caught up and then went down would be missing
+    /// from the quorum.
     pub fn next_change(
         &mut self,
         status: &MembershipStatus,
@@ -88,7 +90,7 @@ mod tests {
     use crate::raft::Node;
 
     #[test]
-    fn a_new_member_that_is_down_gets_no_vote() {
+    fn unreachable_new_member_is_not_promoted() {
         let second = Duration::from_secs(1);
         let new_member = Node {
             role: Role::Joining,
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_has_caught_up_when_a_round_takes_less_than_an_election_timeout() {
+    fn member_is_caught_up_after_round_within_election_timeout() {
         let start = Instant::now();
         let second = Duration::from_secs(1);
         let mut round = CatchUpRound {

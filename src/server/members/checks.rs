@@ -1,4 +1,5 @@
-//! Checks of a membership change, as pure functions of the member list: etcd's, and whether a process may join.
+//! Validates membership changes, as pure functions of the member list: etcd's checks, and whether a process
+//! may join.
 
 use super::Rules;
 use crate::error::Error;
@@ -6,12 +7,12 @@ use crate::pb::pontoon::command::MemberRecord;
 use crate::pb::pontoon::peer;
 use crate::raft::membership::MembershipStatus;
 
-/// A member, as the checks see it.
+/// The information about a member that the checks need.
 pub(super) struct MemberEntry {
     pub(super) record: MemberRecord,
-    /// Whether it has a vote. One that was added as a voter has none until it has caught up.
+    /// Whether the member can vote. A member that was added as a voter cannot until it has caught up.
     pub(super) is_voter: bool,
-    /// Whether it has responded lately.
+    /// Whether the member has responded recently.
     pub(super) is_active: bool,
 }
 
@@ -30,13 +31,13 @@ pub(super) struct MemberTable {
 /// How a process with an empty directory may join.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum JoinDecision {
-    /// It is a member already, under this id.
+    /// It is already a member, with this id.
     AlreadyMember(u64),
-    /// As a member that was added for its URL, and has not started yet.
+    /// It joins as the member that was added for its URL and has not started yet.
     ClaimAdded(u64),
-    /// In place of a member of its name, whose disk was lost.
+    /// It replaces a member with the same name whose disk was lost.
     ReplaceLost(u64),
-    /// As a new member.
+    /// It joins as a new member.
     AddNew,
 }
 
@@ -49,7 +50,7 @@ impl MemberTable {
         self.find(id).map(|members| &members.record)
     }
 
-    /// Members listed as voters, whether or not they have their vote yet: etcd counts them so.
+    /// Members that are listed as voters, whether or not they can vote yet. This is how etcd counts them.
     fn voters(&self) -> impl Iterator<Item = &MemberEntry> {
         self.members.iter().filter(|members| !members.record.is_learner)
     }
@@ -58,12 +59,12 @@ impl MemberTable {
         if self.rules.strict {
             let members = self.voters().count() + 1;
             let started = self.voters().filter(|members| members.is_started()).count();
-            // A single member may always get a second one.
+            // A single-member cluster may always add a second member.
             let first = started == 1 && members == 2;
             if !is_learner && !first && started < members / 2 + 1 {
                 return Err(Error::NotEnoughStarted);
             }
-            // A majority has to answer, without the new one too.
+            // A quorum of the new configuration must be active without the new member.
             let active = self.voters().filter(|members| members.is_active).count();
             let voters = self.voters().count() + usize::from(!is_learner);
             if !first && active < voters / 2 + 1 {
@@ -97,12 +98,12 @@ impl MemberTable {
         if started < rest.len() / 2 + 1 {
             return Err(Error::NotEnoughStarted);
         }
-        // Members listed as voters that have no vote yet don't count for the quorum.
+        // Members that are listed as voters but cannot vote yet don't count towards the quorum.
         let active_voters = votes.iter().filter(|members| members.is_active).count();
         if target.is_voter && active_voters < votes.len() / 2 + 1 {
             return Err(Error::Unhealthy);
         }
-        // Removing a member that is down takes nothing from the active majority.
+        // Removing a member that is down does not reduce the number of active voters.
         let active = self.voters().filter(|members| members.is_active).count();
         if target.is_active && active - 1 < 1 + rest.len() / 2 {
             return Err(Error::Unhealthy);
@@ -116,7 +117,8 @@ impl MemberTable {
             return Err(Error::MemberNotLearner);
         }
         let matched = status.matched.get(&id).copied().unwrap_or(0);
-        // 90 % of the leader's log, as in etcd. A vote of one that is down could cost the majority.
+        // The learner needs 90% of the leader's log, as in etcd. Promoting a learner that is down could lose
+        // quorum.
         if matched * 10 < status.last_index * 9 || !target.is_active {
             return Err(Error::LearnerNotReady);
         }
@@ -128,7 +130,8 @@ impl MemberTable {
         Ok(())
     }
 
-    /// A member that responds is not replaced, even if it can't be reached at its URLs.
+    /// Fails if the member is active. An active member is not replaced, even if it is unreachable at its
+    /// URLs.
     pub(super) fn check_inactive(&self, id: u64) -> Result<(), String> {
         match self.find(id) {
             Some(members) if members.is_active => Err(name_in_use(&members.record)),
@@ -156,7 +159,7 @@ impl MemberTable {
         // A process claimed the id, and lost its disk before it had published its name.
         let nameless = at_urls.filter(|members| members.record.name.is_empty());
         let has_its_name = |members: &&MemberEntry| members.record.name == request.name;
-        // If an earlier replacement has the same name, the voter goes first.
+        // If an earlier replacement has the same name, prefer the voter.
         let same_name = self.members.iter().filter(has_its_name);
         if let Some(old) = same_name.max_by_key(|members| members.is_voter).or(nameless) {
             return Ok(JoinDecision::ReplaceLost(old.record.id));
@@ -173,7 +176,7 @@ impl MemberTable {
     }
 }
 
-/// Why a process with the name of a running member is refused.
+/// The error for a process that has the name of a running member.
 pub(super) fn name_in_use(record: &MemberRecord) -> String {
     format!(
         "another member named {:?} runs at {}: choose another --name",
@@ -193,7 +196,8 @@ mod tests {
 
     use super::*;
 
-    /// A member: `voter`, `learner`, or `added` (as a voter that has no vote yet); also `down` or `unstarted`.
+    /// Builds a member from keywords: `voter`, `learner` or `added` (a voter that cannot vote yet),
+    /// optionally with `down` or `unstarted`.
     fn member(id: u64, what: &str) -> MemberEntry {
         let has = |word| what.split(' ').any(|w| w == word);
         MemberEntry {
@@ -330,7 +334,7 @@ mod tests {
 
     #[test]
     fn an_active_member_is_not_replaced() {
-        // The third is joining to replace the second, whose name it has.
+        // The third member is joining to replace the second, and has the same name.
         let mut member_table = member_table(&["voter", "voter down", "learner"]);
         member_table.members[2].record.name = "n2".to_string();
         assert!(
@@ -345,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_joins_as_the_right_member() {
+    fn join_decision_follows_id_url_and_name() {
         let ask = |member_id, name: &str, url| peer::JoinRequest {
             member_id,
             name: name.to_string(),

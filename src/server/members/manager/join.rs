@@ -1,4 +1,4 @@
-//! Admission: how a process with an empty directory becomes a member.
+//! Admits a process with an empty data directory as a member.
 
 use std::collections::BTreeSet;
 
@@ -60,8 +60,8 @@ impl MembershipManager {
             .map_err(|error| Refusal::from(error).into_text())
     }
 
-    /// A process must not evict a running member by merely using its name. So the old one must neither have
-    /// responded lately nor answer at its URLs.
+    /// A process must not evict a running member merely by using its name. The old member must therefore not
+    /// have responded recently, and must not be reachable at its URLs.
     async fn check_unreachable(&self, old: u64, members: &MemberTable) -> Result<(), String> {
         members.check_inactive(old)?;
         let Some(record) = members.record(old) else {
@@ -84,8 +84,9 @@ impl MembershipManager {
     }
 }
 
-/// How a new member replaces `old`. A voter keeps its vote until the new member has caught up. A member without a
-/// vote is removed at once, and so is an earlier replacement for the same vote whose disk was lost too.
+/// Decides how a new member replaces `old`. A voter keeps its vote until the new member has caught up. A
+/// non-voter is removed immediately, and so is an earlier replacement for the same voter whose disk was also
+/// lost.
 fn replacement(old: u64, status: &MembershipStatus) -> (Role, Option<u64>) {
     if !status.voters.contains(&old) {
         let role = status.nodes.get(&old).map_or(Role::Learner, |node| node.role);

@@ -1,5 +1,5 @@
-//! The task that changes the membership, on the leader. It handles requests one after the other, and in between
-//! promotes new members that have caught up.
+//! The task that changes the membership on the leader. It handles requests one at a time, and between
+//! requests it promotes new members that have caught up.
 
 mod join;
 
@@ -30,9 +30,9 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a request fails.
 enum Refusal {
-    /// A check refuses it.
+    /// A check rejected the request.
     Error(Error),
-    /// It could not be proposed, or its outcome is unknown.
+    /// The change could not be proposed, or its outcome is unknown.
     Failed(ProposeError),
 }
 
@@ -83,7 +83,8 @@ impl MembershipManager {
         }
     }
 
-    /// Handles the requests in `queue` while this member leads; ends with the last sender.
+    /// Handles the requests in `queue`, which succeed only while this member is the leader. Returns when the
+    /// last sender is dropped.
     pub async fn run(mut self, mut queue: mpsc::Receiver<MembershipRequest>) {
         let mut tick = tokio::time::interval(RECONCILE_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -101,7 +102,7 @@ impl MembershipManager {
     async fn handle_request(&self, request: MembershipRequest) {
         let deadline = Instant::now() + self.rules.timeout;
         match request {
-            // The client has given up and must not be surprised by a late change.
+            // The client has cancelled the request, so the change must not be applied late.
             MembershipRequest::Change(_, answer) if answer.is_closed() => {}
             MembershipRequest::Join(_, answer) if answer.is_closed() => {}
             MembershipRequest::Change(change, answer) => {
@@ -109,7 +110,7 @@ impl MembershipManager {
                     Ok(changed) => Outcome::Changed(changed),
                     Err(refusal) => refusal.into_outcome(),
                 };
-                // The client may have given up meanwhile, which does not undo the change.
+                // The client may have cancelled in the meantime, which does not undo the change.
                 let _ = answer.send(peer::ChangeMembersReply {
                     result: Some(outcome),
                 });
@@ -139,7 +140,7 @@ impl MembershipManager {
             .unwrap_or_default()
     }
 
-    /// Makes sure that the state which is checked next is the newest.
+    /// Confirms leadership with a read barrier, so that the following checks see the latest state.
     async fn confirm_leadership(&self) -> Result<(), Refusal> {
         let not_leading = || ProposeError::NotProposed("this member does not lead".to_string());
         if !self.replica.is_leader() {
@@ -219,7 +220,8 @@ impl MembershipManager {
             .await
     }
 
-    /// A new leader has had no response from anyone yet, so *unhealthy* must last for a while before it counts.
+    /// A new leader has not received any responses yet, so `Unhealthy` is returned only if it persists for an
+    /// election timeout.
     async fn check_until_healthy(
         &self,
         check: impl Fn(&MemberTable) -> Result<(), Error>,
@@ -235,7 +237,7 @@ impl MembershipManager {
 
     fn member_table(&self, status: &MembershipStatus) -> MemberTable {
         let me = self.replica.identity().member_id();
-        // A paused or isolated member is noticed within this time.
+        // A paused or partitioned member is detected within this time.
         let limit = self.replica.timing().stream_idle();
         let members = self
             .replica
@@ -257,7 +259,7 @@ impl MembershipManager {
         }
     }
 
-    /// Makes members voters that have caught up, and completes a joint membership.
+    /// Promotes members that have caught up, and leaves a joint configuration.
     async fn reconcile(&mut self) {
         if !self.replica.is_leader() {
             self.catch_up.clear();
@@ -274,7 +276,7 @@ impl MembershipManager {
         tracing::info!(?change, "changing the membership");
         let deadline = Instant::now() + self.rules.timeout;
         if let Err(error) = self.replica.change_membership(&change, deadline).await {
-            // It is tried again at the next tick, or by the next leader.
+            // The next tick or the next leader retries.
             tracing::debug!(?error, ?change, "not now");
         }
     }
