@@ -1,13 +1,13 @@
-//! Gathers what is queued, so that work with a fixed price is done once for all of it.
+//! Batches queued items, so that work with a fixed cost is done once for the whole batch.
 //!
-//! A read index costs a round of messages and a log entry costs an fsync, however many requests they serve. So the
-//! task that pays for it takes everything in its queue. First it yields once, to let tasks run that are ready to send
-//! more: otherwise it would wake at the first item and leave theirs for the next round. An item that is alone waits
-//! for no other.
+//! A read index costs a round of messages and a log entry costs an fsync, regardless of how many requests
+//! they serve. The task that does this work therefore drains its queue. It first yields once, so that other
+//! ready tasks can add their items; otherwise it would wake on the first item and leave theirs for the next
+//! round. A single item never waits for more to arrive.
 
 use tokio::sync::mpsc;
 
-/// Waits until `batch` has an item, and then adds what is queued, up to `max` items in all. Returns false once the
+/// Waits until `batch` has an item, and then adds queued items, up to `max` in total. Returns false once the
 /// queue is closed and empty.
 pub(crate) async fn gather<T>(queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>, max: usize) -> bool {
     if batch.is_empty() && queue.recv_many(batch, max).await == 0 {
@@ -27,7 +27,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_batch_includes_items_of_tasks_that_are_ready_to_send() {
+    async fn batch_includes_items_from_ready_tasks() {
         let (items, mut queue) = mpsc::channel(8);
         let mut batch = Vec::new();
         items.send(1).await.expect("open");
@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_batch_is_limited_and_may_begin_with_what_was_left_over() {
+    async fn batch_respects_limit_and_keeps_leftover_items() {
         let (items, mut queue) = mpsc::channel(8);
         for item in 1..=5 {
             items.send(item).await.expect("open");

@@ -1,10 +1,10 @@
-//! Damaged input for the parsers of this crate.
+//! A mutation fuzzer for the parsers of this crate.
 //!
-//! A unit test has samples of what its parser takes. Here it gets copies of them with bytes changed, moved, lost and
-//! doubled: it has to answer or refuse, and must not panic or hang.
+//! A unit test supplies valid samples for its parser. The parser is called with copies in which bytes are
+//! changed, moved, removed or duplicated. It must return a result or an error, and must not panic or hang.
 //!
-//! Each input follows from a number, which a failure prints. `PONTOON_FUZZ=NUMBER` tries that one alone, and
-//! `PONTOON_FUZZ_SECONDS=3600` goes on for an hour, from a number of its own, and prints how far it came.
+//! Each input is derived from a seed, which is printed on failure. `PONTOON_FUZZ=NUMBER` runs only that seed.
+//! `PONTOON_FUZZ_SECONDS=3600` runs for an hour from a random seed, and prints the number of inputs tried.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -14,10 +14,10 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 
-/// Inputs of each test, if nothing else is asked for.
+/// The default number of inputs per test.
 const QUICK: u64 = 5000;
 
-/// Calls `parse` with damaged copies of `samples`.
+/// Calls `parse` with mutated copies of `samples`.
 pub fn fuzz(samples: &[impl AsRef<[u8]>], parse: impl Fn(&[u8])) {
     let given = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     if let Some(number) = given("PONTOON_FUZZ") {
@@ -49,7 +49,8 @@ pub fn fuzz(samples: &[impl AsRef<[u8]>], parse: impl Fn(&[u8])) {
 fn damaged(samples: &[impl AsRef<[u8]>], number: u64) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(number);
     let mut bytes = samples[rng.random_range(0..samples.len())].as_ref().to_vec();
-    // A format with pages or offsets refuses at its first check what has moved.
+    // Formats with pages or offsets reject shifted data at their first check, so only some inputs shift
+    // bytes.
     let may_move = rng.random();
     for _ in 0..rng.random_range(1..8) {
         let at = place(&bytes, &mut rng);
@@ -61,7 +62,7 @@ fn damaged(samples: &[impl AsRef<[u8]>], number: u64) -> Vec<u8> {
     bytes
 }
 
-/// A place for damage; seldom one in the zeros that fill a page.
+/// Picks an offset to mutate, rarely in the zero padding of a page.
 fn place(bytes: &[u8], rng: &mut StdRng) -> usize {
     let is_padding = |at: usize| bytes[at.saturating_sub(8)..].starts_with(&[0; 16]);
     loop {
@@ -108,7 +109,7 @@ fn overwrite(bytes: &mut [u8], at: usize, rng: &mut StdRng) {
     bytes[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
 }
 
-/// A length or number at a limit.
+/// Picks a boundary value for a length or number.
 fn extreme(bytes: &[u8], rng: &mut StdRng) -> u64 {
     match [0, 1, 7, 8, 16, 31, 32, 63, 64].choose(rng) {
         Some(bits) if rng.random_bool(0.9) => u64::MAX.unbounded_shr(64 - bits),

@@ -1,7 +1,7 @@
-//! The queue that a lock or an election is: its keys, and the requests on it.
+//! The keys and requests of the queue that implements a lock or an election.
 //!
-//! Every participant has a key of its own below the name. The format is that of etcd's client library, so that servers and
-//! clients of all kinds stand in the same queue.
+//! Every participant has its own key under the name. The format matches etcd's client library, so that the
+//! server-side services and all client libraries share the same queue.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -91,7 +91,7 @@ pub fn ops<const N: usize>(ops: [Op; N]) -> Vec<RequestOp> {
         .collect()
 }
 
-/// The first key-value pair of each range in a response, and the previous one of each put.
+/// Returns the first key-value pair of each range in a response, and the previous key-value pair of each put.
 pub fn first_pairs(txn: &TxnResponse) -> Vec<Option<KeyValue>> {
     let first = |answer: &Option<Answer>| match answer {
         Some(Answer::ResponseRange(range)) => range.kvs.first().cloned(),
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_have_the_format_of_etcds_client_library() {
+    fn key_format_matches_etcd_client_library() {
         let prefix = prefix(&Bytes::from_static(b"job"));
         assert_eq!(&prefix[..], b"job/");
         assert_eq!(&prefix_end(&prefix)[..], b"job0");

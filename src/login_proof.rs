@@ -1,33 +1,33 @@
-//! A login proof: what a user who has a key sends in place of a password.
+//! A login proof, which a user with a public key sends in place of a password.
 //!
-//! It is a signature in OpenSSH's format over a [`statement`] of who logs in, where and when. As text it is
-//! `pontoon-login:TIME:SIGNATURE`, so it passes through every client of etcd. `docs/reference/login-proof.md` describes the
-//! protocol.
+//! It is a signature in OpenSSH's format over a [`statement`] that names the user, the cluster and the time.
+//! Its text form is `pontoon-login:TIME:SIGNATURE`, so any etcd client can send it.
+//! `docs/reference/login-proof.md` describes the protocol.
 
 use std::fmt;
 
-/// The namespace of the signature: what is signed for another purpose is no login.
+/// The signature namespace. It prevents a signature made for another purpose from being used as a login.
 pub const NAMESPACE: &str = "pontoon-login";
 const BEGIN: &str = "-----BEGIN SSH SIGNATURE-----";
 const END: &str = "-----END SSH SIGNATURE-----";
-/// Characters in a line of an armored signature.
+/// The line length of an armored signature.
 const LINE: usize = 70;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoginProof {
-    /// Microseconds since 1970, by the clock of whoever signed.
+    /// Microseconds since the Unix epoch, by the signer's clock.
     pub signed_at: i64,
     /// In base64, without line breaks.
     signature: String,
 }
 
-/// What is signed.
+/// Returns the text to sign.
 pub fn statement(cluster_id: u64, user: &str, signed_at: i64) -> String {
     format!("pontoon login\ncluster {cluster_id:x}\nuser {user}\ntime {signed_at}\n")
 }
 
 impl LoginProof {
-    /// With a signature as `ssh-keygen -Y sign` prints it.
+    /// Creates a proof from a signature as `ssh-keygen -Y sign` prints it.
     pub fn new(signed_at: i64, armored: &str) -> Option<Self> {
         let (_, rest) = armored.split_once(BEGIN)?;
         let (signature, _) = rest.split_once(END)?;
@@ -37,7 +37,7 @@ impl LoginProof {
         })
     }
 
-    /// None if the text is a password.
+    /// Parses a proof. Returns `None` if the text is an ordinary password.
     pub fn parse(text: &str) -> Option<Self> {
         let rest = text.strip_prefix(NAMESPACE)?.strip_prefix(':')?;
         let (signed_at, signature) = rest.split_once(':')?;
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proof_is_one_line_and_keeps_its_signature() {
+    fn proof_round_trips_as_one_line() {
         let armored = format!("{BEGIN}\n{}\n{}\n{END}\n", "a".repeat(LINE), "b+/=");
         let proof = LoginProof::new(7, &armored).expect("a signature");
         let text = proof.to_string();
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_no_proofs() {
+    fn passwords_do_not_parse_as_proofs() {
         for password in [
             "",
             "secret",

@@ -1,10 +1,11 @@
-//! Threads beside the runtimes, for what blocks: writes to the disk, long computations.
+//! Threads outside the async runtimes, for blocking work such as disk writes and long computations.
 //!
-//! A [`Thread`] runs one future, which may block between two awaits for as long as it likes. [`spawn_blocking`] and
-//! [`block_in_place`] run a single piece of such work.
+//! A [`Thread`] runs one future, which may block indefinitely between await points. [`spawn_blocking`] and
+//! [`block_in_place`] run a single blocking closure.
 //!
-//! Simulated members (`crate::simulation`) share one thread, so that a run can be repeated exactly. There a [`Thread`] is
-//! a task, and what blocks runs in turn with everything else. This file alone knows the difference.
+//! Simulated members (`crate::simulation`) share one thread, so that runs are deterministic. In a simulation,
+//! a [`Thread`] is a task, and blocking work is interleaved with everything else. Only this file
+//! distinguishes the two modes.
 
 use std::future::Future;
 use std::io;
@@ -19,7 +20,7 @@ pub use tokio::sync::mpsc::{
 };
 pub use tokio::time::timeout;
 
-/// A future on a thread of its own. It goes on when this handle is dropped.
+/// A future running on a dedicated thread. Dropping the handle detaches the thread.
 pub struct Thread<T = ()>(Kind<T>);
 
 enum Kind<T> {
@@ -32,7 +33,7 @@ enum Kind<T> {
 }
 
 impl<T: Send + 'static> Thread<T> {
-    /// Starts it.
+    /// Spawns a thread that runs `work`.
     pub fn start(name: &str, work: impl Future<Output = T> + Send + 'static) -> io::Result<Thread<T>> {
         #[cfg(test)]
         if simulated::is_on() {
@@ -54,7 +55,7 @@ impl<T: Send + 'static> Thread<T> {
         Ok(Thread(Kind::Own { thread, stop }))
     }
 
-    /// Whether its future has ended.
+    /// Whether the future has finished.
     pub fn has_ended(&self) -> bool {
         match &self.0 {
             Kind::Own { thread, .. } => thread.is_finished(),
@@ -63,7 +64,7 @@ impl<T: Send + 'static> Thread<T> {
         }
     }
 
-    /// Waits for the end of its future; `None` after a panic.
+    /// Waits for the future to finish. Returns `None` if it panicked.
     pub fn join(self) -> Option<T> {
         match self.0 {
             Kind::Own { thread, .. } => thread.join().ok().flatten(),
@@ -72,12 +73,12 @@ impl<T: Send + 'static> Thread<T> {
         }
     }
 
-    /// Ends its future where that awaits next, and waits for this.
+    /// Cancels the future at its next await point, and waits for the thread to exit.
     pub fn stop(self) {
         match self.0 {
             Kind::Own { thread, stop } => {
                 stop.notify_one();
-                // A panic there has aborted the process already.
+                // A panic on that thread would already have aborted the process.
                 let _ = thread.join();
             }
             #[cfg(test)]
@@ -85,7 +86,7 @@ impl<T: Send + 'static> Thread<T> {
         }
     }
 
-    /// The same without waiting.
+    /// Cancels the future at its next await point, without waiting.
     pub fn abandon(self) {
         match self.0 {
             Kind::Own { stop, .. } => stop.notify_one(),
@@ -95,7 +96,7 @@ impl<T: Send + 'static> Thread<T> {
     }
 }
 
-/// Runs blocking work beside the current task.
+/// Runs blocking work concurrently with the current task.
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
@@ -109,7 +110,7 @@ pub fn spawn_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
 }
 
-/// Runs blocking work in the current task, while others go on.
+/// Runs blocking work in the current task without blocking other tasks.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(test)]
     if simulated::is_on() {
@@ -118,7 +119,7 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     tokio::task::block_in_place(work)
 }
 
-/// Whether there is only this thread, so that no runtime may have its own.
+/// Whether everything must run on the current thread, in which case no runtime may start its own threads.
 pub fn is_only_one() -> bool {
     #[cfg(test)]
     return simulated::is_on();
@@ -128,7 +129,7 @@ pub fn is_only_one() -> bool {
 
 #[cfg(test)]
 pub mod simulated {
-    //! Threads as tasks of the current runtime.
+    //! Simulates threads as tasks of the current runtime.
 
     use std::cell::Cell;
     use std::future::{Future, poll_fn};
@@ -144,10 +145,10 @@ pub mod simulated {
         static DISK_DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     }
 
-    /// The thread that waits for the disk.
+    /// The name of the thread that is subject to the disk delay.
     const LOG_THREAD: &str = "wal";
 
-    /// From now on this thread is the only one of the members that run on it.
+    /// Enables simulation: from now on, members on this thread start no other threads.
     pub fn switch_on() {
         IS_ON.set(true);
     }
@@ -156,7 +157,8 @@ pub mod simulated {
         IS_ON.get()
     }
 
-    /// Sets how long the disk of the member takes whose turn it is: the thread of its log, and blocking work, run so much later.
+    /// Sets the disk latency of the member that is currently running. Its WAL thread and its blocking work
+    /// are delayed by this much.
     pub fn set_disk_delay(delay: Duration) {
         DISK_DELAY.set(delay);
     }
@@ -216,7 +218,7 @@ pub mod simulated {
             matches!(*self.lock(), State::Ended(_))
         }
 
-        /// Runs it to its end here, as nobody else can meanwhile.
+        /// Polls the future to completion inline, as no other task can run in the meantime.
         pub fn join(self) -> Option<T> {
             let polled = std::pin::pin!(tokio::task::unconstrained(poll_fn(|cx| self.poll(cx))));
             let ended = polled.poll(&mut Context::from_waker(Waker::noop()));
@@ -228,7 +230,7 @@ pub mod simulated {
         }
 
         pub fn stop(self) {
-            // Dropped without the lock, as it may stop others.
+            // Drop the future outside the lock, as dropping it may stop other tasks.
             let stopped = std::mem::replace(&mut *self.lock(), State::Ended(None));
             drop(stopped);
         }
@@ -242,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_ends_with_its_future_or_where_that_awaits() {
+    fn thread_exits_on_completion_or_stop() {
         let thread = Thread::start("adds", async { 1 + 1 }).expect("started");
         assert_eq!(thread.join(), Some(2));
         let (queue, mut queued) = channel();
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_simulated_thread_is_a_task() {
+    async fn simulated_thread_runs_as_task() {
         simulated::switch_on();
         let (queue, mut queued) = channel();
         let sum = async move {
