@@ -28,17 +28,17 @@ pub fn commands() -> Vec<Command> {
             .arg(
                 Arg::new("shell")
                     .value_name("SHELL")
-                    .help("The shell")
+                    .help("Shell to generate the script for")
                     .required(true)
                     .value_parser(clap::value_parser!(Shell)),
             )
             .after_help(HELP_COMPLETION),
         Command::new("man")
-            .about("Print the man page, or write those of all verbs to a directory")
+            .about("Print the man page, or write the man pages of all subcommands to a directory")
             .arg(
                 Arg::new("dir")
                     .value_name("DIR")
-                    .help("Where to write them")
+                    .help("Output directory")
                     .value_parser(clap::value_parser!(PathBuf)),
             )
             .after_help(HELP_MAN),

@@ -89,7 +89,7 @@ fn usage_code(error: &clap::Error) -> u8 {
 
 fn command() -> Command {
     let serve = config::arguments(Command::new("serve").about("Run one member of a cluster"));
-    let serve = serve.after_help("Exits with 6 if the member was removed from its cluster, for good.");
+    let serve = serve.after_help("Exits with 6 if the member was permanently removed from its cluster.");
     let command = Command::new("pontoon")
         .version(env!("CARGO_PKG_VERSION"))
         .about("A replicated key-value store that speaks the etcd v3 API")
@@ -113,7 +113,7 @@ fn own_command() -> Command {
 fn etcdctl_command() -> Command {
     let command = Command::new(verbs::ETCDCTL)
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A client of Pontoon and of etcd")
+        .about("A command-line client for Pontoon and etcd")
         .subcommand_required(true)
         .arg_required_else_help(true);
     verbs::commands(command).subcommands(docs::commands())

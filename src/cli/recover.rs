@@ -9,13 +9,14 @@ use crate::server::data_dir::force_new_cluster::Report;
 
 pub fn command() -> Command {
     Command::new("recover")
-        .about("Make a surviving member a cluster of its own, when the majority is lost for good")
+        .about("Turn a surviving member into a single-member cluster after a permanent loss of quorum")
         .long_about(
-            "Make a surviving member a cluster of its own, when the majority is lost for good.\n\nStop the member \
-             first. It keeps its data and gets a new cluster id; start it with its usual command, then add members. \
-             Whatever its disk never received is lost: with --dry-run on each disk that is left, find the one whose \
-             last entry has the highest term, then the highest index, and recover that one alone. The other old \
-             members must not run again: remove their data directories.",
+            "Turn a surviving member into a single-member cluster after a permanent loss of quorum.\n\nStop \
+             the member first. It keeps its data and gets a new cluster ID. Afterwards, start it with its \
+             usual command, then add members. Entries that never reached its disk are lost, so run \
+             --dry-run on every surviving data directory, choose the one whose last entry has the highest \
+             term (then the highest index), and recover only that member. The other old members must not \
+             run again: remove their data directories.",
         )
         .arg(
             Arg::new("data-dir")
@@ -28,7 +29,7 @@ pub fn command() -> Command {
             Arg::new("dry-run")
                 .long("dry-run")
                 .action(ArgAction::SetTrue)
-                .help("Say what would be done and lost; change nothing"),
+                .help("Report what would be done and what would be lost, without changing anything"),
         )
 }
 

@@ -21,12 +21,12 @@ Examples:
 /// The verb. It is for those who write the documentation, and not in the help.
 pub fn command() -> Command {
     Command::new("reference")
-        .about("Print a page of the reference as Markdown")
+        .about("Print a reference page as Markdown")
         .hide(true)
         .arg(
             Arg::new("page")
                 .value_name("PAGE")
-                .help("The page; metrics reads the answer of a member to /metrics from stdin")
+                .help("Page to print; for metrics, pass a member's /metrics response on stdin")
                 .required(true)
                 .value_parser(["settings", "commands", "metrics"]),
         )
@@ -102,19 +102,19 @@ fn variable(prefix: &str, flag: &str) -> String {
 }
 
 const SETTINGS_TEXT: &str = "\
-The settings of a member, `pontoon serve`. Each can be given in three ways. A flag wins over the environment, that over \
-the file, that over the default.
+This page lists the settings of `pontoon serve`. Each can be set in three ways. In order of precedence, they \
+are a flag, an environment variable and the configuration file. If none is set, the default applies.
 
 | | |
 |---|---|
-| flag | `--name n1` or `--name=n1`, also with one dash; the last of several wins |
-| environment | `PONTOON_NAME=n1`, or etcd's `ETCD_NAME=n1`; an empty variable counts as not set |
-| file | `name = \"n1\"` in the file that `--config-file` or `PONTOON_CONFIG_FILE` names: the key is the flag without its dashes |
+| flag | `--name n1` or `--name=n1`; a single dash also works; if a flag is repeated, the last value wins |
+| environment | `PONTOON_NAME=n1`, or etcd's `ETCD_NAME=n1`; an empty variable is treated as unset |
+| file | `name = \"n1\"` in the file given by `--config-file` or `PONTOON_CONFIG_FILE`; the key is the flag name without `--` |
 
 `pontoon serve --print-config` validates the settings and prints each value with its source. It does not read \
 certificates or keys. A value of the wrong type is an error.
 
-The file has lines such as `ETCD_NAME=n1`, or is YAML or JSON as etcd has them, or TOML:
+The file can contain lines such as `ETCD_NAME=n1`, YAML or JSON in etcd's format, or TOML:
 
 ```toml
 name = \"n1\"
@@ -127,19 +127,19 @@ initial-cluster = \"n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10
 quota-backend-bytes = \"8GiB\"
 ```
 
-In YAML and JSON the settings of TLS may stand in etcd's sections `client-transport-security` and \
-`peer-transport-security`, under the names that they have there. An unknown key is an error that names its line. Unlike \
-etcd's, a file does not switch off flags and environment.
+In YAML and JSON, the TLS settings can also be placed in etcd's sections `client-transport-security` and \
+`peer-transport-security`, under etcd's names. An unknown key is an error, reported with its line number. \
+Unlike in etcd, a configuration file does not disable flags and environment variables.
 
-| value | how it is written |
+| type | format |
 |---|---|
-| duration | `500ms`, `2s`, `10m`. A number alone is milliseconds, unless the setting says otherwise; in YAML and JSON, as in etcd, it is nanoseconds for \
+| duration | `500ms`, `2s`, `10m`. A bare number means milliseconds, unless stated otherwise. In YAML and JSON, as in etcd, it means nanoseconds for \
 `corrupt-check-time`, `grpc-keepalive-interval`, `grpc-keepalive-timeout` and `watch-progress-notify-interval` |
 | number | `10000`, without a unit |
 | size | `1048576`, `1MiB`, `1.5GB` |
 | `true`, `false` | The flag alone means `true` |
-| list | With commas; in a file also as a list |
-| cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, and then `AES_128_GCM_SHA256`, `AES_256_GCM_SHA384` or \
+| list | Comma-separated; a file can also use a list |
+| cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, followed by `AES_128_GCM_SHA256`, `AES_256_GCM_SHA384` or \
 `CHACHA20_POLY1305_SHA256` |";
 
 /// The sections of the settings' page, each with its first setting.
@@ -147,11 +147,11 @@ const SECTIONS: [(&str, &str); 8] = [
     ("name", "Member and cluster"),
     ("heartbeat-interval", "Raft"),
     ("max-request-bytes", "Requests and connections"),
-    ("auth-token", "Access control"),
+    ("auth-token", "Authentication"),
     ("lease-checkpoint-interval", "Leases, history and space"),
     ("listen-metrics-urls", "HTTP and metrics"),
     ("cert-file", "TLS"),
-    ("log-level", "Log"),
+    ("log-level", "Logging"),
 ];
 
 fn settings() -> String {
@@ -159,7 +159,12 @@ fn settings() -> String {
     let mut refused: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for setting in SETTINGS {
         if let Some((_, title)) = SECTIONS.iter().find(|(first, _)| *first == setting.name) {
-            let titles = ["flag (key: without `--`)", "environment", "default", "meaning"];
+            let titles = [
+                "flag (key: without `--`)",
+                "environment",
+                "default",
+                "description",
+            ];
             page += &format!("\n## {title}\n{}", head(&titles));
         }
         match setting.effect {
@@ -174,18 +179,19 @@ fn settings() -> String {
         flags(|setting| setting.zero_is_default)
     );
     page += &format!(
-        "\n## Flags of etcd without an effect\n\nThey are accepted, with a warning in the log: {}.\n",
+        "\n## Flags of etcd without an effect\n\nThese flags are accepted but have no effect, and the \
+         member logs a warning: {}.\n",
         flags(|setting| setting.effect == Support::Ignored)
     );
-    page += "\n## Flags of etcd that are refused\n\nIt would do harm to ignore them: unless its value is `false` or `off`, a \
-             member that is given one does not start.\n";
-    page += &head(&["flag", "why"]);
+    page += "\n## Flags of etcd that are refused\n\nIgnoring these flags would be harmful, so a member refuses \
+         to start if one of them is set to anything other than `false` or `off`.\n";
+    page += &head(&["flag", "reason"]);
     for (why, flags) in refused {
         page += &row(&[&flags.join(", "), &prose(why)]);
     }
     page += &format!(
-        "\n## Flags with `experimental-`\n\netcd's releases differ in these names. Both are taken, such as \
-         `--experimental-max-learners`: {}.\n",
+        "\n## Flags with `experimental-`\n\nThe names of these flags differ between etcd releases. They are \
+         accepted with or without the prefix, as in `--experimental-max-learners`: {}.\n",
         flags(|setting| spellings(setting.name).count() > 1)
     );
     page
@@ -211,44 +217,46 @@ fn flags(which: impl Fn(&&Setting) -> bool) -> String {
 }
 
 const COMMANDS_TEXT: &str = "\
-What `pontoon COMMAND --help` prints, on one page. A program or link named `etcdctl` has the same commands, but for \
-`serve`, `cluster` and `recover`.
+This page collects the output of `pontoon COMMAND --help`. A binary or link named `etcdctl` has the same \
+commands, except for `serve`, `cluster` and `recover`.
 
-As scripts write it for etcdctl, `--flag=true` means `--flag`, and `--flag=false` that it is left out. Nothing behind `--` is \
-taken for an option.";
+For compatibility with etcdctl scripts, `--flag=true` is the same as `--flag`, and `--flag=false` is the \
+same as omitting the flag. Arguments after `--` are never parsed as options.";
 
 const COMMON_TEXT: &str = "\
-All commands have these but `serve`, `cluster`, `recover`, `completion` and `man`, before or behind the command's name. An \
-option wins over the environment; `ETCDCTL_…` counts where no `PONTOONCTL_…` is set.";
+All commands except `serve`, `cluster`, `recover`, `completion` and `man` accept these options, before or \
+after the command name. An option takes precedence over the environment, and `PONTOONCTL_…` takes \
+precedence over `ETCDCTL_…`.";
 
 /// What the codes mean that commands exit with.
 const EXIT_CODES: [(u8, &str); 8] = [
-    (0, "Done"),
+    (0, "Success"),
     (
         exit::ERROR,
-        "The server refused, or any error without a code of its own; also an unknown command or option",
+        "The server rejected the request, the command or option is unknown, or an error has no more \
+         specific code",
     ),
     (
         exit::BAD_CONNECTION,
-        "No endpoint can be reached, or the login failed",
+        "No endpoint is reachable, or authentication failed",
     ),
-    (
-        exit::INVALID_INPUT,
-        "What was read from stdin can't be understood",
-    ),
-    (exit::BAD_FEATURE, "An option has an unknown value"),
+    (exit::INVALID_INPUT, "The input on stdin is malformed"),
+    (exit::BAD_FEATURE, "An option has an unsupported value"),
     (
         exit::INTERRUPTED,
-        "Interrupted, or a watch canceled by the server",
+        "The command was interrupted, or the server canceled a watch",
     ),
-    (exit::IO, "A file or a pipe can't be read or written"),
-    (exit::BAD_ARGUMENTS, "Arguments are missing, too many or wrong"),
+    (exit::IO, "A file or pipe cannot be read or written"),
+    (
+        exit::BAD_ARGUMENTS,
+        "Arguments are missing, unexpected or invalid",
+    ),
 ];
 
 fn commands(mut whole: Command) -> String {
     whole.build();
     let mut page = begin("Commands", "commands", COMMANDS_TEXT);
-    page += &head(&["command", "what it does"]);
+    page += &head(&["command", "description"]);
     for verb in shown(&whole) {
         let name = verb.get_name();
         page += &row(&[&format!("[`{name}`](#{name})"), &prose(&about(verb))]);
@@ -258,7 +266,7 @@ fn commands(mut whole: Command) -> String {
         page += &row(&[&code.to_string(), meaning]);
     }
     page += &format!("\n## Common options\n\n{COMMON_TEXT}\n");
-    page += &head(&["option", "environment", "meaning"]);
+    page += &head(&["option", "environment", "description"]);
     for arg in whole.get_arguments().filter(is_listed) {
         let variable = variable("PONTOONCTL_", arg.get_long().unwrap_or_default());
         page += &row(&[&spelled(arg), &variable, &described(arg)]);
@@ -291,7 +299,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
         true => {
             let own = shared(verb, known);
             if !own.is_empty() {
-                *page += &format!("{}{}", head(&["option of each", "meaning"]), own.concat());
+                *page += &format!("{}{}", head(&["shared option", "description"]), own.concat());
             }
             own
         }
@@ -303,7 +311,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
                 .filter(|row| !known.contains(row))
                 .collect();
             if !own.is_empty() {
-                *page += &format!("{}{}", head(&["argument or option", "meaning"]), own.concat());
+                *page += &format!("{}{}", head(&["argument or option", "description"]), own.concat());
             }
             own
         }
@@ -312,7 +320,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
         *page += "\nAll other options are [settings](settings.md).\n";
     }
     for alias in verb.get_visible_aliases() {
-        *page += &format!("\nAlso called `{alias}`.\n");
+        *page += &format!("\nAlias: `{alias}`.\n");
     }
     if let Some(more) = verb.get_after_help() {
         *page += &format!("\n{}", paragraphs(&more.to_string()));
@@ -418,13 +426,15 @@ fn paragraphs(text: &str) -> String {
 }
 
 const METRICS_TEXT: &str = "\
-What a member serves to Prometheus at `/metrics`, on its client port and on `--listen-metrics-urls`. Names and meanings are \
-etcd's; names that etcd doesn't have begin with `pontoon_`. Durations are in seconds, sizes in bytes, and the labels `To`, \
-`From`, `Local` and `Remote` are members' ids in hexadecimal. Counters begin at zero when the process starts.
+A member serves these Prometheus metrics at `/metrics`, on its client port and on `--listen-metrics-urls`. \
+Names and meanings match etcd's, and metrics that etcd doesn't have begin with `pontoon_`. Durations are in \
+seconds and sizes in bytes. The labels `To`, `From`, `Local` and `Remote` are member IDs in hexadecimal. \
+Counters start at zero when the process starts.
 
-Of etcd's names, those are missing that describe its internals: `etcd_debugging_server_watch_send_loop_*`, \
-`etcd_debugging_mvcc_db_compaction_*` but for the number of keys, `etcd_debugging_mvcc_total_put_size_in_bytes`, \
-`etcd_debugging_lease_ttl_total`, `etcd_debugging_store_*` of API v2, and `etcd_server_snapshot_apply_in_progress_total`.
+Metrics that describe etcd's internals are not exported: `etcd_debugging_server_watch_send_loop_*`, \
+`etcd_debugging_mvcc_db_compaction_*` (except the number of keys), \
+`etcd_debugging_mvcc_total_put_size_in_bytes`, `etcd_debugging_lease_ttl_total`, `etcd_debugging_store_*` \
+(API v2), and `etcd_server_snapshot_apply_in_progress_total`.
 
 Alerts and a dashboard are in [deploy/](../../deploy/README.md).";
 

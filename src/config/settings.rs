@@ -66,7 +66,7 @@ const fn ignored(name: &'static str, kind: Kind) -> Setting {
 const fn refused(name: &'static str, why: &'static str) -> Setting {
     Setting {
         effect: Support::Refused(why),
-        ..served(name, Custom, "", "Not served")
+        ..served(name, Custom, "", "Not supported")
     }
 }
 
@@ -100,82 +100,85 @@ pub const SETTINGS: &[Setting] = &[
         "wal-dir",
         Text,
         "",
-        "Directory for the log alone, such as one on a disk of its own [default: in the data directory]",
+        "Directory for the WAL, for example on a dedicated disk [default: inside the data directory]",
     ),
     served(
         "listen-client-urls",
         Urls,
         "http://localhost:2379",
-        "URLs to listen on for clients, comma-separated: http://, https:// or unix://",
+        "URLs to listen on for client traffic, comma-separated: http://, https:// or unix://",
     )
     .zero_is_default(),
     served(
         "listen-client-http-urls",
         Urls,
         "",
-        "More URLs to listen on for clients; like the others, they serve gRPC and HTTP",
+        "Additional URLs to listen on for client traffic; they also serve both gRPC and HTTP",
     ),
     served(
         "advertise-client-urls",
         Urls,
         "",
-        "URLs by which clients reach this member [default: the listen URLs]",
+        "Client URLs to advertise for this member [default: the listen URLs]",
     ),
     served(
         "listen-peer-urls",
         Urls,
         "http://localhost:2380",
-        "URLs to listen on for the other members, comma-separated",
+        "URLs to listen on for peer traffic, comma-separated",
     )
     .zero_is_default(),
     served(
         "initial-advertise-peer-urls",
         Urls,
         "",
-        "URLs by which the other members reach this one [default: the listen URLs]",
+        "Peer URLs to advertise to the other members [default: the listen URLs]",
     ),
     served(
         "initial-cluster",
         Custom,
         "",
-        "All members of a new cluster, the same on each: name=url,name=url [default: this member alone]",
+        "Initial members of a new cluster, identical on every member: name=url,name=url [default: only this \
+         member]",
     ),
     served(
         "initial-cluster-token",
         Text,
         "etcd-cluster",
-        "Name of a new cluster, the same on all its first members: those with another one are refused",
+        "Token that identifies a new cluster during bootstrap; initial members with a different token are \
+         rejected",
     ),
     served(
         "initial-cluster-state",
         Choice(&["new", "existing"]),
         "new",
-        "new; or existing: only join a running cluster, never start a new one",
+        "new or existing; with existing, the member only joins a running cluster and never bootstraps one",
     ),
     served(
         "discovery-srv",
         Text,
         "",
-        "Domain whose SRV records in DNS name all members' peer URLs, instead of --initial-cluster",
+        "Domain whose DNS SRV records list the peer URLs of all members; replaces --initial-cluster",
     ),
     served(
         "discovery-srv-name",
         Text,
         "",
-        "Suffix of the SRV records' names: _etcd-server-NAME and _etcd-server-ssl-NAME",
+        "Suffix of the SRV service names: _etcd-server-NAME and _etcd-server-ssl-NAME",
     ),
     served(
         "discovery-nameserver",
         Custom,
         "",
-        "DNS servers to ask, such as 10.0.0.2 or 127.0.0.1:8600, comma-separated [default: the system's]",
+        "DNS servers to query, such as 10.0.0.2 or 127.0.0.1:8600, comma-separated [default: the system's \
+         resolvers]",
     ),
     served(
         "founding-wait",
         Millis,
         "",
-        "How long to wait before a new cluster is started, in case a running one has this member already (its disk was \
-         lost); 0: don't wait [default: two election timeouts]",
+        "How long to wait before bootstrapping a new cluster, in case this member lost its disk and already \
+         belongs to a running cluster; 0: don't wait [default: two election timeouts]",
     ),
     served(
         "join",
@@ -187,9 +190,14 @@ pub const SETTINGS: &[Setting] = &[
         "strict-reconfig-check",
         Bool,
         "true",
-        "Refuse changes of the membership that could cost the majority",
+        "Reject membership changes that could cause a loss of quorum",
     ),
-    served("max-learners", COUNT, "1", "Most learners in the cluster at once"),
+    served(
+        "max-learners",
+        COUNT,
+        "1",
+        "Maximum number of learners in the cluster",
+    ),
     served(
         "force-new-cluster",
         Bool,
@@ -201,344 +209,362 @@ pub const SETTINGS: &[Setting] = &[
         "heartbeat-interval",
         Millis,
         "100ms",
-        "How often the leader sends heartbeats (a number is milliseconds)",
+        "How often the leader sends heartbeats (a bare number means milliseconds)",
     ),
     served(
         "election-timeout",
         Millis,
         "1000ms",
-        "How long followers wait for a heartbeat before they elect another leader (a number is milliseconds)",
+        "How long followers wait for a heartbeat before starting an election (a bare number means \
+         milliseconds)",
     ),
     served(
         "snapshot-count",
         COUNT,
         "0",
-        "Take a snapshot after this many log entries too; 0: by the bytes written only",
+        "Also take a snapshot after this many log entries; 0: trigger snapshots only by bytes written",
     ),
     served(
         "max-request-bytes",
         Size,
         "1572864",
-        "Largest request, in bytes; a value above 32 MiB is lowered to that, with a warning",
+        "Maximum request size in bytes; a value above 32 MiB is capped at 32 MiB, with a warning",
     )
     .zero_is_default(),
     served(
         "max-txn-ops",
         COUNT_32,
         "128",
-        "Most operations in one transaction",
+        "Maximum number of operations in a transaction",
     )
     .zero_is_default(),
     served(
         "watch-progress-notify-interval",
         GoDuration,
         "10m",
-        "How often an idle watch that asks for progress notifications gets one",
+        "Interval between progress notifications for idle watches that request them",
     )
     .zero_is_default(),
     served(
         "bulk-read-cpu-percent",
         Integer(1, 100),
         "12",
-        "Share of all cores for reads of more than 10,000 keys or 16 MiB, while there are other requests; 100: no limit",
+        "Percentage of total CPU time that reads of more than 10,000 keys or 16 MiB may use while other \
+         requests are running; 100: no limit",
     ),
     served(
         "max-in-flight",
         Integer(1, i64::MAX),
         "5000",
-        "Most writes in progress on this member at once; more are refused with \"too many requests\"",
+        "Maximum number of concurrent writes on this member; further writes fail with \"too many requests\"",
     ),
     served(
         "max-concurrent-streams",
         COUNT_32,
         "4294967295",
-        "Most requests and streams of one client connection at once; 0: no limit",
+        "Maximum number of concurrent requests and streams per client connection; 0: no limit",
     ),
     served(
         "grpc-keepalive-interval",
         GoDuration,
         "10s",
-        "How long a client connection may be idle before it is pinged (a number is milliseconds; 0: never)",
+        "How long a client connection may be idle before it is pinged (a bare number means milliseconds; 0: \
+         never)",
     ),
     served(
         "grpc-keepalive-timeout",
         GoDuration,
         "20s",
-        "How long to wait for the answer to a ping before the connection is closed (a number is milliseconds)",
+        "How long to wait for a ping response before closing the connection (a bare number means \
+         milliseconds)",
     ),
     served(
         "auth-token",
         Custom,
         "simple",
-        "Tokens that users get when they log in: simple, or jwt,sign-method=…,pub-key=…,priv-key=…,ttl=…",
+        "Type of authentication token: simple, or jwt,sign-method=…,pub-key=…,priv-key=…,ttl=…",
     )
     .zero_is_default(),
     served(
         "auth-token-ttl",
         Seconds,
         "300",
-        "How long an unused simple token stays valid (a number is seconds)",
+        "How long an unused simple token stays valid (a bare number means seconds)",
     )
     .zero_is_default(),
     served(
         "bcrypt-cost",
         COUNT,
         "10",
-        "Cost of hashing a password, 4 to 31: each step doubles it. Any other number selects the default",
+        "bcrypt cost for password hashing, from 4 to 31; each step doubles the work. Any other number \
+         selects the default",
     )
     .zero_is_default(),
     served(
         "lease-checkpoint-interval",
         Millis,
         "1m",
-        "How often the remaining time of leases is written to the log: a change of the leader may prolong a lease by as \
-         much",
+        "How often the remaining TTLs of leases are checkpointed to the Raft log; a leader change can \
+         extend a lease by up to this interval",
     ),
     served(
         "auto-compaction-mode",
         Choice(&["periodic", "revision"]),
         "periodic",
-        "What auto-compaction-retention counts: periodic (time) or revision",
+        "How to interpret --auto-compaction-retention: periodic (a duration) or revision (a number of \
+         revisions)",
     )
     .zero_is_default(),
     served(
         "auto-compaction-retention",
         Custom,
         "0",
-        "How much history to keep: hours or a duration such as 30m, or a number of revisions; 0: all of it",
+        "How much history to keep: hours, a duration such as 30m, or a number of revisions; 0: keep \
+         everything",
     )
     .zero_is_default(),
     served(
         "auto-compaction-interval",
         Millis,
         "5m",
-        "How often to compact in mode revision (a number is milliseconds)",
+        "How often to compact in revision mode (a bare number means milliseconds)",
     ),
     served(
         "corrupt-check-time",
         GoDuration,
         "0s",
-        "How often to compare the data of all members (a number is milliseconds); 0: never",
+        "How often to check for corruption by comparing the data of all members (a bare number means \
+         milliseconds); 0: never",
     ),
     served(
         "initial-corrupt-check",
         Bool,
         "false",
-        "Compare this member's data with the others' before it serves",
+        "Check for corruption by comparing this member's data with its peers' before serving clients",
     ),
     served(
         "feature-gates",
         Custom,
         "",
-        "etcd's switches, such as InitialCorruptCheck=true, which is --initial-corrupt-check; the others have no effect",
+        "etcd feature gates. InitialCorruptCheck=true is the same as --initial-corrupt-check; the other \
+         gates have no effect",
     ),
     served(
         "quota-backend-bytes",
         SizeLimit,
         "0",
-        "Size of the database at which the alarm NOSPACE is raised; 0: 2 GiB; negative: no quota",
+        "Database size at which the NOSPACE alarm is raised; 0: 2 GiB; negative: no quota",
     ),
     served(
         "disk-reserve-bytes",
         Size,
         "",
-        "Free disk space below which a member accepts no more data, and NOSPACE is raised if too few members have more; 0: never; default: 256 MiB, or an eighth of a volume under 2 GiB",
+        "Minimum free disk space. Below it, a member accepts no more data, and the NOSPACE alarm is raised \
+         if too few members have enough space; 0: no minimum [default: 256 MiB, or an eighth of a volume \
+         smaller than 2 GiB]",
     ),
     served(
         "scrub-bytes-per-second",
         Size,
         "2097152",
-        "Rate at which the applied state and the snapshot are read in the background to find damage; 0: off",
+        "Rate at which the applied state and the snapshot are read in the background to detect corruption; \
+         0: disabled",
     ),
     served(
         "listen-metrics-urls",
         Urls,
         "",
-        "More URLs that serve /metrics and the health checks, comma-separated",
+        "Additional URLs that serve /metrics and the health checks, comma-separated",
     ),
     served(
         "metrics",
         Choice(&["basic", "extensive"]),
         "basic",
-        "basic; or extensive: with the duration of calls, by method",
+        "Level of detail: basic, or extensive to add request durations by method",
     )
     .zero_is_default(),
     served(
         "enable-grpc-gateway",
         Bool,
         "true",
-        "Serve etcd's JSON gateway below /v3/",
+        "Serve etcd's JSON gateway under /v3/",
     ),
     served(
         "enable-web-page",
         Bool,
         "true",
-        "Serve the web page that shows the cluster, at / of the client port",
+        "Serve the cluster's web page at / on the client port",
     ),
     served(
         "cors",
         List,
         "*",
-        "Origins whose web pages may use the HTTP API, comma-separated",
+        "Origins allowed to use the HTTP API from a browser (CORS), comma-separated",
     ),
     served(
         "host-whitelist",
         List,
         "*",
-        "Host names that HTTP requests may be addressed to, comma-separated",
+        "Host names accepted in the Host header of HTTP requests, comma-separated",
     )
     .zero_is_default(),
     served(
         "cert-file",
         Text,
         "",
-        "Certificate (PEM) of the client port, for https:// in --listen-client-urls and --listen-metrics-urls",
+        "Server certificate (PEM) for https:// URLs in --listen-client-urls and --listen-metrics-urls",
     ),
-    served("key-file", Text, "", "Private key (PEM) of --cert-file"),
+    served("key-file", Text, "", "Private key (PEM) for --cert-file"),
     served(
         "trusted-ca-file",
         Text,
         "",
-        "CA certificates (PEM): clients must show a certificate signed by one of them",
+        "CA certificates (PEM); clients must present a certificate signed by one of them",
     ),
     served(
         "client-cert-auth",
         Bool,
         "false",
-        "Clients must show a certificate; needs --trusted-ca-file",
+        "Require client certificates (mutual TLS); needs --trusted-ca-file",
     ),
     served(
         "client-crl-file",
         Text,
         "",
-        "Revoked client certificates: lists in PEM, or one in DER",
+        "Certificate revocation list (CRL) for client certificates: one or more in PEM, or one in DER",
     ),
     served(
         "client-cert-allowed-hostname",
         List,
         "",
-        "Clients must show a certificate for one of these host names, comma-separated",
+        "Require client certificates to be valid for one of these host names, comma-separated",
     ),
     served(
         "auto-tls",
         Bool,
         "false",
-        "Encrypt with a self-signed certificate that this member makes",
+        "Use a generated self-signed certificate for client TLS",
     ),
     served(
         "peer-cert-file",
         Text,
         "",
-        "Certificate (PEM) of the peer port, also shown to the other members",
+        "Certificate (PEM) for the peer port, also presented when connecting to peers",
     ),
-    served("peer-key-file", Text, "", "Private key (PEM) of --peer-cert-file"),
+    served(
+        "peer-key-file",
+        Text,
+        "",
+        "Private key (PEM) for --peer-cert-file",
+    ),
     served(
         "peer-trusted-ca-file",
         Text,
         "",
-        "CA certificates (PEM): members must show a certificate signed by one of them",
+        "CA certificates (PEM); peers must present a certificate signed by one of them",
     ),
     served(
         "peer-client-cert-auth",
         Bool,
         "false",
-        "Members must show a certificate; needs --peer-trusted-ca-file",
+        "Require certificates from peers (mutual TLS); needs --peer-trusted-ca-file",
     ),
     served(
         "peer-crl-file",
         Text,
         "",
-        "Revoked certificates of members: lists in PEM, or one in DER",
+        "Certificate revocation list (CRL) for peer certificates: one or more in PEM, or one in DER",
     ),
     served(
         "peer-cert-allowed-cn",
         List,
         "",
-        "Members must show a certificate with one of these common names, comma-separated",
+        "Require peer certificates to have one of these common names, comma-separated",
     ),
     served(
         "peer-cert-allowed-hostname",
         List,
         "",
-        "Members must show a certificate for one of these host names, comma-separated",
+        "Require peer certificates to be valid for one of these host names, comma-separated",
     ),
     served(
         "peer-skip-client-san-verification",
         Bool,
         "false",
-        "Accept a member's certificate from any address, not only from those that it names",
+        "Accept a peer's certificate from any address, not only from the addresses in its SANs",
     ),
     served(
         "peer-client-cert-file",
         Text,
         "",
-        "Certificate (PEM) to show to the other members [default: the one of the peer port]",
+        "Client certificate (PEM) to present when connecting to peers [default: the peer port's certificate]",
     ),
     served(
         "peer-client-key-file",
         Text,
         "",
-        "Private key (PEM) of --peer-client-cert-file",
+        "Private key (PEM) for --peer-client-cert-file",
     ),
     served(
         "peer-auto-tls",
         Bool,
         "false",
-        "Like --auto-tls, between members: encrypted, but not authenticated",
+        "Like --auto-tls, but for peer traffic, which is then encrypted but not authenticated",
     ),
     served(
         "cipher-suites",
         List,
         "",
-        "Cipher suites of TLS 1.2, by their IANA names, comma-separated [default: all six that are served]",
+        "TLS 1.2 cipher suites, by IANA name, comma-separated [default: all six supported suites]",
     ),
     served(
         "tls-min-version",
         TLS_VERSION,
         "TLS1.2",
-        "Oldest version of TLS: TLS1.2 or TLS1.3",
+        "Minimum TLS version: TLS1.2 or TLS1.3",
     )
     .zero_is_default(),
     served(
         "tls-max-version",
         TLS_VERSION,
         "",
-        "Newest version of TLS: TLS1.2 or TLS1.3 [default: the newest]",
+        "Maximum TLS version: TLS1.2 or TLS1.3 [default: the newest]",
     )
     .zero_is_default(),
     served(
         "log-level",
         Custom,
         "info",
-        "error, warn, info, debug or trace; or a filter such as warn,pontoon=debug",
+        "Log level (error, warn, info, debug or trace), or a filter such as warn,pontoon=debug",
     )
     .zero_is_default(),
     served(
         "log-format",
         Choice(&["auto", "pretty", "console", "json"]),
         "auto",
-        "auto, pretty or json; auto: pretty on a terminal",
+        "Log format: auto, pretty or json; auto selects pretty on a terminal and json otherwise",
     )
     .zero_is_default(),
     served(
         "log-outputs",
         List,
         "default",
-        "Where to write the log, comma-separated: stderr (or default), stdout, or files",
+        "Where to write the log, comma-separated: stderr (or default), stdout, or file paths",
     )
     .zero_is_default(),
     served(
         "enable-log-rotation",
         Bool,
         "false",
-        "Begin a new log file when one is full",
+        "Rotate log files when they reach their maximum size",
     ),
     served(
         "log-rotation-config-json",
         Custom,
         "",
-        "JSON: when a log file is full, in MB (maxsize, 100); how many days (maxage) and how many full ones (maxbackups) \
-         to keep, 0 for any; whether to compress them (compress). Their names have UTC, whatever localtime says",
+        "Log rotation settings as JSON: maxsize (in MB, 100 by default), maxage (days to keep rotated \
+         files), maxbackups (number of rotated files to keep) and compress. For maxage and maxbackups, 0 \
+         means no limit. File names always use UTC, regardless of localtime",
     ),
     ignored("logger", Text),
     ignored("enable-pprof", Bool),
@@ -670,10 +696,10 @@ pub fn arguments(command: Command) -> Command {
     let file = Arg::new("config-file")
         .long("config-file")
         .value_name("FILE")
-        .help("Settings in TOML, in YAML or JSON as etcd has them, or as lines of KEY=value");
+        .help("Configuration file: TOML, YAML or JSON in etcd's format, or KEY=value lines");
     let print =
         switch("print-config").help("Validate the settings, print each value and its source, and exit");
-    let version = switch("version").help("Print the versions, and exit");
+    let version = switch("version").help("Print version information and exit");
     command
         .args(SETTINGS.iter().map(argument))
         .args([file, print, version])

@@ -100,12 +100,15 @@ pub fn parse_duration(name: &str, text: &str) -> Result<Duration, CommandError> 
 pub fn key_range_args(command: Command, what: &'static str) -> Command {
     command
         .arg(positional("key", "The key").required(true))
-        .arg(positional("range_end", "The key to stop before"))
+        .arg(positional("range_end", "End of the range (exclusive)"))
         .arg(
-            flag("prefix", "All keys that begin with KEY")
-                .help(format!("{what} all keys that begin with KEY")),
+            flag("prefix", "All keys with the prefix KEY")
+                .help(format!("{what} all keys with the prefix KEY")),
         )
-        .arg(flag("from-key", "All keys from KEY on").help(format!("{what} all keys from KEY on")))
+        .arg(
+            flag("from-key", "All keys greater than or equal to KEY")
+                .help(format!("{what} all keys greater than or equal to KEY")),
+        )
 }
 
 /// Reads the arguments of [`key_range_args`].

@@ -24,75 +24,83 @@ const SERVICE: &str = "etcd-client";
 
 pub fn common_args() -> Vec<Arg> {
     let given = [
-        value("endpoints", "Members to ask, comma-separated")
+        value("endpoints", "Endpoints to connect to, comma-separated")
             .default_value("127.0.0.1:2379")
             .value_delimiter(',')
             .action(ArgAction::Append),
         value(
             "user",
-            "Name and password, as NAME:PASSWORD; without a password it is prompted for",
+            "User to authenticate as, NAME:PASSWORD; prompts for the password if it is omitted",
         ),
-        value("password", "The password; --user is then the name alone"),
+        value("password", "Password; if set, --user must contain only the name"),
         value(
             "identity",
-            "Log in by a key instead: a private key such as ~/.ssh/id_ed25519, or the public one if ssh-agent has it",
+            "Authenticate with an SSH key instead of a password: a private key such as ~/.ssh/id_ed25519, \
+             or the public key if ssh-agent holds the private key",
         ),
-        value("write-out", "simple, json, fields, table or protobuf")
-            .short('w')
-            .default_value("simple"),
+        value(
+            "write-out",
+            "Output format: simple, json, fields, table or protobuf",
+        )
+        .short('w')
+        .default_value("simple"),
         flag("hex", "Print bytes in hexadecimal"),
         value(
             "auth-jwt-token",
-            "A signed token from elsewhere, instead of a login",
+            "Authenticate with this externally signed JWT instead of logging in",
         ),
         value(
             "max-request-bytes",
-            "Accepted for etcdctl's sake: this client has no such limit",
+            "Accepted for compatibility with etcdctl; this client has no such limit",
         )
         .hide(true),
-        value("max-recv-bytes", "The same").hide(true),
-        value("dial-timeout", "Timeout of a connection attempt").default_value("800ms"),
-        value("command-timeout", "Timeout of a request").default_value("10s"),
+        value(
+            "max-recv-bytes",
+            "Accepted for compatibility with etcdctl; this client has no such limit",
+        )
+        .hide(true),
+        value("dial-timeout", "Timeout for each connection attempt").default_value("800ms"),
+        value("command-timeout", "Timeout for each request").default_value("10s"),
         value(
             "keepalive-time",
             "How long a connection may be idle before it is pinged",
         )
         .default_value("10s"),
-        value("keepalive-timeout", "How long to wait for the answer to a ping").default_value("6s"),
+        value("keepalive-timeout", "How long to wait for a ping response").default_value("6s"),
         value(
             "cacert",
-            "TLS: CA certificates to trust (PEM) [default: the public ones of the web]",
+            "TLS: CA certificates to trust (PEM) [default: the public web CAs]",
         ),
         value("cert", "TLS: client certificate (PEM)"),
-        value("key", "TLS: private key of --cert (PEM)").id("key-file"),
+        value("key", "TLS: private key for --cert (PEM)").id("key-file"),
         flag(
             "insecure-skip-tls-verify",
-            "TLS: accept any server certificate, without checking who the server is",
+            "TLS: accept any server certificate, without verifying the server's identity",
         ),
         optional(
             "insecure-transport",
-            "false: addresses without a scheme are https://",
+            "If false, use https:// for endpoints without a scheme",
         ),
         flag("debug", "Log each request to stderr"),
     ];
     let discovery = [
         value(
             "discovery-srv",
-            "Domain whose SRV records name the members to ask, instead of --endpoints",
+            "Domain whose DNS SRV records list the endpoints; replaces --endpoints",
         )
         .short('d'),
         value(
             "discovery-srv-name",
-            "Suffix of the SRV records' names: _etcd-client-NAME and _etcd-client-ssl-NAME",
+            "Suffix of the SRV service names: _etcd-client-NAME and _etcd-client-ssl-NAME",
         ),
         value(
             "discovery-nameserver",
-            "DNS servers to ask, such as 127.0.0.1:8600, comma-separated [default: the system's]",
+            "DNS servers to query, such as 127.0.0.1:8600, comma-separated [default: the system's resolvers]",
         ),
-        optional("insecure-discovery", "false: ignore SRV records without TLS"),
+        optional("insecure-discovery", "If false, ignore SRV records without TLS"),
     ];
     let all = given.into_iter().chain(discovery);
-    all.map(|arg| arg.help_heading("Options of all verbs")).collect()
+    all.map(|arg| arg.help_heading("Global options")).collect()
 }
 
 /// What a command needs besides its own arguments.

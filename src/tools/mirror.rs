@@ -32,42 +32,55 @@ const PAGE_SIZE: i64 = 1000;
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 const HELP: &str = "\
-Copies all pairs, or those below a prefix, to another cluster, and then every change as it happens. \
-Prints every 30 seconds how many writes were made. Leases are not copied: a pair whose lease expires \
-is deleted there as it is here.
+Copies all keys, or those under a prefix, to another cluster, and then replicates every change as it \
+happens. Prints the total number of writes every 30 seconds. Leases are not copied: when a lease expires at \
+the source, its keys are also deleted at the destination.
 
 Examples:
   pontoon make-mirror 10.0.0.9:2379
   pontoon make-mirror --prefix app/ --dest-prefix copy/app/ 10.0.0.9:2379";
 
 pub fn commands() -> Vec<Command> {
-    let of_tls =
-        |name: &'static str| -> Arg { value(name, "Like the option without dest-, for the other cluster") };
+    let of_tls = |name: &'static str| -> Arg {
+        value(name, "Same as the option without dest-, but for the destination")
+    };
     vec![
         Command::new("make-mirror")
             .about("Copy keys to another cluster, and keep the copy up to date")
-            .arg(positional_text("destination", "A member of the other cluster").required(true))
+            .arg(positional_text("destination", "Endpoint of the destination cluster").required(true))
             .arg(
-                value("prefix", "Only keys with this prefix")
+                value("prefix", "Mirror only keys with this prefix")
                     .value_parser(clap::value_parser!(std::ffi::OsString)),
             )
             .arg(
-                value("dest-prefix", "Prefix in the other cluster, instead of --prefix")
+                value("dest-prefix", "Prefix that replaces --prefix at the destination")
                     .value_parser(clap::value_parser!(std::ffi::OsString)),
             )
-            .arg(flag("no-dest-prefix", "No prefix in the other cluster"))
-            .arg(number("rev", "Copy only the changes from this revision on"))
-            .arg(number("max-txn-ops", "Most writes in one transaction [default: 128]").default_value("128"))
+            .arg(flag(
+                "no-dest-prefix",
+                "Strip --prefix from keys at the destination",
+            ))
+            .arg(number(
+                "rev",
+                "Skip the initial copy, and mirror changes starting at this revision",
+            ))
+            .arg(
+                number(
+                    "max-txn-ops",
+                    "Maximum number of writes per transaction [default: 128]",
+                )
+                .default_value("128"),
+            )
             .arg(value(
                 "dest-user",
-                "Name and password in the other cluster, as NAME:PASSWORD",
+                "Credentials for the destination, as NAME:PASSWORD",
             ))
-            .arg(value("dest-password", "The password in the other cluster"))
+            .arg(value("dest-password", "Password for the destination"))
             .args(["dest-cacert", "dest-cert", "dest-key"].map(of_tls))
             .arg(
                 optional(
                     "dest-insecure-transport",
-                    "Accepted for compatibility with etcdctl: the scheme decides",
+                    "Accepted for compatibility with etcdctl; the URL scheme determines whether TLS is used",
                 )
                 .hide(true),
             )

@@ -17,8 +17,8 @@ use crate::terminal::shown::for_terminal;
 const PAGE: i64 = 1000;
 
 const HELP_LS: &str = "\
-Prints the keys below PREFIX up to the next slash: those that end there, and, with a slash behind \
-them, those that go on. All as of one revision.
+Lists the keys under PREFIX, up to the next slash. Keys that continue after the slash are shown once, \
+as a directory with a trailing slash. All keys are read at the same revision.
 
   pontoon put app/db/host a; pontoon put app/db/port 1; pontoon put app/name x
   pontoon ls app/
@@ -26,22 +26,24 @@ them, those that go on. All as of one revision.
   app/name";
 
 pub fn commands() -> Vec<Command> {
-    let prefix = || positional("prefix", "Where to begin; everywhere if it is not given");
+    let prefix = || positional("prefix", "Key prefix; all keys if omitted");
     vec![
         Command::new("ls")
-            .about("List the keys below a prefix, one level deep")
+            .about("List the keys under a prefix, one level deep")
             .arg(prefix())
             .after_help(HELP_LS),
         Command::new("tree")
-            .about("Draw the keys below a prefix as a tree")
+            .about("Show the keys under a prefix as a tree")
             .arg(prefix())
-            .arg(number("depth", "How many levels; all if it is not given"))
+            .arg(number("depth", "Maximum depth; unlimited if omitted"))
             .arg(
-                number("limit", "Most keys to draw; more are an error [default: 100000]")
+                number("limit", "Fail if there are more keys than this [default: 100000]")
                     .default_value("100000"),
             ),
         Command::new("exists")
-            .about("Check whether a key exists: exits with 0 if it does, 1 if not, 2 or more if that is not known")
+            .about(
+                "Check whether a key exists: exits with 0 if it does, 1 if it does not, 2 or more on error",
+            )
             .arg(positional("key", "The key").required(true)),
     ]
 }

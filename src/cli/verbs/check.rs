@@ -64,30 +64,34 @@ fn datascale_load(name: &str) -> Option<u32> {
 }
 
 const HELP_PERF: &str = "\
-Loads: s 150 writes a second by 50 clients, m 1000 by 200, l 8000 by 500, xl 15000 by 1000. Values \
-are of 1 KiB. It passes with nine tenths of that rate, no request slower than 0.5 s, and a standard \
-deviation below 0.1 s; else it exits with 1.";
+Loads: s is 150 writes per second from 50 clients, m is 1000 from 200, l is 8000 from 500, and xl is 15000 \
+from 1000. Values are 1 KiB. The check passes if throughput reaches 90% of that rate, no request takes \
+longer than 0.5 s, and the standard deviation of the latency is below 0.1 s. Otherwise it exits with 1.";
 
 const HELP_DATASCALE: &str = "\
-Loads: s 10 thousand pairs, m 100 thousand, l 1 million, xl 3 million, with values of 1 KiB. The \
-memory is what the first endpoint's /metrics say before and after.";
+Loads: s is 10,000 keys, m is 100,000, l is 1 million, and xl is 3 million. Values are 1 KiB. Memory usage \
+is read from the first endpoint's /metrics before and after the writes.";
 
 pub fn commands() -> Vec<Command> {
     let common = |prefix: &'static str| -> Vec<Arg> {
         vec![
-            value("load", "s, m, l or xl").default_value("s"),
-            value("prefix", "Prefix of the keys to write; there must be none yet").default_value(prefix),
+            value("load", "Load size: s, m, l or xl").default_value("s"),
+            value(
+                "prefix",
+                "Prefix of the keys to write; no existing key may have it",
+            )
+            .default_value(prefix),
             flag("auto-compact", "Compact afterwards"),
             flag("auto-defrag", "Defragment afterwards"),
         ]
     };
     let perf = Command::new("perf")
-        .about("Test whether the cluster keeps up with a rate of writes")
+        .about("Check whether the cluster sustains a given write rate")
         .args(common("/pontoon-check-perf/"))
-        .arg(value("duration", "How long").default_value("60s"))
+        .arg(value("duration", "How long to run the check").default_value("60s"))
         .after_help(HELP_PERF);
     let datascale = Command::new("datascale")
-        .about("Measure how much memory a number of pairs takes")
+        .about("Measure the memory used by a given number of keys")
         .args(common("/pontoon-check-datascale/"))
         .after_help(HELP_DATASCALE);
     vec![

@@ -16,24 +16,26 @@ use crate::terminal::output;
 pub fn commands() -> Vec<Command> {
     let cluster = flag(
         "cluster",
-        "Ask all members of the cluster, at the addresses they advertise",
+        "Query all cluster members at their advertised client URLs",
     );
     vec![
         Command::new("endpoint")
-            .about("Ask each endpoint: status, health, hashkv; exits with 1 if one does not answer")
+            .about("Query each endpoint: status, health, hashkv; exits with 1 if any does not respond")
             .subcommand_required(true)
             .arg_required_else_help(true)
             .arg(cluster.global(true))
             .subcommand(
-                Command::new("status").about("Show version, database size, leader and log index of each"),
+                Command::new("status")
+                    .about("Show each endpoint's version, database size, leader and Raft index"),
             )
             .subcommand(
-                Command::new("health").about("Check whether each is healthy; exits with 1 if one is not"),
+                Command::new("health")
+                    .about("Check the health of each endpoint; exits with 1 if any is unhealthy"),
             )
             .subcommand(
                 Command::new("hashkv")
-                    .about("Show a hash of the keys and values of each: equal on all members")
-                    .arg(number("rev", "Up to this revision; all if it is not given")),
+                    .about("Show each endpoint's key-value hash, which should be equal on all members")
+                    .arg(number("rev", "Hash up to this revision; the latest if omitted")),
             ),
         Command::new("health").about("Check whether a member is healthy; exits with 1 if not"),
     ]

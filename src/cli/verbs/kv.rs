@@ -53,27 +53,30 @@ pub fn get_command() -> Command {
         .about("Read a key or a range")
         .after_help(EXAMPLES_GET);
     key_range_args(command, "Read")
-        .arg(number("limit", "Most pairs to print"))
-        .arg(number("rev", "As of this revision"))
-        .arg(value("order", "ASCEND or DESCEND"))
-        .arg(value("sort-by", "KEY, VERSION, CREATE, MODIFY or VALUE"))
+        .arg(number("limit", "Maximum number of keys to return"))
+        .arg(number("rev", "Read at this revision"))
+        .arg(value("order", "Sort order: ASCEND or DESCEND"))
+        .arg(value(
+            "sort-by",
+            "Sort target: KEY, VERSION, CREATE, MODIFY or VALUE",
+        ))
         .arg(
             value(
                 "consistency",
-                "l: linearizable; s: serializable, which is local and maybe stale",
+                "l: linearizable; s: serializable (served locally, possibly stale)",
             )
             .default_value("l"),
         )
-        .arg(flag("keys-only", "Keys only"))
-        .arg(flag("count-only", "The number of keys only"))
-        .arg(flag("print-value-only", "Values only"))
+        .arg(flag("keys-only", "Print only the keys"))
+        .arg(flag("count-only", "Print only the number of keys"))
+        .arg(flag("print-value-only", "Print only the values"))
         .arg(number(
             "min-mod-rev",
-            "Only keys changed at or after this revision",
+            "Only keys modified at or after this revision",
         ))
         .arg(number(
             "max-mod-rev",
-            "Only keys changed at or before this revision",
+            "Only keys modified at or before this revision",
         ))
         .arg(number(
             "min-create-rev",
@@ -85,30 +88,33 @@ pub fn get_command() -> Command {
         ))
         .arg(flag(
             "stream",
-            "Read in chunks, at one revision: for large ranges",
+            "Stream a large range in chunks, all at the same revision",
         ))
-        .arg(flag("fail", "Exit with 1 if there is no such key"))
+        .arg(flag("fail", "Exit with 1 if no key is found"))
 }
 
 pub fn put_command() -> Command {
     Command::new("put")
         .about("Set a key")
         .arg(positional("key", "The key").required(true))
-        .arg(positional(
-            "value",
-            "The value; read from stdin if it is not given",
+        .arg(positional("value", "The value; read from stdin if omitted"))
+        .arg(value("lease", "ID of the lease to attach the key to, in hexadecimal").default_value("0"))
+        .arg(flag("prev-kv", "Print the previous key-value pair"))
+        .arg(flag(
+            "ignore-value",
+            "Keep the current value and update only the lease",
         ))
-        .arg(value("lease", "Lease to attach the key to, in hexadecimal").default_value("0"))
-        .arg(flag("prev-kv", "Print the pair as it was before"))
-        .arg(flag("ignore-value", "Keep the value, and change the lease"))
-        .arg(flag("ignore-lease", "Keep the lease, and change the value"))
+        .arg(flag(
+            "ignore-lease",
+            "Keep the current lease and update only the value",
+        ))
         .after_help(EXAMPLES_PUT)
 }
 
 pub fn del_command() -> Command {
     let command = Command::new("del").about("Delete a key or a range");
     key_range_args(command, "Delete")
-        .arg(flag("prev-kv", "Print the pairs as they were before"))
+        .arg(flag("prev-kv", "Print the deleted key-value pairs"))
         .arg(flag(
             "range",
             "Accepted for compatibility with etcdctl: RANGE_END alone selects a range",

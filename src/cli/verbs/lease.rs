@@ -18,7 +18,7 @@ use crate::terminal::output;
 const RETRY: Duration = Duration::from_millis(200);
 
 pub fn commands() -> Vec<Command> {
-    let id = || positional_text("id", "The lease, in hexadecimal").required(true);
+    let id = || positional_text("id", "Lease ID, in hexadecimal").required(true);
     vec![
         Command::new("lease")
             .about("Manage leases: grant, revoke, timetolive, list, keep-alive")
@@ -27,27 +27,29 @@ pub fn commands() -> Vec<Command> {
             .subcommand(
                 Command::new("grant")
                     .about("Create a lease")
-                    .arg(positional_text("ttl", "Its time to live, in seconds").required(true)),
+                    .arg(positional_text("ttl", "Time to live, in seconds").required(true)),
             )
             .subcommand(
                 Command::new("revoke")
-                    .about("Revoke a lease, and delete its keys")
+                    .about("Revoke a lease and delete its keys")
                     .arg(id()),
             )
             .subcommand(
                 Command::new("timetolive")
-                    .about("Show the remaining time of a lease")
+                    .about("Show the remaining TTL of a lease")
                     .arg(id())
-                    .arg(flag("keys", "Show the attached keys too")),
+                    .arg(flag("keys", "Also show the attached keys")),
             )
             .subcommand(Command::new("list").about("List the leases"))
             .subcommand(
                 Command::new("keep-alive")
-                    .about("Renew a lease until it is gone or this is stopped")
+                    .about(
+                        "Keep renewing a lease until it expires or is revoked, or the command is interrupted",
+                    )
                     .arg(id())
                     .arg(flag(
                         "once",
-                        "Renew it once; exits with 2 if there is no such lease",
+                        "Renew the lease once; exits with 2 if it does not exist",
                     )),
             ),
     ]

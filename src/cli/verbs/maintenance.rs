@@ -23,38 +23,40 @@ pub fn commands() -> Vec<Command> {
             .subcommand_required(true)
             .arg_required_else_help(true)
             .subcommand(Command::new("list").about("List the alarms"))
-            .subcommand(Command::new("disarm").about("Clear all alarms, once their causes are gone")),
+            .subcommand(Command::new("disarm").about("Disarm all alarms; fix their causes first")),
         Command::new("defrag")
-            .about("Give the space that compaction freed back to the disk; exits with 1 if a member fails to")
+            .about(
+                "Return the space freed by compaction to the file system; exits with 1 if any member fails",
+            )
             .arg(flag(
                 "cluster",
-                "On all members of the cluster, at the addresses they advertise",
+                "Defragment all cluster members, at their advertised client URLs",
             ))
             .arg(value(
                 "data-dir",
                 "Accepted for compatibility with etcdutl; does nothing, as members are defragmented online",
             )),
         Command::new("downgrade")
-            .about("Ask whether the cluster may go back to an older version")
+            .about("Manage cluster downgrades: validate, enable, cancel")
             .subcommand_required(true)
             .arg_required_else_help(true)
             .subcommand(
                 Command::new("validate")
-                    .about("Whether this version is allowed")
+                    .about("Check whether the cluster can be downgraded to a version")
                     .arg(target()),
             )
             .subcommand(
                 Command::new("enable")
-                    .about("Prepare it; members of Pontoon need that not")
+                    .about("Enable a downgrade (etcd only; Pontoon does not need it)")
                     .arg(target()),
             )
-            .subcommand(Command::new("cancel").about("Take the preparation back")),
+            .subcommand(Command::new("cancel").about("Cancel a downgrade")),
         Command::new("move-leader")
-            .about("Transfer the leadership to another member; --endpoints must name the leader too")
+            .about("Transfer leadership to another member; --endpoints must include the current leader")
             .arg(
                 positional_text(
                     "id",
-                    "That member, by its id in hexadecimal, as `member list` shows it",
+                    "ID of the new leader, in hexadecimal, as shown by `member list`",
                 )
                 .required(true),
             ),
@@ -62,7 +64,7 @@ pub fn commands() -> Vec<Command> {
 }
 
 fn target() -> Arg {
-    positional_text("version", "Such as 3.4").required(true)
+    positional_text("version", "Target version, such as 3.4").required(true)
 }
 
 pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {

@@ -15,50 +15,48 @@ use crate::terminal::format::{OutputFormat, member_lines};
 use crate::terminal::output;
 
 pub fn commands() -> Vec<Command> {
-    let id = || {
-        positional_text(
-            "id",
-            "The member, by its id in hexadecimal, as `member list` shows it",
-        )
-        .required(true)
-    };
+    let id = || positional_text("id", "Member ID, in hexadecimal, as shown by `member list`").required(true);
     let peer_urls = |help| -> Arg {
         value("peer-urls", help)
             .default_value("")
             .hide_default_value(true)
     };
     let add = Command::new("add")
-        .about("Add a member; prints the settings to start it with")
-        .arg(positional_text("name", "Its name").required(true))
-        .arg(peer_urls("Its peer URLs, comma-separated"))
+        .about("Add a member and print the settings to start it with")
+        .arg(positional_text("name", "Name of the new member").required(true))
+        .arg(peer_urls("Peer URLs of the new member, comma-separated"))
         .arg(flag(
             "learner",
-            "As a learner: without a vote until it is promoted",
+            "Add the member as a learner, which does not vote until it is promoted",
         ));
     let update = Command::new("update")
         .about("Change the peer URLs of a member")
         .arg(id())
-        .arg(peer_urls("Its new peer URLs, comma-separated"));
+        .arg(peer_urls("New peer URLs, comma-separated"));
     vec![
         Command::new("member")
-            .about("Manage the members: list, add, remove, update, promote")
+            .about("Manage cluster members: list, add, remove, update, promote")
             .subcommand_required(true)
             .arg_required_else_help(true)
             .subcommand(
                 Command::new("list").about("List the members").arg(
-                    value("consistency", "l: as of now; s: as the endpoint knows them").default_value("l"),
+                    value(
+                        "consistency",
+                        "l: linearizable; s: serializable (the endpoint's local view)",
+                    )
+                    .default_value("l"),
                 ),
             )
             .subcommand(add)
             .subcommand(
                 Command::new("remove")
-                    .about("Remove a member from the cluster, for good")
+                    .about("Permanently remove a member from the cluster")
                     .arg(id()),
             )
             .subcommand(update)
             .subcommand(
                 Command::new("promote")
-                    .about("Promote a learner that has caught up: it gets a vote")
+                    .about("Promote a learner that has caught up to a voting member")
                     .arg(id()),
             ),
     ]

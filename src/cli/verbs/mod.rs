@@ -66,8 +66,8 @@ pub fn commands(command: Command) -> Command {
         ],
         vec![doctor::command(), explain::command()],
         vec![
-            Command::new("version").about("Print the versions"),
-            Command::new("options").about("Print the options that all verbs have"),
+            Command::new("version").about("Print version information"),
+            Command::new("options").about("Print the options shared by all client commands"),
         ],
     ];
     let global = |arg: Arg| arg.global(true);

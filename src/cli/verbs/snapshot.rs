@@ -27,26 +27,26 @@ pub fn command() -> Command {
         Arg::new("file")
             .value_name("FILE")
             .required(true)
-            .help("The backup")
+            .help("Backup file")
             .value_parser(clap::value_parser!(PathBuf))
     };
     Command::new("snapshot")
-        .about("Save, check and restore backups")
+        .about("Save, verify and restore backups")
         .subcommand_required(true)
         .subcommand(
             Command::new("save")
-                .about("Save a backup of the first endpoint that answers")
+                .about("Save a backup from the first endpoint that responds")
                 .arg(file()),
         )
         .subcommand(
             Command::new("status")
-                .about("Check a backup, and show its revision, keys and size")
+                .about("Verify a backup, and show its revision, key count and size")
                 .arg(file()),
         )
         .subcommand(
             Command::new("hashkv")
-                .about("Show the hash of a backup's keys and values: that of endpoint hashkv at the same revision")
-                .arg(number("rev", "As of this revision; the newest if it is not given"))
+                .about("Show a backup's key-value hash, which matches endpoint hashkv at the same revision")
+                .arg(number("rev", "Hash up to this revision; the latest if omitted"))
                 .arg(file()),
         )
         .subcommand(restore_command().arg(file()))
@@ -59,7 +59,7 @@ fn restore_command() -> Command {
         Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
     };
     Command::new("restore")
-        .about("Create the data directory of a member from a backup, for a new cluster")
+        .about("Restore a backup into the data directory of a member of a new cluster")
         .arg(value("name", "The member's name").default_value("default"))
         .arg(value(
             "data-dir",
@@ -71,11 +71,12 @@ fn restore_command() -> Command {
         ))
         .arg(value(
             "initial-cluster",
-            "All members of the new cluster, name=url,name=url [default: as the member is started]",
+            "All members of the new cluster: name=url,name=url [default: the value that the member is \
+             started with]",
         ))
         .arg(value(
             "initial-cluster-token",
-            "The new cluster's token [default: as the member is started]",
+            "Token of the new cluster [default: the value that the member is started with]",
         ))
         .arg(value(
             "initial-advertise-peer-urls",
@@ -83,19 +84,21 @@ fn restore_command() -> Command {
         ))
         .arg(flag(
             "skip-hash-check",
-            "Accept a file without a checksum, such as member/snap/db of an etcd's data directory",
+            "Accept a file without a checksum, such as member/snap/db from an etcd data directory",
         ))
         .arg(
             value(
                 "bump-revision",
-                "Raise the newest revision by this number, above all that clients may have seen",
+                "Increase the latest revision by this amount, to exceed any revision that clients may have \
+                 seen",
             )
             .value_parser(clap::value_parser!(u32))
             .default_value("0"),
         )
         .arg(flag(
             "mark-compacted",
-            "Compact all revisions before the newest, so that watches from there start anew",
+            "Mark all revisions before the latest as compacted, so that watchers at older revisions start \
+             over",
         ))
 }
 

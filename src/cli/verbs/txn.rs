@@ -29,8 +29,8 @@ use crate::terminal::format::txn_lines;
 use crate::terminal::output;
 
 const HELP_TXN: &str = "\
-A transaction is read from stdin, in three parts with an empty line behind each: compares, what to \
-do if all of them hold, what to do if not.
+The transaction is read from stdin in three parts, each followed by an empty line: the comparisons, \
+the requests to run if all comparisons succeed, and the requests to run otherwise.
 
   pontoon txn <<EOF
   mod(\"config\") = \"17\"
@@ -43,13 +43,13 @@ do if all of them hold, what to do if not.
 
   EOF
 
-Compares: create, mod, version, value or lease of a key, with =, !=, < or >. What to do: get, put \
-and del, with their options.";
+A comparison tests a key's create, mod, version, value or lease with =, !=, < or >. The requests are \
+get, put and del, with their usual options.";
 
 pub fn command() -> Command {
     Command::new("txn")
-        .about("Run a transaction that is read from stdin")
-        .arg(flag("interactive", "Prompt for the parts").short('i'))
+        .about("Read a transaction from stdin and run it")
+        .arg(flag("interactive", "Prompt for each part").short('i'))
         .after_help(HELP_TXN)
 }
 

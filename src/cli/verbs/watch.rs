@@ -26,23 +26,23 @@ use crate::terminal::output;
 const LINE_QUEUE: usize = 16;
 
 const HELP: &str = "\
-Prints each change as it happens, and goes on to another endpoint when one is lost: no change is \
-missed, none comes twice.
+Prints each change as it happens. If the connection is lost, the watch resumes on another endpoint \
+without missing or repeating any event.
 
 Examples:
   pontoon watch greeting
   pontoon watch users/ --prefix --prev-kv
-  pontoon watch config --rev 17                every change since revision 17, then those that come
+  pontoon watch config --rev 17                replays changes from revision 17, then keeps watching
   pontoon watch jobs/ --prefix -- ./handle     runs ./handle for each event
 
-A command finds the event in ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and \
-ETCD_WATCH_VALUE; the last three are quoted. If it fails, the watch ends with exit code 1.
+COMMAND receives the event in ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and \
+ETCD_WATCH_VALUE; the last three are quoted. If COMMAND fails, the watch exits with 1.
 
-With -i, lines are read from stdin:
+With -i, these requests are read from stdin, one per line:
   watch [OPTIONS] KEY [RANGE_END] [-- COMMAND…]
   progress
 
-Without KEY, the range is that of ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END.";
+Without KEY, the range is read from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END.";
 
 pub fn commands() -> Vec<Command> {
     vec![command()]
@@ -56,19 +56,19 @@ fn command() -> Command {
         .num_args(0..)
         .last(true);
     Command::new("watch")
-        .about("Print changes as they happen")
+        .about("Watch a key or a range, and print changes as they happen")
         .arg(positional("key", "The key"))
-        .arg(positional("range_end", "The key to stop before"))
+        .arg(positional("range_end", "End of the range (exclusive)"))
         .arg(exec)
-        .arg(flag("prefix", "All keys that begin with KEY"))
-        .arg(flag("from-key", "All keys from KEY on"))
+        .arg(flag("prefix", "Watch all keys with the prefix KEY"))
+        .arg(flag("from-key", "Watch all keys greater than or equal to KEY"))
         .arg(number("rev", "Start at this revision"))
-        .arg(flag("prev-kv", "Print the previous pairs too"))
+        .arg(flag("prev-kv", "Also print the previous key-value pair"))
         .arg(flag(
             "progress-notify",
-            "Ask for progress notifications while there are no changes",
+            "Request progress notifications while there are no changes",
         ))
-        .arg(flag("interactive", "Read watches from stdin").short('i'))
+        .arg(flag("interactive", "Read watch requests from stdin").short('i'))
         .after_help(HELP)
 }
 

@@ -11,9 +11,9 @@ const MAX_COUNT: u64 = 100_000;
 const MAX_KEYS: u64 = 1_000_000_000;
 
 const HELP: &str = "\
-Each client has one request under way. With --rate operations begin when they are due, whether or not \
-earlier ones are answered, and their latency counts from when they were due; what was due and found no \
-free client is reported as not started. Exits with 1 if no operation was answered.
+Each client has one request in flight. With --rate, operations start on a fixed schedule, whether or not \
+earlier ones have completed, and latency is measured from the scheduled time. Operations for which no \
+client became free are reported as not started. Exits with 1 if no operation succeeded.
 
 Examples:
   pontoon bench put --clients 128 --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379
@@ -28,46 +28,46 @@ pub fn command() -> Command {
     let consistency = || {
         value(
             "consistency",
-            "l: linearizable; s: serializable, from any one member",
+            "l: linearizable; s: serializable, served locally by any member",
         )
         .default_value("l")
         .value_parser(PossibleValuesParser::new(["l", "s"]))
     };
-    let ttl = || count("ttl", "Seconds that a lease lives", "60", 1..=86_400);
+    let ttl = || count("ttl", "Lease TTL in seconds", "60", 1..=86_400);
     let workload = |name: &'static str, about: &'static str| Command::new(name).about(about);
     let workloads = [
         workload("put", "Write keys"),
         workload("get", "Read keys").arg(consistency()),
-        workload("range", "Read many keys that follow each other")
-            .arg(count("keys", "How many a request reads", "1000", 1..=MAX_KEYS))
+        workload("range", "Read ranges of consecutive keys")
+            .arg(count("keys", "Keys per request", "1000", 1..=MAX_KEYS))
             .arg(consistency()),
         workload(
             "txn",
-            "Compare-and-swap: write keys whose revision is the one last seen",
+            "Compare-and-swap: write a key if its revision has not changed since it was last seen",
         ),
-        workload("mixed", "Read keys, and write some")
-            .arg(count("reads", "Reads in a hundred operations", "90", 0..=100))
+        workload("mixed", "Run a mix of reads and writes")
+            .arg(count("reads", "Percentage of reads", "90", 0..=100))
             .arg(consistency()),
         workload(
             "watch",
-            "Write one key, and measure its events on their way to many watchers",
+            "Write one key and measure event delivery to many watchers",
         )
-        .arg(count("watchers", "How many watch it", "1000", 1..=MAX_COUNT))
+        .arg(count("watchers", "Number of watchers", "1000", 1..=MAX_COUNT))
         .arg(count(
             "streams",
-            "gRPC streams that the watchers share; 0: one for each",
+            "Number of gRPC streams that the watchers share; 0: one per watcher",
             "0",
             0..=MAX_COUNT,
         )),
-        workload("lease-grant", "Make leases, which run out by themselves").arg(ttl()),
+        workload("lease-grant", "Grant leases and let them expire").arg(ttl()),
         workload(
             "lease-keep-alive",
-            "Renew leases, one for each client, each on a stream of its own",
+            "Renew leases, with one lease and one stream per client",
         )
         .arg(ttl()),
     ];
     Command::new("bench")
-        .about("Load an etcd v3 endpoint and measure it: put, get, range, txn, mixed, watch, leases")
+        .about("Benchmark an etcd v3 endpoint: put, get, range, txn, mixed, watch, leases")
         .subcommand_required(true)
         .arg_required_else_help(true)
         .after_help(HELP)
@@ -80,75 +80,74 @@ fn options() -> Vec<Arg> {
     let load = vec![
         count(
             "clients",
-            "Clients, each with one request under way",
+            "Number of clients, each with one request in flight",
             "1",
             1..=MAX_COUNT,
         ),
         count(
             "connections",
-            "HTTP/2 connections that the clients share; 0: one for each thread and endpoint",
+            "Number of HTTP/2 connections that the clients share; 0: one per thread and endpoint",
             "0",
             0..=MAX_COUNT,
         ),
         count(
             "threads",
-            "Threads that drive them; 0: one for each core",
+            "Number of worker threads; 0: one per core",
             "0",
             0..=1024,
         ),
-        value("rate", "Open loop: begin this many operations a second").value_parser(value_parser!(f64)),
+        value("rate", "Open loop: start this many operations per second").value_parser(value_parser!(f64)),
         value("warmup", "How long to run before measuring").default_value("2s"),
         value("duration", "How long to measure").default_value("10s"),
         count(
             "total",
-            "Measure this many operations instead (watch: writes)",
+            "Measure this many operations (for watch, writes) instead of a fixed duration",
             "0",
             0..=u64::MAX / 2,
         )
         .hide_default_value(true),
-        value("target", "all endpoints in turn, or the leader alone")
-            .default_value("all")
-            .value_parser(PossibleValuesParser::new(["all", "leader"])),
+        value(
+            "target",
+            "Send requests to all endpoints in turn, or only to the leader",
+        )
+        .default_value("all")
+        .value_parser(PossibleValuesParser::new(["all", "leader"])),
     ];
     let keys = vec![
-        value("key-prefix", "What all keys begin with").default_value("/bench/"),
-        count("key-size", "Bytes of a key", "32", 1..=1 << 16),
-        count("value-size", "Bytes of a value", "256", 0..=1 << 30),
-        count("key-space", "How many keys there are", "100000", 1..=MAX_KEYS),
+        value("key-prefix", "Prefix of all keys").default_value("/bench/"),
+        count("key-size", "Key size in bytes", "32", 1..=1 << 16),
+        count("value-size", "Value size in bytes", "256", 0..=1 << 30),
+        count("key-space", "Number of distinct keys", "100000", 1..=MAX_KEYS),
         value(
             "distribution",
-            "How keys are drawn: uniform, sequential, or zipf (a few are hot)",
+            "Key distribution: uniform, sequential, or zipf (a few hot keys)",
         )
         .default_value("uniform")
         .value_parser(PossibleValuesParser::new(["uniform", "sequential", "zipf"])),
         value(
             "skew",
-            "With zipf, the n-th hottest key is drawn as often as 1/n^skew",
+            "Zipf exponent: the n-th hottest key is chosen with a weight of 1/n^skew",
         )
         .default_value("0.99")
         .value_parser(value_parser!(f64)),
         value(
             "preload",
-            "Keys to write first: auto (those to be read, unless they are there), all, none",
+            "Keys to write before the run: auto (the keys to be read, unless they exist), all or none",
         )
         .default_value("auto")
         .value_parser(PossibleValuesParser::new(["auto", "all", "none"])),
-        value(
-            "seed",
-            "Seed of the random numbers; chosen and reported if it is not given",
-        )
-        .value_parser(value_parser!(u64)),
+        value("seed", "Random seed; generated and reported if omitted").value_parser(value_parser!(u64)),
     ];
     let report = vec![
         value(
             "pids",
-            "The servers' process ids, comma-separated: adds their CPU, memory and written bytes",
+            "Server process IDs, comma-separated; also reports their CPU time, memory and bytes written",
         )
         .alias("pid")
         .value_delimiter(',')
         .action(ArgAction::Append)
         .value_parser(value_parser!(u32)),
-        flag("seconds", "Report each second too"),
+        flag("seconds", "Also report per-second statistics"),
     ];
     under(HELP_LOAD, load)
         .chain(under(HELP_KEYS, keys))

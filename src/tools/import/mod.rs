@@ -39,14 +39,14 @@ use crate::terminal::error::CommandError;
 use crate::terminal::output;
 
 const HELP: &str = "\
-Copies all keys and leases of a live etcd cluster (of any etcd v3 endpoint) into an empty cluster, and then follows
-every change. When it says that it has caught up: stop the writers, press Ctrl-C, wait for the last line, and start
-them again at the new cluster. A second Ctrl-C ends it at once.
+Copies all keys and leases from a live etcd cluster (or any etcd v3 endpoint) into an empty cluster, and \
+then replicates every change. Once the import reports that it has caught up, stop the writers, press \
+Ctrl-C, wait for the final summary, and restart the writers against the new cluster. A second Ctrl-C exits \
+immediately.
 
-Leased keys keep their creation order, so locks and elections keep their holders and queues.
-
-Revisions, versions, users and roles do not come along: no client can write them. Where they matter, take a backup and
-restore it instead: pontoon snapshot save, pontoon snapshot restore.
+Leased keys keep their creation order, so locks and elections keep their holders and queues. Revisions, \
+versions, users and roles are not imported, because clients cannot write them. To preserve them, use \
+pontoon snapshot save and pontoon snapshot restore instead.
 
 Examples:
   pontoon import --from 10.0.0.1:2379,10.0.0.2:2379 --to 127.0.0.1:2379
@@ -56,13 +56,10 @@ const LEASE_EXPIRED: &str = "a lease expired at the target";
 
 pub fn command() -> Command {
     Command::new("import")
-        .about("Copy a live etcd cluster, and follow its changes until the clients have moved")
+        .about("Copy a live etcd cluster, and replicate its changes until clients have switched over")
         .arg(value("from", "The source's endpoints, comma-separated").required(true))
         .arg(value("to", "The target's endpoints [default: --endpoints]"))
-        .arg(value(
-            "from-user",
-            "Name and password at the source, as NAME:PASSWORD",
-        ))
+        .arg(value("from-user", "Credentials for the source, as NAME:PASSWORD"))
         .arg(flag(
             "until-caught-up",
             "Exit once the target has caught up, even if clients are still writing to the source",
@@ -70,15 +67,22 @@ pub fn command() -> Command {
         .arg(
             flag(
                 "force",
-                "The target may hold keys: those of the source replace them, others stay",
+                "Allow a non-empty target: keys from the source overwrite existing keys, and other keys are \
+                 kept",
             )
             .conflicts_with("resume"),
         )
         .arg(flag(
             "resume",
-            "Continue an import: copy what differs, and delete what the source does not have",
+            "Resume an import: copy keys that differ, and delete keys that the source does not have",
         ))
-        .arg(number("max-txn-ops", "Most writes in one transaction [default: 128]").default_value("128"))
+        .arg(
+            number(
+                "max-txn-ops",
+                "Maximum number of writes per transaction [default: 128]",
+            )
+            .default_value("128"),
+        )
         .after_help(HELP)
 }
 

@@ -26,27 +26,27 @@ pub fn commands() -> Vec<Command> {
             .subcommand_required(true)
             .arg_required_else_help(true)
     };
-    let auth = group("auth", "Access control: enable, disable, status")
+    let auth = group("auth", "Manage authentication: enable, disable, status")
         .subcommand(
-            Command::new("enable").about("Enable access control; needs the user root with the role root"),
+            Command::new("enable").about("Enable authentication; requires a root user with the root role"),
         )
-        .subcommand(Command::new("disable").about("Disable access control"))
-        .subcommand(Command::new("status").about("Show whether access control is on"));
+        .subcommand(Command::new("disable").about("Disable authentication"))
+        .subcommand(Command::new("status").about("Show whether authentication is enabled"));
     vec![auth, user_command(group), role_command(group)]
 }
 
 fn user() -> Arg {
-    positional_text("username", "The user's name").required(true)
+    positional_text("username", "User name").required(true)
 }
 
 fn role() -> Arg {
-    positional_text("role", "The role's name").required(true)
+    positional_text("role", "Role name").required(true)
 }
 
 fn interactive() -> Arg {
     optional(
         "interactive",
-        "false: read the password from stdin, once and without asking",
+        "If false, read the password once from stdin, without a prompt",
     )
     .value_parser(clap::value_parser!(bool))
     .default_value("true")
@@ -57,42 +57,56 @@ fn user_command(group: impl Fn(&'static str, &'static str) -> Command) -> Comman
     let named = |name: &'static str, about: &'static str| Command::new(name).about(about).arg(user());
     group(
         "user",
-        "Manage users: add, delete, get, list, passwd, grant-role, revoke-role, and their keys",
+        "Manage users and their public keys: add, delete, get, list, passwd, grant-role, revoke-role",
     )
     .subcommand(
         Command::new("add")
-            .about("Add a user; asks for a password if none is given")
-            .arg(positional_text("username", "The user's name, or NAME:PASSWORD").required(true))
-            .arg(value("new-user-password", "The password"))
+            .about("Add a user; prompts for a password if none is given")
+            .arg(positional_text("username", "User name, or NAME:PASSWORD").required(true))
+            .arg(value("new-user-password", "Password of the new user"))
             .arg(flag(
                 "no-password",
-                "Without a password: can log in by certificate only",
+                "Create a user without a password, who can authenticate only by certificate or public key",
             ))
             .arg(value(
                 "public-key",
-                "A file with a public key, such as ~/.ssh/id_ed25519.pub, to log in with instead of a password; \
-                 without --cert, --key means this too",
+                "Public key file, such as ~/.ssh/id_ed25519.pub, to authenticate with instead of a \
+                 password; --key is an alias unless --cert is given",
             ))
             .arg(interactive()),
     )
     .subcommand(named("delete", "Delete a user"))
     .subcommand(
         named("get", "Show the roles of a user")
-            .arg(flag("detail", "Show the permissions of those roles too")),
+            .arg(flag("detail", "Also show the permissions of those roles")),
     )
     .subcommand(Command::new("list").about("List the users"))
     .subcommand(named("passwd", "Set a user's password").arg(interactive()))
     .subcommand(named("grant-role", "Grant a role to a user").arg(role()))
     .subcommand(named("revoke-role", "Revoke a role from a user").arg(role()))
     .subcommand(
-        named("add-key", "Let a user log in by a key")
-            .arg(positional_text("public-key", "A file such as ~/.ssh/id_ed25519.pub; - for stdin").required(true)),
+        named("add-key", "Add a public key that a user can authenticate with").arg(
+            positional_text(
+                "public-key",
+                "Public key file, such as ~/.ssh/id_ed25519.pub; - for stdin",
+            )
+            .required(true),
+        ),
     )
     .subcommand(
-        named("revoke-key", "Take a key from a user; ends what was logged in by it")
-            .arg(positional_text("public-key", "Its fingerprint, as list-keys shows it, or its file").required(true)),
+        named(
+            "revoke-key",
+            "Revoke a user's public key and invalidate its tokens",
+        )
+        .arg(
+            positional_text(
+                "public-key",
+                "Key fingerprint, as shown by list-keys, or public key file",
+            )
+            .required(true),
+        ),
     )
-    .subcommand(named("list-keys", "List the keys that a user can log in with"))
+    .subcommand(named("list-keys", "List a user's public keys"))
 }
 
 fn role_command(group: impl Fn(&'static str, &'static str) -> Command) -> Command {
@@ -100,24 +114,27 @@ fn role_command(group: impl Fn(&'static str, &'static str) -> Command) -> Comman
     let range = |command: Command| {
         command
             .arg(positional("key", "The key").required(true))
-            .arg(positional("endkey", "The key to stop before"))
-            .arg(flag("prefix", "All keys that begin with KEY"))
-            .arg(flag("from-key", "All keys from KEY on"))
+            .arg(positional("endkey", "End of the range (exclusive)"))
+            .arg(flag("prefix", "Apply to all keys with the prefix KEY"))
+            .arg(flag("from-key", "Apply to all keys greater than or equal to KEY"))
     };
-    let grant = named("grant-permission", "Grant a role permission for a key or a range")
-        .arg(positional_text("type", "read, write or readwrite").required(true));
+    let grant = named(
+        "grant-permission",
+        "Grant a role a permission on a key or a range",
+    )
+    .arg(positional_text("type", "Permission type: read, write or readwrite").required(true));
     group(
         "role",
         "Manage roles: add, delete, get, list, grant-permission, revoke-permission",
     )
-    .subcommand(named("add", "Add a role, without permissions at first"))
-    .subcommand(named("delete", "Delete a role, also from all users"))
+    .subcommand(named("add", "Add a role with no permissions"))
+    .subcommand(named("delete", "Delete a role and revoke it from all users"))
     .subcommand(named("get", "Show the permissions of a role"))
     .subcommand(Command::new("list").about("List the roles"))
     .subcommand(range(grant))
     .subcommand(range(named(
         "revoke-permission",
-        "Revoke a permission from a role; the range must be the one that was granted",
+        "Revoke a permission from a role; the range must match the granted range exactly",
     )))
 }
 

@@ -18,18 +18,19 @@ use crate::terminal::output;
 use crate::terminal::shown::shown;
 
 const HELP_LOGIN_PROOF: &str = "\
-Prints a signature that logs USER in, once and within a minute, in place of a password. So clients that know \
-passwords only can log in by key too. The key is that of --identity, by default ~/.ssh/id_ed25519 or \
-~/.ssh/id_ecdsa; ssh-keygen signs, with the help of ssh-agent if it has the key.
+Prints a signature that authenticates USER in place of a password. It can be used once, within one minute. \
+This lets clients that only support passwords use public key authentication. The key is set by --identity, \
+and defaults to ~/.ssh/id_ed25519 or ~/.ssh/id_ecdsa. ssh-keygen creates the signature, using ssh-agent if \
+the agent holds the key.
 
 Example:
   etcdctl --user alice --password \"$(pontoon login-proof alice)\" get app/ --prefix";
 
 pub fn login_proof_command() -> Command {
     Command::new("login-proof")
-        .about("Sign a login by key, to use in place of a password")
+        .about("Print a one-time login signature to use in place of a password")
         .arg(
-            positional_text(LOGIN_PROOF_USER, "The user to log in as")
+            positional_text(LOGIN_PROOF_USER, "User to authenticate as")
                 .value_name("USER")
                 .required(true),
         )

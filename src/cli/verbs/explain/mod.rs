@@ -22,12 +22,15 @@ use crate::terminal::output;
 
 pub fn command() -> Command {
     Command::new("explain")
-        .about("What an error means, what usually leads to it, and what to do next")
+        .about("Explain an error: its meaning, its usual cause and how to fix it")
         .long_about(
-            "What an error means, what usually leads to it, and what to do next.\n\nCODE is one of those that errors are \
-             printed with, or the error's text. Without it, all codes are listed.",
+            "Explain an error: its meaning, its usual cause and how to fix it.\n\nCODE is the code printed \
+             with an error, or the error message. Without CODE, all codes are listed.",
         )
-        .arg(positional_text("code", "Such as no-space, or \"etcdserver: mvcc: database space exceeded\""))
+        .arg(positional_text(
+            "code",
+            "Error code or message, such as no-space or \"etcdserver: mvcc: database space exceeded\"",
+        ))
 }
 
 pub fn run(matches: &ArgMatches) -> Result<ExitCode, CommandError> {

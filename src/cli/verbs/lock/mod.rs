@@ -35,20 +35,20 @@ const ELECTION_TTL: i64 = 60;
 const RETRY: Duration = Duration::from_millis(200);
 
 const HELP_LOCK: &str = "\
-Waits until the lock is free, takes it, prints its key and holds it until this is stopped. With a \
-command: runs it while the lock is held, with the key in ETCD_LOCK_KEY and the revision in \
-ETCD_LOCK_REV, and exits as the command does.
+Acquires the lock, prints its key, and holds the lock until interrupted. If COMMAND is given, runs it while \
+holding the lock, with the key in ETCD_LOCK_KEY and the revision in ETCD_LOCK_REV, and exits with its exit \
+code.
 
-If the lock is lost, because no member could be reached for its time to live, the command is \
-terminated, and the exit code is 1: somebody else may have the lock by then.
+If no member is reachable for the length of the TTL, the lock is lost and another client may acquire it. \
+COMMAND is then terminated, and the exit code is 1.
 
 Examples:
   pontoon lock backup -- ./backup.sh
   pontoon lock deploy --ttl 30 ./deploy --all";
 
 const HELP_ELECT: &str = "\
-With a proposal: waits until it is elected, prints its key and its value, and leads until this is \
-stopped. Without, or with -l: prints the leader, and each new one.
+With a proposal, campaigns until elected, prints its key and value, and remains the leader until \
+interrupted. Without a proposal, or with -l, prints the current leader and each new leader.
 
 Examples:
   pontoon elect primary \"$(hostname)\"
@@ -63,25 +63,25 @@ pub fn commands() -> Vec<Command> {
         .trailing_var_arg(true);
     vec![
         Command::new("lock")
-            .about("Hold a lock, or run a command under it")
-            .arg(positional("name", "The lock").required(true))
+            .about("Acquire a lock, and optionally run a command while holding it")
+            .arg(positional("name", "Lock name").required(true))
             .arg(exec)
             .arg(
                 number(
                     "ttl",
-                    "Seconds after which the lock of a dead holder is released [default: 10]",
+                    "Seconds until the lock is released if its holder dies [default: 10]",
                 )
                 .default_value("10"),
             )
             .after_help(HELP_LOCK),
         Command::new("elect")
-            .about("Take part in an election, or observe it")
-            .arg(positional("name", "The election").required(true))
+            .about("Campaign in a leader election, or observe it")
+            .arg(positional("name", "Election name").required(true))
             .arg(positional(
                 "proposal",
-                "Value that others see while this one leads",
+                "Value to publish while this candidate is the leader",
             ))
-            .arg(flag("listen", "Observe who leads").short('l'))
+            .arg(flag("listen", "Observe the election and print each leader").short('l'))
             .after_help(HELP_ELECT),
     ]
 }
