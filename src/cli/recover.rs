@@ -50,13 +50,13 @@ fn summary(report: &Report) -> String {
                 true => node.peer_urls.join(","),
                 false => node.name.clone(),
             };
-            let learner = if *votes { "" } else { ", no vote" };
+            let learner = if *votes { "" } else { ", learner" };
             format!("{name} ({id:x}{learner})")
         })
         .collect();
     other_members.sort();
     let other_members = match other_members.is_empty() {
-        true => "nobody".to_string(),
+        true => "none".to_string(),
         false => other_members.join(", "),
     };
     let (term, index) = found.last.unwrap_or_default();
@@ -68,28 +68,29 @@ fn summary(report: &Report) -> String {
         format!("left behind:  {other_members}"),
         format!("last entry:   term {term}, index {index}"),
         format!(
-            "committed:    up to index {}, as far as this member knows",
+            "committed:    up to index {}, according to this member",
             found.committed
         ),
         format!(
-            "uncertain:    {} entries after that; each may have been acknowledged, so all are kept",
+            "uncertain:    {} later entries; they may have been acknowledged, so all are kept",
             found.possibly_uncommitted()
         ),
-        "lost:         what this disk never received; a disk with a later last entry (term first, then index) has more"
+        "lost:         entries that never reached this disk; a disk with a later last entry (term first, \
+         then index) has more"
             .to_string(),
     ];
     if report.was_removed {
         lines.push(
-            "warning:      it was removed from its cluster, or was about to be: if that one still serves, this is a copy of \
-             old data"
+            "warning:      this member was removed from its cluster, or was being removed; if that cluster \
+             is still running, this data is stale"
                 .to_string(),
         );
     }
     lines.push(match report.new_cluster_id {
         None => "nothing was changed".to_string(),
         Some(id) => format!(
-            "cluster {id:x} now consists of this member alone: start it with its usual command, then add members; \
-             remove the data directories of the others"
+            "cluster {id:x} now consists of this member alone: start it with its usual command, then add \
+             members; remove the data directories of the old members"
         ),
     });
     lines.join("\n") + "\n"

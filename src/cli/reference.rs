@@ -42,7 +42,7 @@ pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
             let mut stdin = std::io::stdin();
             ensure!(
                 !stdin.is_terminal(),
-                "stdin: expected the answer of a member to /metrics"
+                "stdin: expected a member's /metrics response"
             );
             let mut exported = String::new();
             stdin.read_to_string(&mut exported).context("stdin")?;
@@ -467,7 +467,7 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
             metrics.entry(last).or_default().labels.extend(labels);
         }
     }
-    ensure!(!metrics.is_empty(), "stdin: there are no metrics in it");
+    ensure!(!metrics.is_empty(), "stdin: no metrics found");
     let mut page = begin("Metrics", "metrics", METRICS_TEXT);
     page += &head(&["metric", "type", "labels", "meaning"]);
     for (name, metric) in metrics {

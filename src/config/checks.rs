@@ -26,7 +26,7 @@ impl Values {
     pub fn config(&self) -> anyhow::Result<Config> {
         let name = self.get("name").to_string();
         if name.is_empty() || name.contains([',', '=']) {
-            bail!("{}: must not be empty, or contain ',' or '='", self.label("name"));
+            bail!("{}: must not be empty or contain ',' or '='", self.label("name"));
         }
         let mut listen_client_urls = self.list("listen-client-urls");
         let advertise_client_urls = self.urls_or("advertise-client-urls", &listen_client_urls);
@@ -96,7 +96,7 @@ impl Values {
             initial_advertise_peer_urls,
         };
         if config.lease_checkpoint_interval < Duration::from_secs(1) {
-            bail!("{}: at least 1s", self.label("lease-checkpoint-interval"));
+            bail!("{}: must be at least 1s", self.label("lease-checkpoint-interval"));
         }
         if config.heartbeat_interval.is_zero() {
             bail!("{}: must not be zero", self.label("heartbeat-interval"));
@@ -127,7 +127,7 @@ impl Values {
             .map(|setting| format!("{} is accepted, but has no effect", self.label(setting.name)))
             .collect();
         for suite in self.list("cipher-suites").iter().filter(|suite| is_weak(suite)) {
-            warnings.push(format!("--cipher-suites: {suite} is not safe, and left out"));
+            warnings.push(format!("--cipher-suites: ignoring insecure cipher suite {suite}"));
         }
         if self
             .number("max-request-bytes")
@@ -152,7 +152,8 @@ impl Values {
     fn missing_from_initial_cluster(&self) -> Option<String> {
         let members = parse_initial_cluster(self.get("initial-cluster")).ok()?;
         let (name, label) = (self.get("name"), self.label("initial-cluster"));
-        (!members.contains_key(name)).then(|| format!("{label}: this member, --name {name:?}, is not in it"))
+        (!members.contains_key(name))
+            .then(|| format!("{label}: does not include this member (--name {name:?})"))
     }
 
     fn data_dir(&self, name: &str) -> PathBuf {
@@ -220,7 +221,7 @@ impl Values {
         }
         let Some(keep) = kind::integer(text).filter(|keep| *keep > 0) else {
             bail!(
-                "{}: expected a number of revisions, as --auto-compaction-mode is revision",
+                "{}: expected a number of revisions, because --auto-compaction-mode is revision",
                 label()
             );
         };
@@ -263,7 +264,7 @@ impl Values {
         let is_discovered = !self.get("discovery-srv").is_empty();
         if is_discovered && !self.get("initial-cluster").is_empty() {
             bail!(
-                "{}: the members are named by --discovery-srv; give one of the two",
+                "{}: cannot be combined with --discovery-srv; set only one of them",
                 self.label("initial-cluster")
             );
         }
@@ -309,7 +310,9 @@ pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
         let with_port = server.parse::<SocketAddr>();
         with_port
             .or_else(|_| server.parse::<IpAddr>().map(|address| (address, 53).into()))
-            .with_context(|| format!("{server:?} is no address such as 10.0.0.2 or 127.0.0.1:8600"))
+            .with_context(|| {
+                format!("{server:?} is not a valid address; expected one such as 10.0.0.2 or 127.0.0.1:8600")
+            })
     };
     kind::items(text).map(server).collect()
 }
@@ -318,7 +321,7 @@ pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
 pub fn parse_initial_cluster(text: &str) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
     let mut members: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for member in text.split(',') {
-        let context = || format!("{member:?} is not name=url");
+        let context = || format!("{member:?} is not of the form name=url");
         let (name, url) = member.split_once('=').with_context(context)?;
         let url = kind::url(url).with_context(context)?;
         members.entry(name.trim().to_string()).or_default().push(url);

@@ -35,7 +35,7 @@ pub fn is_on(values: &Values, gate: &str) -> anyhow::Result<bool> {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         if !GATES.contains(&name.trim()) {
             bail!(
-                "{}: {name:?} is unknown; there are {}",
+                "{}: unknown feature gate {name:?}; expected one of {}",
                 values.label("feature-gates"),
                 GATES.join(", ")
             );

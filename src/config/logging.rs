@@ -101,7 +101,7 @@ impl Values {
         let has_file = outputs.iter().any(|output| matches!(output, LogOutput::File(_)));
         if rotation.is_some() && !has_file {
             bail!(
-                "{}: --log-outputs names no file",
+                "{}: requires a file in --log-outputs",
                 self.label("enable-log-rotation")
             );
         }
@@ -227,7 +227,7 @@ mod tests {
         let error = logging(&["--enable-log-rotation"])
             .expect_err("refused")
             .to_string();
-        assert!(error.contains("names no file"), "{error}");
+        assert!(error.contains("requires a file"), "{error}");
         assert_eq!(logging(&[]).expect("valid").rotation, None);
     }
 }

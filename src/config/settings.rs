@@ -76,11 +76,12 @@ const COUNT_32: Kind = Integer(0, u32::MAX as i64);
 const TLS_VERSION: Kind = Choice(&["TLS1.2", "TLS1.3"]);
 
 /// Why there is no discovery service.
-const NO_DISCOVERY: &str = "there is no discovery service here: name the members with --initial-cluster, or let DNS \
-                            name them with --discovery-srv";
+const NO_DISCOVERY: &str = "the discovery service is not supported: list the members in --initial-cluster, \
+     or use DNS discovery with --discovery-srv";
 /// Why a client's common name is no reason to let it in.
-const NO_CLIENT_NAMES: &str = "clients are let in by authority, --trusted-ca-file, and by host, \
-                               --client-cert-allowed-hostname; their names are users, if access control is on";
+const NO_CLIENT_NAMES: &str = "clients cannot be restricted by common name, which is the user name if \
+     authentication is enabled; restrict them by CA with --trusted-ca-file, or by host name with \
+     --client-cert-allowed-hostname";
 
 /// All of them, in the order of `--help`.
 pub const SETTINGS: &[Setting] = &[
@@ -633,8 +634,8 @@ pub const SETTINGS: &[Setting] = &[
     refused("discovery-config", NO_DISCOVERY),
     refused("discovery-endpoints", NO_DISCOVERY),
     refused("discovery-token", NO_DISCOVERY),
-    refused("enable-v2v3", "API v2 is not served"),
-    refused("proxy", "API v2 is not served, and so has no proxy"),
+    refused("enable-v2v3", "API v2 is not supported"),
+    refused("proxy", "API v2 and its proxy are not supported"),
 ];
 
 /// Settings that etcd once spelled with `experimental-`, as compose files still do.
@@ -735,6 +736,6 @@ pub fn suggestion(key: &str) -> String {
         .max_by_key(|setting| common(setting.name))
         .filter(|setting| common(setting.name) >= 3);
     closest
-        .map(|setting| format!(": is {:?} meant?", setting.name))
+        .map(|setting| format!(": did you mean {:?}?", setting.name))
         .unwrap_or_default()
 }

@@ -66,7 +66,7 @@ fn an_unknown_setting_in_the_file_is_an_error_with_its_line() {
         .expect("refused")
         .to_string();
     assert!(
-        error.contains(":2: unknown setting") && error.contains("heartbeat-interval\" meant"),
+        error.contains(":2: unknown setting") && error.contains("did you mean \"heartbeat-interval\""),
         "{error}"
     );
 }
@@ -80,7 +80,7 @@ fn bad_values_name_the_flag_the_value_and_what_is_allowed() {
         ),
         (
             &["--initial-cluster", "a=http://h:1"],
-            "this member, --name \"default\", is not in it",
+            "does not include this member (--name \"default\")",
         ),
         (&["--listen-client-urls", "localhost"], "is not http://host:port"),
         (
@@ -93,10 +93,7 @@ fn bad_values_name_the_flag_the_value_and_what_is_allowed() {
             &["--heartbeat-interval", "soon"],
             "expected milliseconds, or a duration such as 500ms",
         ),
-        (
-            &["--cert-file", "x"],
-            "no URL that is listened on begins with https://",
-        ),
+        (&["--cert-file", "x"], "no listen URL uses https://"),
     ] {
         let error = refusal(arguments_given);
         assert!(error.contains(expected), "{error}");
@@ -306,7 +303,7 @@ fn the_last_of_several_wins_and_switches_are_spelled_as_go_does() {
     assert_eq!(config.quota_bytes, None);
     assert!(refusal(&["--name"]).contains("value is required"));
     assert!(refusal(&["--strict-reconfig-check=maybe"]).contains("true or false"));
-    assert!(refusal(&["--discovery-endpoints", "http://a:1"]).contains("no discovery service"));
+    assert!(refusal(&["--discovery-endpoints", "http://a:1"]).contains("discovery service is not supported"));
 }
 
 #[test]
@@ -333,8 +330,8 @@ fn variables_that_look_like_settings_and_are_none_are_told_without_their_values(
     assert_eq!(
         warnings,
         [
-            "environment variable ETCD_MAX_TXN_OPPS: unknown setting: is \"max-txn-ops\" meant?",
-            "environment variable PONTOON_DATA_DIRECTORY: unknown setting: is \"data-dir\" meant?",
+            "environment variable ETCD_MAX_TXN_OPPS: unknown setting: did you mean \"max-txn-ops\"?",
+            "environment variable PONTOON_DATA_DIRECTORY: unknown setting: did you mean \"data-dir\"?",
         ]
     );
 }
@@ -487,10 +484,10 @@ fn initial_cluster_need_not_list_a_member_that_has_data() {
     let dir = tempfile::tempdir().expect("a directory");
     let data_dir = format!("--data-dir={}", dir.path().display());
     let given = [&data_dir, "--initial-cluster=other=http://127.0.0.1:1"];
-    assert!(refusal(&given).contains("is not in it"));
+    assert!(refusal(&given).contains("does not include this member"));
     std::fs::create_dir(dir.path().join("member")).expect("created");
     assert!(validate(&given).is_ok());
-    assert!(gather(&given, &[]).expect("valid").warnings()[0].contains("is not in it"));
+    assert!(gather(&given, &[]).expect("valid").warnings()[0].contains("does not include this member"));
 }
 
 #[test]

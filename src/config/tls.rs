@@ -74,16 +74,17 @@ impl Values {
         let may_find = names.discovery.is_some_and(|name| self.is_given(name));
         if !is_served && !may_find && !self.is_encrypted(names.dial) {
             if makes_its_own || [&cert, &key, &ca].iter().any(|name| self.is_given(name)) {
-                bail!(
-                    "--{cert}: certificates are given, but no URL that is listened on begins with https://"
-                );
+                bail!("--{cert}: certificates are configured, but no listen URL uses https://");
             }
             return Ok(Tls::Off);
         }
         match (self.is_given(&cert), self.is_given(&key), makes_its_own) {
             (true, true, _) => Ok(Tls::On(options)),
             (false, false, true) if self.is_given(&ca) => {
-                bail!("--{auto}: makes a certificate of no authority; with --{ca} give --{cert} and --{key}")
+                bail!(
+                    "--{auto}: generates a self-signed certificate; with --{ca}, set --{cert} and --{key} \
+                     instead"
+                )
             }
             (false, false, true) => Ok(Tls::Auto(options.protocol)),
             (false, false, false) if !is_served => Ok(Tls::On(options)),
@@ -146,7 +147,7 @@ impl Values {
         match (cert.is_empty(), key.is_empty()) {
             (true, true) => Ok(None),
             (false, false) => Ok(Some((cert.into(), key.into()))),
-            _ => bail!("--peer-client-cert-file and --peer-client-key-file need each other"),
+            _ => bail!("--peer-client-cert-file and --peer-client-key-file must be set together"),
         }
     }
 
@@ -328,11 +329,11 @@ mod tests {
         }
         let error = refusal(&[&https[..], &["--trusted-ca-file", "x"]].concat());
         assert!(
-            error.contains("--auto-tls: makes a certificate of no authority"),
+            error.contains("--auto-tls: generates a self-signed certificate"),
             "{error}"
         );
         for given in [&FILES[..], &["--key-file", "x"], &["--auto-tls"], &PEER_FILES] {
-            assert!(refusal(given).contains("no URL that is listened on begins with https://"));
+            assert!(refusal(given).contains("no listen URL uses https://"));
         }
     }
 }

@@ -78,21 +78,23 @@ pub fn parse_decimal(matches: &ArgMatches, name: &str, what: &str) -> Result<i64
 pub fn parse_lease_id(text: &str) -> Result<i64, CommandError> {
     let parsed = i64::from_str_radix(text, 16);
     parsed.map_err(|error| {
-        CommandError::bad_arguments(format!("bad lease ID {text:?} ({error}), expecting it in hex"))
+        CommandError::bad_arguments(format!("bad lease ID {text:?} ({error}), expected hexadecimal"))
     })
 }
 
 pub fn parse_member_id(text: &str) -> Result<u64, CommandError> {
     let parsed = u64::from_str_radix(text, 16);
     parsed.map_err(|error| {
-        CommandError::bad_arguments(format!("bad member ID {text:?} ({error}), expecting it in hex"))
+        CommandError::bad_arguments(format!("bad member ID {text:?} ({error}), expected hexadecimal"))
     })
 }
 
 pub fn parse_duration(name: &str, text: &str) -> Result<Duration, CommandError> {
     let parsed = humantime::parse_duration(text);
     parsed.map_err(|error| {
-        CommandError::bad_arguments(format!("--{name} {text:?}: {error}; such as 5s or 500ms"))
+        CommandError::bad_arguments(format!(
+            "--{name} {text:?}: {error}; expected a duration such as 5s or 500ms"
+        ))
     })
 }
 
@@ -122,7 +124,7 @@ pub fn key_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
     let end = optional_bytes(matches, "range_end");
     if (prefix || from_key) && end.is_some() {
         return Err(CommandError::bad_arguments(
-            "too many arguments: RANGE_END goes with neither `--prefix` nor `--from-key`",
+            "too many arguments: RANGE_END cannot be combined with `--prefix` or `--from-key`",
         ));
     }
     let key = bytes(matches, "key");

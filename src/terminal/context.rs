@@ -119,7 +119,7 @@ impl Context {
         let format = settings.get("write-out");
         let format = OutputFormat::parse(&format).ok_or_else(|| {
             CommandError::unsupported(format!(
-                "--write-out {format:?}: simple, json, fields, table or protobuf"
+                "--write-out {format:?}: expected simple, json, fields, table or protobuf"
             ))
         })?;
         let endpoints = settings.endpoints().await?;
@@ -210,14 +210,14 @@ impl Settings<'_> {
             (true, None) => return Ok(None),
             (true, Some(_)) => own_key().ok_or_else(|| {
                 CommandError::bad_arguments(
-                    "there is no ~/.ssh/id_ed25519 or ~/.ssh/id_ecdsa: give a key by --identity",
+                    "neither ~/.ssh/id_ed25519 nor ~/.ssh/id_ecdsa exists: specify a key with --identity",
                 )
             })?,
             (false, _) => PathBuf::from(key),
         };
         match user.is_empty() {
             true => Err(CommandError::bad_arguments(
-                "--identity: give the name of its user by --user",
+                "--identity: requires a user name; set --user",
             )),
             false => Ok(Some(Identity { user, key })),
         }
@@ -274,11 +274,13 @@ impl Settings<'_> {
             (false, _) => Ok(urls),
             (true, 0) => Err(CommandError::new(
                 exit::BAD_CONNECTION,
-                format!("--discovery-srv: DNS names no endpoint of {domain}"),
+                format!("--discovery-srv: no SRV records found for {domain}"),
             )),
             (true, _) => Err(CommandError::new(
                 exit::BAD_CONNECTION,
-                format!("--insecure-discovery=false: DNS names endpoints of {domain} without TLS only"),
+                format!(
+                    "--insecure-discovery=false: the SRV records of {domain} list endpoints without TLS only"
+                ),
             )),
         }
     }

@@ -14,7 +14,8 @@ pub struct Signals {
 impl Signals {
     pub fn listen() -> Result<Signals, CommandError> {
         let listen = |kind| {
-            signal(kind).map_err(|error| CommandError::other(format!("cannot listen to signals: {error}")))
+            signal(kind)
+                .map_err(|error| CommandError::other(format!("cannot install a signal handler: {error}")))
         };
         Ok(Signals {
             interrupt: listen(SignalKind::interrupt())?,

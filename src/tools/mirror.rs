@@ -210,7 +210,7 @@ impl Destination {
     async fn write(&self, revisions: impl Iterator<Item = Vec<Change>>) -> Result<(), CommandError> {
         let mut batches = Batches::new(self.max_ops, Overwrites::Preserve);
         revisions.for_each(|changes| batches.push(changes));
-        let report = |error: &_| output::error_line(format!("trying again: {error}"));
+        let report = |error: &_| output::error_line(format!("retrying: {error}"));
         for batch in batches.queue {
             let txn = TxnRequest {
                 success: batch.ops(),

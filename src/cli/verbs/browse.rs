@@ -194,7 +194,7 @@ async fn tree(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comma
         let (keys, more) = pages.next().await?;
         count += keys.len();
         if i64::try_from(count).is_ok_and(|count| count > limit) {
-            let reason = format!("more than {limit} keys: give a longer PREFIX, or a higher --limit");
+            let reason = format!("more than {limit} keys: use a longer PREFIX or a higher --limit");
             return Err(CommandError::other(reason));
         }
         for key in &keys {

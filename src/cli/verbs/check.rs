@@ -114,7 +114,7 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
 
 fn unknown_load(matches: &ArgMatches) -> CommandError {
     CommandError::unsupported(format!(
-        "unknown load option {}: s, m, l or xl",
+        "unknown load option {}: expected s, m, l or xl",
         text(matches, "load")
     ))
 }
@@ -338,7 +338,7 @@ async fn datascale(context: &Context, matches: &ArgMatches) -> Result<ExitCode, 
     let used = after? - before;
     if used < 0.0 {
         output::line(format!(
-            "FAIL: less memory is in use than before: {:.2} MB.",
+            "FAIL: memory usage decreased during the check: {:.2} MB.",
             used / 1e6
         ))?;
         return Ok(ExitCode::from(exit::ERROR));
@@ -351,11 +351,8 @@ async fn datascale(context: &Context, matches: &ArgMatches) -> Result<ExitCode, 
 }
 
 async fn resident_memory(endpoint: &str) -> Result<f64, CommandError> {
-    let failed = |why: String| {
-        CommandError::other(format!(
-            "cannot read the memory in use from {endpoint}/metrics: {why}"
-        ))
-    };
+    let failed =
+        |why: String| CommandError::other(format!("cannot read memory usage from {endpoint}/metrics: {why}"));
     let address = endpoint.trim_start_matches("http://").trim_end_matches('/');
     let fetch = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -367,7 +364,7 @@ async fn resident_memory(endpoint: &str) -> Result<f64, CommandError> {
         Ok::<_, std::io::Error>(answer)
     };
     let answer = tokio::time::timeout(Duration::from_secs(5), fetch).await;
-    let answer = answer.map_err(|_| failed("no answer in 5s".to_string()))?;
+    let answer = answer.map_err(|_| failed("no response within 5s".to_string()))?;
     let answer = answer.map_err(|error| failed(error.to_string()))?;
     let text = String::from_utf8_lossy(&answer);
     let line = text

@@ -138,7 +138,7 @@ pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
         "DESCEND" => SortOrder::Descend,
         other => {
             return Err(CommandError::unsupported(format!(
-                "bad sort order {other}: ASCEND or DESCEND"
+                "bad sort order {other}: expected ASCEND or DESCEND"
             )));
         }
     };
@@ -151,7 +151,7 @@ pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
         other => {
             let known = "KEY, VERSION, CREATE, MODIFY or VALUE";
             return Err(CommandError::unsupported(format!(
-                "bad sort target {other}: {known}"
+                "bad sort target {other}: expected {known}"
             )));
         }
     };
@@ -160,7 +160,7 @@ pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
         "s" => true,
         other => {
             return Err(CommandError::unsupported(format!(
-                "unknown consistency {other:?}: l or s"
+                "unknown consistency {other:?}: expected l or s"
             )));
         }
     };

@@ -128,7 +128,7 @@ async fn keep_alive(context: &Context, matches: &ArgMatches) -> Result<(), Comma
             Ok(response) => response,
             // Another member may answer before the lease expires.
             Err(error) if !once && error.is_retryable() => {
-                output::error_line(format!("not renewed yet: {error}"));
+                output::error_line(format!("keep-alive failed, retrying: {error}"));
                 tokio::time::sleep(RETRY).await;
                 continue;
             }

@@ -92,7 +92,7 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
                 "s" => false,
                 other => {
                     return Err(CommandError::unsupported(format!(
-                        "unknown consistency {other:?}: l or s"
+                        "unknown consistency {other:?}: expected l or s"
                     )));
                 }
             };

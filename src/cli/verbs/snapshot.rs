@@ -136,7 +136,7 @@ async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
         }
     };
     output::error_line(format!(
-        "revision {}, {} pairs, {} in {:.1?}; checksum and structure are valid",
+        "revision {}, {} keys, {} in {:.1?}; checksum and structure are valid",
         status.revision,
         status.total_key,
         format::size(status.total_size as i64),
@@ -149,10 +149,7 @@ async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
 fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
     match std::fs::metadata(file) {
         Ok(found) if !found.is_file() => {
-            let reason = format!(
-                "{}: there is something else than a file of this name",
-                file.display()
-            );
+            let reason = format!("{}: exists and is not a regular file", file.display());
             Err(CommandError::bad_arguments(reason))
         }
         Ok(_) => std::fs::canonicalize(file).map_err(|error| CommandError::other(error.to_string())),
@@ -204,7 +201,7 @@ fn verify_and_rename(partial_file: &Path, file: &Path) -> Result<Status, OpenErr
 fn open(file: &Path) -> Result<Backup, OpenError> {
     match Backup::open(file, false) {
         Err(OpenError::NoChecksum) => {
-            output::error_line(format!("{}: it has no checksum", file.display()));
+            output::error_line(format!("{}: the file has no checksum", file.display()));
             Backup::open(file, true)
         }
         opened => opened,
@@ -332,8 +329,8 @@ fn restore(matches: &ArgMatches) -> Result<(), CommandError> {
     };
     let dir = data_dir.display();
     let text = format!(
-        "restored {} versions up to revision {}{compacted} into {dir}\nstart it with: pontoon serve --name {name} \
-         --data-dir {dir} …; the cluster begins when all its members have started\n",
+        "restored {} versions up to revision {}{compacted} into {dir}\nstart it with: pontoon serve --name \
+         {name} --data-dir {dir} …; the cluster forms once all its members have started\n",
         summary.versions, summary.revision,
     );
     output::write(text.as_bytes())
@@ -348,7 +345,7 @@ fn checked_initial_cluster(name: &str, initial_cluster: &str, own: &str) -> Resu
         .map_err(|error| CommandError::bad_arguments(format!("--initial-cluster: {error:#}")))?;
     let Some(urls) = members.get(name) else {
         return Err(CommandError::bad_arguments(format!(
-            "--initial-cluster: this member, --name {name:?}, is not in it"
+            "--initial-cluster: does not include this member (--name {name:?})"
         )));
     };
     match own.is_empty() || own.split(',').eq(urls.iter().map(String::as_str)) {

@@ -77,7 +77,7 @@ fn read(mut lines: impl Iterator<Item = Vec<u8>>, interactive: bool) -> Result<T
                 // The input may be cut off. Running an incomplete transaction would be a guess.
                 None => {
                     return Err(CommandError::invalid_input(
-                        "EOF: each of the three parts ends with an empty line",
+                        "EOF: each of the three parts must end with an empty line",
                     ));
                 }
             }

@@ -132,7 +132,7 @@ fn watched_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
     };
     match (matches.get_flag("prefix"), matches.get_flag("from-key"), end) {
         (true, true, _) | (true, _, Some(_)) | (_, true, Some(_)) => Err(CommandError::bad_arguments(
-            "of RANGE_END, `--prefix` and `--from-key` only one can be given",
+            "RANGE_END, `--prefix` and `--from-key` are mutually exclusive",
         )),
         (true, ..) => Ok(prefix_range(key)),
         (_, true, _) => Ok((prefix_range(key).0, OPEN_END)),

@@ -118,7 +118,7 @@ pub fn decode(bytes: &[u8]) -> anyhow::Result<String> {
         [0xef, 0xbb, 0xbf, rest @ ..] => String::from_utf8(rest.to_vec()).ok(),
         _ => String::from_utf8(bytes.to_vec()).ok(),
     };
-    text.context("its encoding is neither UTF-8 nor UTF-16 with a byte-order mark: save it as UTF-8")
+    text.context("the file is neither UTF-8 nor UTF-16 with a byte-order mark: save it as UTF-8")
 }
 
 /// Chooses the format by the file extension. Without a known one, TOML is tried before YAML: no YAML file with settings is valid TOML.
@@ -153,7 +153,7 @@ impl File<'_> {
             (Some(section), _) => {
                 let location = self.location(entry.line);
                 bail!(
-                    "{location}: {:?} is a section, with settings below it",
+                    "{location}: {:?} is a section and must contain settings",
                     section.name
                 )
             }
@@ -183,14 +183,14 @@ impl File<'_> {
             bail!("{location}: {key:?}: expected a single value, not a list");
         }
         let Some(value) = self.value(setting.kind, node) else {
-            bail!("{location}: {key:?}: expected a value, or a list of values, not settings below it");
+            bail!("{location}: {key:?}: expected a value or a list of values, not a section");
         };
         if matches!(node, Node::Nothing) {
             return Ok(());
         }
         match self.found.insert(setting.name, (value, location.clone())) {
             None => Ok(()),
-            Some((_, earlier)) => bail!("{location}: {key:?} is set already, at {earlier}"),
+            Some((_, earlier)) => bail!("{location}: {key:?} is already set at {earlier}"),
         }
     }
 

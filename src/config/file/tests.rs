@@ -201,18 +201,18 @@ fn what_is_wrong_with_a_file_is_told_with_its_line() {
         (
             "a.yml",
             "name: a\nmax-txn-opps: 1\n",
-            "a.yml:2: unknown setting \"max-txn-opps\": is \"max-txn-ops\" meant?",
+            "a.yml:2: unknown setting \"max-txn-opps\": did you mean \"max-txn-ops\"?",
         ),
         (
             "a.yml",
             "client-transport-security:\n  cert-file: x\npeer-transport-security:\n  cert-fil: y\n",
-            "a.yml:4: unknown setting \"peer-transport-security: cert-fil\": is \"peer-cert-file\" meant?",
+            "a.yml:4: unknown setting \"peer-transport-security: cert-fil\": did you mean \"peer-cert-file\"?",
         ),
         ("a.yml", "\nname: a\nname: b\n", "line 3"),
         (
             "a.yml",
             "auto-tls: false\nclient-transport-security: {auto-tls: true}\n",
-            "is set already, at ",
+            "is already set at ",
         ),
         ("a.yml", "name: [a\n", "line "),
         (
@@ -220,11 +220,11 @@ fn what_is_wrong_with_a_file_is_told_with_its_line() {
             "- name\n",
             "line 1: expected settings, such as `name: n1`",
         ),
-        ("a.yml", "name: a\n---\nname: b\n", "a second document begins"),
+        ("a.yml", "name: a\n---\nname: b\n", "unexpected second document"),
         (
             "a.yml",
             "name:\n  first: a\n",
-            "a.yml:1: \"name\": expected a value, or a list of values",
+            "a.yml:1: \"name\": expected a value or a list of values",
         ),
         (
             "a.yml",
@@ -254,12 +254,12 @@ fn what_is_wrong_with_a_file_is_told_with_its_line() {
         (
             "a.yml",
             "discovery: https://discovery.example/1\n",
-            "there is no discovery service here",
+            "discovery service is not supported",
         ),
         (
             "a.yml",
             "client-transport-security:\n  allowed-cn: [a]\n",
-            "clients are let in by authority",
+            "clients cannot be restricted by common name",
         ),
     ] {
         let error = refusal(name, text);
@@ -335,12 +335,12 @@ fn lines_of_variables_are_read_however_they_were_typed() {
 fn a_wrong_line_of_variables_is_named_with_its_cause() {
     for (line, cause) in [
         ("ETCD_NAME", "line 2: expected KEY=value"),
-        ("NAME=a", "line 2: a key begins with"),
-        ("ETCD_NAME=\"a", "line 2: the quote is not closed"),
-        ("ETCD_NAME='a',", "line 2: text follows"),
-        ("ETCD_NAME=$HOSTNAME", "line 2: $ and \\ are not replaced"),
+        ("NAME=a", "line 2: a key must begin with"),
+        ("ETCD_NAME=\"a", "line 2: missing closing quote"),
+        ("ETCD_NAME='a',", "line 2: unexpected text"),
+        ("ETCD_NAME=$HOSTNAME", "line 2: $ and \\ are not expanded"),
         ("ETCD_NAMES=a", ":2: unknown setting"),
-        ("PONTOON_CORS=a", ":2: \"cors\" is set already"),
+        ("PONTOON_CORS=a", ":2: \"cors\" is already set"),
     ] {
         let refusal = refusal("a.env", &format!("ETCD_CORS='$'\n{line}\n"));
         assert!(refusal.contains(cause), "{refusal}");

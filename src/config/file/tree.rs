@@ -75,7 +75,7 @@ pub fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
             _ => Err(format!("line {}: {expected}", only.span.start.line())),
         },
         [_, second, ..] => Err(format!(
-            "line {}: a second document begins: {expected}, in one",
+            "line {}: unexpected second document: {expected}, in a single document",
             second.span.start.line()
         )),
     }
@@ -95,7 +95,7 @@ fn yaml_node(node: &MarkedYaml<'_>) -> Result<Node, String> {
             Node::Section(pairs.iter().map(entry).collect::<Result<_, _>>()?)
         }
         YamlData::Tagged(..) | YamlData::Alias(_) | YamlData::Representation(..) | YamlData::BadValue => {
-            return Err(format!("line {line}: a value that no setting can have"));
+            return Err(format!("line {line}: unsupported YAML value"));
         }
     })
 }
@@ -108,6 +108,6 @@ fn yaml_entry(key: &MarkedYaml<'_>, value: &MarkedYaml<'_>) -> Result<Entry, Str
             line,
             node: yaml_node(value)?,
         }),
-        _ => Err(format!("line {line}: a key that is no name")),
+        _ => Err(format!("line {line}: a key must be a string")),
     }
 }

@@ -33,7 +33,7 @@ fn assignments(text: &str) -> impl Iterator<Item = (usize, &str)> {
 fn entry(line: usize, text: &str) -> Result<Entry, &'static str> {
     let (key, rest) = text.split_once('=').ok_or("expected KEY=value")?;
     Ok(Entry {
-        key: name_of_variable(key.trim()).ok_or("a key begins with PONTOON_ or ETCD_")?,
+        key: name_of_variable(key.trim()).ok_or("a key must begin with PONTOON_ or ETCD_")?,
         line,
         node: match value(rest)? {
             "" => Node::Nothing,
@@ -52,15 +52,15 @@ fn value(text: &str) -> Result<&str, &'static str> {
     let (value, rest) = match quote {
         Some(quote) => text.trim_start()[1..]
             .split_once(quote)
-            .ok_or("the quote is not closed")?,
+            .ok_or("missing closing quote")?,
         None => (without_comment(text), ""),
     };
     if quote != Some('\'') && value.contains(['$', '\\']) {
-        return Err("$ and \\ are not replaced: write the value out, or put it in single quotes");
+        return Err("$ and \\ are not expanded: write the literal value, or put it in single quotes");
     }
     match without_comment(rest) {
         "" => Ok(value),
-        _ => Err("text follows the closing quote"),
+        _ => Err("unexpected text after the closing quote"),
     }
 }
 

@@ -204,7 +204,7 @@ impl Client {
 
     async fn put_watched(&mut self, started: Instant) -> Result<Outcome, Status> {
         let Some(fan_out) = self.shared.fan_out.clone() else {
-            return Err(Status::internal("nobody watches"));
+            return Err(Status::internal("no watchers are running"));
         };
         let mut pair = self.put_request(self.shared.plan.space.key(0));
         pair.value = fan_out.with_timestamp(started, &pair.value);

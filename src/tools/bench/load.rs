@@ -163,8 +163,8 @@ async fn prepare_client<'a>(
         number,
         plan.clients,
     );
-    let generator = generator
-        .ok_or_else(|| CommandError::bad_arguments("--distribution: these parameters are invalid"))?;
+    let generator =
+        generator.ok_or_else(|| CommandError::bad_arguments("--distribution: invalid parameters"))?;
     let worker = workers.for_client(number);
     // The clients of a worker start with different connections.
     let first = number as usize / workers.workers.len();

@@ -91,7 +91,7 @@ async fn leader(context: &Context) -> Result<String, CommandError> {
         }
     }
     Err(CommandError::other(
-        "none of the endpoints leads: name all members",
+        "no endpoint is the leader: list all members in --endpoints",
     ))
 }
 

@@ -107,7 +107,7 @@ impl Plan {
         if let Workload::Range { keys } = plan.workload
             && keys > plan.space.size
         {
-            let reason = format!("--keys {keys}: there are only --key-space {}", plan.space.size);
+            let reason = format!("--keys {keys}: must not exceed --key-space {}", plan.space.size);
             return Err(CommandError::bad_arguments(reason));
         }
         Ok(plan)
@@ -165,7 +165,7 @@ fn rate(matches: &ArgMatches) -> Result<Option<f64>, CommandError> {
     match matches.get_one::<f64>("rate") {
         Some(rate) if *rate > 0.0 && *rate <= 1e9 => Ok(Some(*rate)),
         Some(rate) => Err(CommandError::bad_arguments(format!(
-            "--rate {rate}: operations a second, above 0"
+            "--rate {rate}: expected operations per second, above 0 and at most 1e9"
         ))),
         None => Ok(None),
     }
@@ -178,7 +178,7 @@ fn length(matches: &ArgMatches) -> Result<Length, CommandError> {
     };
     if end == End::After(Duration::ZERO) {
         return Err(CommandError::bad_arguments(
-            "--duration 0s: nothing would be measured",
+            "--duration 0s: must be greater than zero",
         ));
     }
     Ok(Length {
@@ -191,7 +191,7 @@ fn space(matches: &ArgMatches) -> Result<KeySpace, CommandError> {
     let prefix = Bytes::from(text(matches, "key-prefix").to_string());
     let (key_size, keys) = (size(matches, "key-size"), number(matches, "key-space"));
     KeySpace::new(prefix, key_size, keys).ok_or_else(|| {
-        let reason = format!("--key-size {key_size} is too short for {keys} keys behind the prefix");
+        let reason = format!("--key-size {key_size} is too small for the prefix and {keys} distinct keys");
         CommandError::bad_arguments(reason)
     })
 }
@@ -202,7 +202,7 @@ fn distribution(matches: &ArgMatches) -> Result<Distribution, CommandError> {
         "sequential" => Ok(Distribution::Sequential),
         "zipf" if (0.0..=100.0).contains(&skew) => Ok(Distribution::Zipf { skew }),
         "zipf" => Err(CommandError::bad_arguments(format!(
-            "--skew {skew}: from 0 to 100"
+            "--skew {skew}: must be between 0 and 100"
         ))),
         _ => Ok(Distribution::Uniform),
     }

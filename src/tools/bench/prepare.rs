@@ -39,7 +39,7 @@ pub async fn prepare(workers: &Workers, shared: &Shared) -> Result<(), CommandEr
         Preload::None => false,
     };
     if must_write {
-        output::error_line(format!("writing {} keys first", plan.space.size));
+        output::error_line(format!("preloading {} keys", plan.space.size));
         write_all(&connections, shared).await?;
     }
     if plan.workload == Workload::Txn {
@@ -89,7 +89,7 @@ fn batch_size(plan: &Plan) -> u64 {
 fn puts(shared: &Shared, keys: std::ops::Range<u64>) -> Result<TxnRequest, CommandError> {
     let plan = &shared.plan;
     let mut generator = DataGenerator::new(plan.distribution, plan.space.size, plan.seed, keys.start, 1)
-        .ok_or_else(|| CommandError::bad_arguments("--distribution: these parameters are invalid"))?;
+        .ok_or_else(|| CommandError::bad_arguments("--distribution: invalid parameters"))?;
     let put = |number| PutRequest {
         key: plan.space.key(number),
         value: generator.value(&shared.values),

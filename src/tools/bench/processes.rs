@@ -21,8 +21,7 @@ impl Usage {
                 CommandError::bad_arguments(format!("cannot read {}: {error}", file(name).display()))
             })
         };
-        let malformed =
-            |name: &str| CommandError::other(format!("cannot make sense of {}", file(name).display()));
+        let malformed = |name: &str| CommandError::other(format!("cannot parse {}", file(name).display()));
         let ticks = cpu_ticks(&read_file("stat")?).ok_or_else(|| malformed("stat"))?;
         let status = read_file("status")?;
         Ok(Usage {

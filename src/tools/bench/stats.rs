@@ -41,7 +41,7 @@ impl Default for LoadStats {
     fn default() -> LoadStats {
         LoadStats {
             latencies: Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS)
-                .expect("these bounds are in order"),
+                .expect("the bounds are valid"),
             answered: 0,
             missed: 0,
             errors: BTreeMap::new(),
@@ -76,7 +76,7 @@ impl LoadStats {
     pub fn add(&mut self, other: &LoadStats) {
         self.latencies
             .add(&other.latencies)
-            .expect("all have the same bounds");
+            .expect("all histograms have the same bounds");
         self.answered += other.answered;
         self.missed += other.missed;
         for (code, count) in &other.errors {

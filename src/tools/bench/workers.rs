@@ -39,7 +39,7 @@ impl Workers {
         };
         let token = context.client.token_to_lend().await?;
         let token = token.map(AsciiMetadataValue::try_from).transpose();
-        let token = token.map_err(|_| CommandError::other("the server's token is not printable"))?;
+        let token = token.map_err(|_| CommandError::other("the server's token is not printable ASCII"))?;
         let mut workers = Vec::new();
         for number in 0..count {
             let mut worker = Worker::start()?;

@@ -44,7 +44,7 @@ impl Migration {
             match self.copy_once(extra).await {
                 Err(CopyError::Compacted) => {
                     output::error_line(
-                        "the source has compacted the revision that is being copied: starting again with a newer one",
+                        "the source compacted the revision being copied: restarting from a newer revision",
                     );
                     extra = match extra {
                         ExtraKeys::Keep => ExtraKeys::Keep,

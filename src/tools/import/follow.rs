@@ -136,7 +136,7 @@ impl Progress {
             self.reported = Instant::now();
             let behind = (now - self.applied).max(0);
             output::error_line(format!(
-                "at revision {} of the source, {behind} behind",
+                "at revision {} of the source, {behind} revisions behind",
                 self.applied
             ));
         }

@@ -26,7 +26,7 @@ pub struct Migration {
 
 /// Reports an error that is about to be retried.
 pub fn report(error: &ClientError) {
-    output::error_line(format!("trying again: {error}"));
+    output::error_line(format!("retrying: {error}"));
 }
 
 /// The range of all keys.

@@ -165,15 +165,17 @@ impl Migration {
             self.target.endpoints().join(",")
         ));
         output::error_line(
-            "values and leases come along; revisions, versions, users and roles do not (a restored backup has them)",
+            "importing values and leases; revisions, versions, users and roles are not imported (restore a \
+             backup to keep them)",
         );
         match (target_keys, matches.get_flag("force"), matches.get_flag("resume")) {
             (_, _, true) => Ok(ExtraKeys::Delete),
             (_, true, _) => Ok(ExtraKeys::Keep),
             (0, ..) => Ok(ExtraKeys::None),
             _ => Err(CommandError::other(format!(
-                "the target holds {target_keys} keys: import into an empty cluster; go on with an import by --resume, which \
-                 deletes what the source does not have; or write over what is there by --force"
+                "the target holds {target_keys} keys: import into an empty cluster, use --resume to \
+                 continue an import (deletes keys that the source does not have), or use --force to \
+                 overwrite existing keys"
             ))),
         }
     }
@@ -193,7 +195,8 @@ impl Migration {
         }
         if source_keys != target_keys && !keeps_others {
             return Err(CommandError::other(format!(
-                "the source has {source_keys} keys at revision {revision}, the target {target_keys}: does another client write there?"
+                "the source has {source_keys} keys at revision {revision}, but the target has \
+                 {target_keys}: check whether another client is writing to the target"
             )));
         }
         output::line(format!(

@@ -349,7 +349,7 @@ fn permission_type(text: &str) -> Result<Type, CommandError> {
         "write" => Ok(Type::Write),
         "readwrite" => Ok(Type::Readwrite),
         _ => Err(CommandError::bad_arguments(format!(
-            "invalid permission type: {text}; read, write or readwrite"
+            "invalid permission type: {text}; expected read, write or readwrite"
         ))),
     }
 }

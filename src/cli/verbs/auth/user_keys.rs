@@ -59,10 +59,10 @@ pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
         .map(parse_key)
         .collect();
     match keys {
-        Ok(keys) if keys.is_empty() => Err(unusable("there is no public key in it".to_string())),
+        Ok(keys) if keys.is_empty() => Err(unusable("no public key found".to_string())),
         Ok(keys) => Ok(keys),
         Err(error) => Err(unusable(format!(
-            "not a public key such as ~/.ssh/id_ed25519.pub ({error})"
+            "invalid public key; expected a file such as ~/.ssh/id_ed25519.pub ({error})"
         ))),
     }
 }

@@ -6,256 +6,279 @@ use crate::error::Error;
 pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
     match error {
         Error::EmptyKey => (
-            "A key is read from a variable that is empty.",
-            "Give a key; for all keys, the range from \"\\0\" to \"\\0\" (get \"\" --prefix).",
+            "The key comes from an empty variable.",
+            "Specify a key. To select all keys, use the range from \"\\0\" to \"\\0\" (get \"\" --prefix).",
         ),
         Error::KeyNotFound => (
-            "A put that keeps the value or the lease (--ignore-value, --ignore-lease) of a key that does not exist.",
-            "Put the key with a value first, or compare its version with 0 in a transaction.",
+            "A put used --ignore-value or --ignore-lease on a key that does not exist.",
+            "Put the key with a value first, or use a transaction that compares its version with 0.",
         ),
         Error::ValueProvided => (
-            "--ignore-value together with a value.",
-            "Leave out one of the two.",
+            "A value was given together with --ignore-value.",
+            "Omit either the value or --ignore-value.",
         ),
         Error::LeaseProvided => (
-            "--ignore-lease together with a lease.",
-            "Leave out one of the two.",
+            "A lease was given together with --ignore-lease.",
+            "Omit either the lease or --ignore-lease.",
         ),
         Error::TooManyOps => (
-            "A batch of writes in one transaction.",
-            "Split it, or raise --max-txn-ops on all members.",
+            "A large batch of writes was sent as one transaction.",
+            "Split the transaction, or raise --max-txn-ops on all members.",
         ),
         Error::DuplicateKey => (
-            "A transaction puts a key twice, or deletes a range that has a key which it puts.",
-            "Keep the last of the puts only; do the delete in a transaction of its own.",
+            "A transaction puts a key twice, or puts a key inside a range that it also deletes.",
+            "Keep only the last put, and move the delete to a separate transaction.",
         ),
         Error::InvalidSortOption => (
-            "A client of a newer API, or a number that is no sort order.",
-            "Use one of the orders and targets of the API; pontoon get --help lists them.",
+            "The client uses a newer API, or sent a number that is not a valid sort option.",
+            "Use one of the sort orders and targets listed by pontoon get --help.",
         ),
         Error::RequestTooLarge => (
-            "A value, or a transaction, above 1.5 MiB.",
-            "Split it, or keep large values elsewhere; --max-request-bytes raises the limit on each member.",
+            "A value or a transaction is larger than 1.5 MiB.",
+            "Split the request, store large values elsewhere, or raise --max-request-bytes on each member.",
         ),
         Error::UserEmpty => (
-            "Access control is on, and the call has no token; or a user is to be added without a name.",
-            "Say who asks: --user NAME:PASSWORD, or a certificate with a common name.",
+            "Authentication is enabled and the request has no token, or a user was added with an empty name.",
+            "Authenticate with --user NAME:PASSWORD, or with a client certificate that has a common name.",
         ),
-        Error::RoleEmpty => ("A role's name is left out.", "Name the role."),
+        Error::RoleEmpty => ("The role name was omitted.", "Specify a role name."),
         Error::PermissionNotGiven => (
-            "RoleGrantPermission without a permission.",
-            "Say read, write or readwrite, and for which keys.",
+            "RoleGrantPermission was called without a permission.",
+            "Specify read, write or readwrite, and a key or range.",
         ),
         Error::AuthFailed => (
-            "A wrong password, or a user that does not exist: the server does not reveal which.",
-            "Check --user and --password; root can see users by pontoon user list, and set a password.",
+            "The password is wrong or the user does not exist. The server does not reveal which.",
+            "Check --user and --password. As root, you can list users with pontoon user list, and reset a \
+             password.",
         ),
         Error::PasswordTooLong => (
-            "A generated password, or a token that is used as one.",
-            "Take a shorter one, or log in by key: pontoon user add-key.",
+            "The password was generated, or a token was used as a password.",
+            "Use a shorter password, or use public key authentication: pontoon user add-key.",
         ),
         Error::NameTooLong => (
-            "A program puts something else than a name there.",
-            "Give a name of a few words.",
+            "A program passed other data in place of a name.",
+            "Use a shorter name.",
         ),
         Error::ResponseTooLarge => (
-            "One request reads a very large store, or a transaction reads the same keys many times. What it wrote was written.",
-            "Read in pages: with a limit, from the key after the last one, at one revision.",
+            "One request reads a very large store, or a transaction reads the same keys many times. Any \
+             writes in the request were applied.",
+            "Paginate: set a limit, continue after the last key returned, and read all pages at the same \
+             revision.",
         ),
         Error::LoginProofUsed => (
-            "A login that was signed by hand is sent again, or two machines with the same key have clocks that differ.",
-            "Sign a new one: pontoon login-proof NAME. Pontoon's own commands do so by themselves.",
+            "A manually signed login proof was reused, or two machines share a key and their clocks differ.",
+            "Sign a new proof with pontoon login-proof NAME. Pontoon's own commands do this automatically.",
         ),
         Error::LoginProofExpired => (
-            "A login that was signed by hand is old, or the clock of this machine or of the member is wrong.",
-            "Sign a new one: pontoon login-proof NAME; pontoon doctor compares the clocks.",
+            "A manually signed login proof is too old, or the clock of this machine or of the member is \
+             wrong.",
+            "Sign a new proof with pontoon login-proof NAME. Run pontoon doctor to compare the clocks.",
         ),
         Error::BadPublicKey => (
-            "An RSA key, a private key, or a file that holds something else.",
-            "Make one by ssh-keygen -t ed25519, and give the file that ends in .pub.",
+            "The file contains an RSA key, a private key, or no key at all.",
+            "Generate a key with ssh-keygen -t ed25519, and pass the .pub file.",
         ),
         Error::PublicKeyNotFound => (
-            "It was revoked before, or belongs to another user.",
-            "pontoon user list-keys NAME shows the user's keys.",
+            "The key was already revoked, or belongs to another user.",
+            "Run pontoon user list-keys NAME to see the user's keys.",
         ),
         Error::TooManyPublicKeys => (
-            "A program adds a key each time that it starts.",
-            "pontoon user list-keys NAME; revoke those that are no longer used.",
+            "A program adds a new key every time it starts.",
+            "Run pontoon user list-keys NAME, and revoke the keys that are no longer used.",
         ),
         Error::UpgradeUnfinished => (
-            "An upgrade is under way, or a member is down since before it.",
-            "Upgrade or start the others; pontoon endpoint status --cluster shows their versions.",
+            "An upgrade is in progress, or a member has been down since before the upgrade.",
+            "Upgrade or start the remaining members. Run pontoon endpoint status --cluster to see their \
+             versions.",
         ),
         Error::InvalidAuthManagement => (
-            "A permission on an empty range, or taking root's role or root itself away while access control is on.",
-            "Check the range's ends; disable access control before root goes.",
+            "A permission has an empty range, or the request would remove the root user or its root role \
+             while authentication is enabled.",
+            "Check both ends of the range. Disable authentication before removing root.",
         ),
         Error::AuthOldRevision => (
-            "Users or roles changed during the call, or since the token was made.",
-            "Log in again and repeat the call: etcd's clients do so by themselves.",
+            "Users or roles changed during the request, or after the token was issued.",
+            "Authenticate again and retry. etcd's clients do this automatically.",
         ),
         Error::RootUserNotExist => (
-            "Access control is to be enabled before there is a root.",
-            "pontoon user add root, then pontoon user grant-role root root.",
+            "Authentication cannot be enabled before the root user is created.",
+            "Run pontoon user add root, then pontoon user grant-role root root.",
         ),
         Error::RootRoleNotExist => (
-            "The user root does not have the role root.",
-            "pontoon user grant-role root root.",
+            "The root user does not have the root role.",
+            "Run pontoon user grant-role root root.",
         ),
         Error::UserAlreadyExists => (
-            "The user was added before.",
-            "Go on with it; pontoon user passwd changes its password.",
+            "The user was already added.",
+            "Use the existing user. To change its password, run pontoon user passwd.",
         ),
         Error::UserNotFound => (
-            "A misspelled name, or a user that was deleted.",
-            "pontoon user list shows them.",
+            "The name is misspelled, or the user was deleted.",
+            "Run pontoon user list to see all users.",
         ),
         Error::RoleAlreadyExists => (
-            "The role was added before.",
-            "Go on with it; pontoon role get shows what it may.",
+            "The role was already added.",
+            "Use the existing role. Run pontoon role get to see its permissions.",
         ),
         Error::RoleNotFound => (
-            "A misspelled name, or a role that was deleted.",
-            "pontoon role list shows them.",
+            "The name is misspelled, or the role was deleted.",
+            "Run pontoon role list to see all roles.",
         ),
         Error::RoleNotGranted => (
-            "The role was revoked before, or never granted.",
-            "pontoon user get NAME shows the user's roles.",
+            "The role was already revoked, or was never granted.",
+            "Run pontoon user get NAME to see the user's roles.",
         ),
         Error::PermissionNotGranted => (
-            "The permission's range is another one: both ends must be the same as when it was granted.",
-            "pontoon role get NAME shows its permissions.",
+            "The range differs from the granted range. Both ends must match exactly.",
+            "Run pontoon role get NAME to see the role's permissions.",
         ),
         Error::AuthNotEnabled => (
-            "A client logs in, and access control is off.",
-            "Leave out --user; or pontoon auth enable.",
+            "A client tried to authenticate while authentication is disabled.",
+            "Omit --user, or run pontoon auth enable.",
         ),
         Error::PermissionDenied => (
-            "No role of the user has these keys, whole; or only root may do this.",
-            "pontoon user get NAME and pontoon role get ROLE; pontoon role grant-permission ROLE readwrite KEY.",
+            "The user's roles do not cover the whole key range, or the operation requires root.",
+            "Check pontoon user get NAME and pontoon role get ROLE. To grant access, run pontoon role \
+             grant-permission ROLE readwrite KEY.",
         ),
         Error::InvalidAuthToken => (
-            "A token that was not used for --auth-token-ttl, or was given before the member was started again.",
-            "Log in again: etcd's clients do so by themselves.",
+            "The token was unused for longer than --auth-token-ttl, or was issued before the member \
+             restarted.",
+            "Authenticate again. etcd's clients do this automatically.",
         ),
         Error::Compacted => (
-            "A read or a watch of a revision that a compaction has removed since, as by --auto-compaction-retention.",
-            "Read the present state, and watch from its revision on; keep more of the past if that happens often.",
+            "A read or watch requested a revision that has been compacted, for example by \
+             --auto-compaction-retention.",
+            "Read the current state, and watch from its revision. If this happens often, retain more \
+             history.",
         ),
         Error::FutureRevision => (
-            "A revision of another cluster, or of one from before a backup was restored.",
-            "Read without a revision, and go on from the one in the answer's header.",
+            "The revision comes from another cluster, or from before a backup was restored.",
+            "Read without a revision, and continue from the revision in the response header.",
         ),
         Error::LeaseExists => (
-            "A lease with an id that the client chose is granted twice.",
-            "Take id 0, and the server chooses; or keep the lease that there is alive.",
+            "A lease with a client-chosen ID was granted twice.",
+            "Use ID 0 to let the server choose an ID, or keep the existing lease alive.",
         ),
         Error::LeaseTtlTooLarge => (
-            "A TTL in milliseconds or nanoseconds.",
-            "A TTL is in seconds, at most 9,000,000,000.",
+            "The TTL was given in milliseconds or nanoseconds.",
+            "Specify the TTL in seconds, up to 9,000,000,000.",
         ),
         Error::BadMemberUrls => (
-            "Peer URLs without http:// or https://, or without a port.",
-            "Write them as http://10.0.0.1:2380.",
+            "A peer URL has no http:// or https:// scheme, or no port.",
+            "Use the form http://10.0.0.1:2380.",
         ),
         Error::LeaseNotFound => (
-            "The lease ended, as nobody kept it alive in time; or it was revoked.",
-            "Grant a new one and put its keys again; keep it alive three times within its TTL.",
+            "The lease expired because it was not renewed in time, or it was revoked.",
+            "Grant a new lease and put its keys again. Send a keep-alive three times per TTL.",
         ),
         Error::MemberNotFound => (
-            "A member that was removed, or an id in decimal.",
-            "pontoon member list shows the ids, which are hexadecimal.",
+            "The member was removed, or its ID was given in decimal.",
+            "Run pontoon member list to see the IDs, which are hexadecimal.",
         ),
-        Error::MemberExists => ("The member is there already.", "pontoon member list shows it."),
+        Error::MemberExists => (
+            "The member was already added.",
+            "Run pontoon member list to see it.",
+        ),
         Error::PeerUrlsExist => (
-            "A member was added twice, or one that was replaced is still in the list.",
-            "pontoon member list; remove the old one first.",
+            "A member was added twice, or a replaced member is still in the member list.",
+            "Find the old member with pontoon member list, and remove it first.",
         ),
         Error::TooManyLearners => (
-            "A learner that was added before was not promoted yet.",
-            "Promote or remove it first, or raise --max-learners.",
+            "An existing learner has not been promoted yet.",
+            "Promote or remove that learner first, or raise --max-learners.",
         ),
         Error::MemberNotLearner => (
-            "The member has its vote already.",
-            "Nothing is left to do; pontoon member list shows it.",
+            "The member is already a voter.",
+            "No action is needed. Run pontoon member list to confirm.",
         ),
         Error::NoSpace => (
-            "--quota-backend-bytes is reached, or the disk is nearly full: nothing was compacted, or not defragmented.",
-            "pontoon compaction REVISION, pontoon defrag --cluster, then pontoon alarm disarm; then set \
-             --auto-compaction-retention, or raise the quota.",
+            "The database has reached --quota-backend-bytes, or the disk is nearly full, because the store \
+             was not compacted or not defragmented.",
+            "Run pontoon compaction REVISION, pontoon defrag --cluster and pontoon alarm disarm, in that \
+             order. Then set --auto-compaction-retention, or raise the quota.",
         ),
         Error::TooManyRequests => (
-            "Clients write faster than the disks of a majority take it, or a majority is down and writes pile up.",
-            "Repeat it later, with pauses that grow; pontoon doctor checks the disks.",
+            "Clients write faster than a quorum can persist the writes, or quorum is lost and writes are \
+             queuing up.",
+            "Retry with exponential backoff. Run pontoon doctor to check the disks.",
         ),
         Error::NotEnoughStarted => (
-            "A member was added and is not started yet; one more change could cost the majority.",
+            "A member was added but has not started yet, so another membership change could cause a loss of \
+             quorum.",
             "Start the members that pontoon member list shows as unstarted, or remove them.",
         ),
         Error::LearnerNotReady => (
-            "The learner still gets the data, or it is not running.",
-            "Wait until its index in pontoon endpoint status is near the leader's, then promote it again.",
+            "The learner is still catching up, or is not running.",
+            "Wait until its index in pontoon endpoint status is close to the leader's, then retry the \
+             promotion.",
         ),
         Error::Unhealthy => (
-            "Members are down, or were started seconds ago.",
-            "pontoon endpoint health --cluster; bring them back before the membership changes.",
+            "Some members are down, or started only seconds ago.",
+            "Run pontoon endpoint health --cluster, and bring those members back before changing the \
+             membership.",
         ),
         Error::NoLeader => (
-            "A majority of the members is down, or they don't reach each other.",
-            "pontoon doctor; start the members that are missing. If their disks are lost for good: pontoon recover.",
+            "A majority of the members are down, or are partitioned from each other.",
+            "Run pontoon doctor, and start the missing members. If their disks are permanently lost, use \
+             pontoon recover.",
         ),
         Error::LeaderChanged => (
-            "A leader died or hung during the call.",
-            "Check whether it happened before you repeat it; if it comes often, pontoon doctor checks the disks.",
+            "The leader crashed or stalled during the request.",
+            "Check whether the request took effect before you retry. If this happens often, run pontoon \
+             doctor to check the disks.",
         ),
         Error::Timeout => (
-            "There is no majority, or a disk or the network is slow.",
-            "Check whether it happened before you repeat it; pontoon doctor.",
+            "The cluster has no quorum, or a disk or the network is slow.",
+            "Check whether the request took effect before you retry. Run pontoon doctor to find the cause.",
         ),
         Error::TimeoutLeaderFailure => (
-            "The leader was lost and no new one took over in time.",
-            "Check whether it happened before you repeat it; pontoon endpoint status --cluster shows who leads.",
+            "The leader failed, and no new leader was elected in time.",
+            "Check whether the request took effect before you retry. Run pontoon endpoint status --cluster \
+             to find the leader.",
         ),
         Error::TimeoutConnectionLost => (
-            "The member that was asked lost its connection to the leader.",
-            "Check whether it happened before you repeat it; check the network between the members.",
+            "The member that received the request lost its connection to the leader.",
+            "Check whether the request took effect before you retry. Check the network between the members.",
         ),
         Error::TimeoutWaitAppliedIndex => (
-            "The member that was asked is behind: it has just started, or its disk is slow.",
-            "Ask another member; pontoon endpoint status --cluster shows who is behind.",
+            "The member that received the request is lagging: it has just started, or its disk is slow.",
+            "Use another member. Run pontoon endpoint status --cluster to see which members are lagging.",
         ),
         Error::TimeoutLeaderTransfer => (
-            "The member that was to lead is down, or behind.",
-            "pontoon endpoint status --cluster; move the lead to a member that keeps up.",
+            "The target of the leadership transfer is down or lagging.",
+            "Run pontoon endpoint status --cluster, and transfer leadership to a member that is up to date.",
         ),
         Error::WatchCanceled => (
-            "The client ended it.",
-            "Nothing is wrong; watch again from the last revision that was seen.",
+            "The client canceled the watch.",
+            "Nothing is wrong. To continue, watch again from the last revision received.",
         ),
         Error::NotInCluster => (
-            "Other members of --initial-cluster are not started yet, or can't be reached.",
-            "Start them, or correct what the text says; pontoon doctor asks all members.",
+            "Other members of --initial-cluster have not started yet, or are unreachable.",
+            "Start those members, or fix the problem that the message describes. Run pontoon doctor to \
+             check all members.",
         ),
         Error::Stopped => (
-            "The member is being stopped or updated.",
-            "Ask another one: clients with several endpoints do so by themselves.",
+            "The member is shutting down or being upgraded.",
+            "Use another member. Clients with several endpoints fail over automatically.",
         ),
         Error::LearnerNotSupported => (
-            "An endpoint is a learner, which answers Status and serializable reads alone.",
-            "Ask a voter, or promote it: pontoon member promote ID.",
+            "The endpoint is a learner, which serves only Status and serializable reads.",
+            "Use a voting member, or promote the learner with pontoon member promote ID.",
         ),
         Error::NotLeader => (
-            "A follower was asked for what the leader alone does.",
-            "pontoon endpoint status --cluster shows who leads: ask there.",
+            "A follower received a request that only the leader can serve.",
+            "Find the leader with pontoon endpoint status --cluster, and send the request there.",
         ),
         Error::BadLeaderTransferee => (
-            "The lead was to go to a learner, or to nobody of this cluster.",
-            "pontoon member list; choose a voter.",
+            "The target of the leadership transfer is a learner, or is not a member of this cluster.",
+            "Choose a voting member from pontoon member list.",
         ),
         Error::Corrupt => (
-            "Members at one revision have different data: a disk or memory failed, or files were changed by hand.",
-            "pontoon endpoint hashkv --cluster shows which member differs; stop it, empty its data directory and start it again, \
-             then pontoon alarm disarm. Without a majority that agrees, restore a backup.",
+            "Members have different data at the same revision: a disk or memory failed, or files were \
+             edited manually.",
+            "Run pontoon endpoint hashkv --cluster to find the member that differs. Stop it, empty its data \
+             directory, restart it, and run pontoon alarm disarm. If no majority agrees, restore a backup.",
         ),
     }
 }

@@ -59,7 +59,7 @@ pub fn run(matches: &ArgMatches) -> Result<ExitCode, CommandError> {
     match found {
         Some(explanation) => output::write(explanation.to_text().as_bytes()).map(|()| ExitCode::SUCCESS),
         None => Err(CommandError::bad_arguments(format!(
-            "{wanted:?} is no code and no error's text; pontoon explain lists them all"
+            "{wanted:?} is not a known error code or message; run pontoon explain to list all codes"
         ))),
     }
 }

@@ -92,7 +92,7 @@ pub(super) const STARTUP: &[Other] = &[
         texts: &["member/snap/.touch: not a directory"],
         grpc: "none",
         meaning: "etcd refused to start on a data directory that Pontoon uses, where it would have served stale data.",
-        cause: "An upgrade, such as kubeadm upgrade, put etcd's image or binary back.",
+        cause: "An upgrade, such as kubeadm upgrade, restored etcd's image or binary.",
         next: "Run Pontoon again, or follow Back to etcd in docs/operating/from-etcd.md.",
     },
     Other {
@@ -107,7 +107,7 @@ pub(super) const STARTUP: &[Other] = &[
         code: "data-rolled-back",
         texts: &["is an older copy of this member's data"],
         grpc: "none",
-        meaning: "The member has forgotten votes or writes that it acknowledged, so it must not resume.",
+        meaning: "The member has lost votes or writes that it acknowledged, so it must not resume.",
         cause: "Its data directory was restored from a VM snapshot or a file copy.",
         next: "Empty the data directory and start the member again. It rejoins under a new id.",
     },

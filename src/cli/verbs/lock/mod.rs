@@ -154,14 +154,16 @@ async fn close_session(
     outcome: Result<ExitCode, CommandError>,
 ) -> Result<ExitCode, CommandError> {
     if let Err(error) = session.close().await {
-        output::error_line(format!("not released, but it expires soon: {error}"));
+        output::error_line(format!(
+            "cannot revoke the lease, which will expire after its TTL: {error}"
+        ));
     }
     outcome
 }
 
 /// Tells why the command still waits.
 fn report(error: &ClientError) {
-    output::error_line(format!("trying again: {error}"));
+    output::error_line(format!("retrying: {error}"));
 }
 
 /// Prints the key-value pair that stands for the lock or the leadership.
@@ -194,7 +196,7 @@ async fn run_command(
     tokio::select! {
         status = child.wait() => return exit_code(status),
         () = session.lost() => {
-            output::error_line("Error: session expired: the lock is lost, the command is terminated");
+            output::error_line("Error: session expired: the lock was lost, terminating the command");
             terminate(&child);
             exit_code(child.wait().await)?;
             // Its own exit code does not count: part of its work was done without the lock.

@@ -33,7 +33,7 @@ impl CallTimeout {
             }
             while self.timer.as_mut().poll(cx).is_ready() {
                 if Instant::now() >= end {
-                    return Poll::Ready(Err(Status::deadline_exceeded("no response in time")));
+                    return Poll::Ready(Err(Status::deadline_exceeded("request timed out")));
                 }
                 self.timer.as_mut().reset(end);
             }

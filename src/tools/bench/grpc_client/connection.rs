@@ -205,6 +205,6 @@ async fn keep_alive(mut pings: PingPong, calls: Arc<()>, options: &Options) {
 pub fn connection_error(error: h2::Error) -> Status {
     match error.is_reset() && error.is_remote() {
         true => Status::from_error(Box::new(error)),
-        false => Status::unavailable(format!("the connection is lost: {error}")),
+        false => Status::unavailable(format!("connection lost: {error}")),
     }
 }

@@ -232,7 +232,9 @@ fn encode_frame(message: &impl Message) -> Bytes {
     framed.put_u8(0);
     // No server accepts a message of that size.
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    message.encode(&mut framed).expect("there is room for it");
+    message
+        .encode(&mut framed)
+        .expect("the buffer has enough capacity");
     framed.freeze()
 }
 
