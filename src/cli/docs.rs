@@ -1,4 +1,4 @@
-//! What is made of the command line itself: completion scripts, man pages, and the pages of the reference.
+//! Output generated from the command-line definitions: completion scripts, man pages and reference pages.
 
 use std::path::PathBuf;
 
@@ -20,7 +20,7 @@ Examples:
   pontoon man | man -l -
   sudo pontoon man /usr/local/share/man/man1";
 
-/// The verbs.
+/// The subcommands.
 pub fn commands() -> Vec<Command> {
     vec![
         Command::new("completion")

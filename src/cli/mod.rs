@@ -1,7 +1,7 @@
-//! The command line: `serve`, etcdctl's verbs and the commands around a cluster.
+//! The command line: `serve`, etcdctl's subcommands and the cluster tools.
 //!
-//! This is the entry: it parses the arguments, starts the runtime and dispatches. Verbs are in [`verbs`], larger
-//! commands in [`crate::tools`], and what both build on in [`crate::terminal`].
+//! This is the entry point: it parses the arguments, starts the runtime and dispatches. Small subcommands are
+//! in [`verbs`], larger ones in [`crate::tools`], and the code they share in [`crate::terminal`].
 
 mod docs;
 mod logging;
@@ -24,7 +24,7 @@ use crate::server::environment::Environment;
 use crate::terminal::error::exit;
 use crate::terminal::output;
 
-/// Called by this name, the binary is a server, with the flags right behind the name: manifests have it so.
+/// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
 const ETCD: &str = "etcd";
 
 /// Parses the arguments, runs the command and returns its exit code.
@@ -56,13 +56,14 @@ pub fn run() -> ExitCode {
         }
     };
     let code = runtime.block_on(dispatch(&matches));
-    // A request that is still blocked in a thread must not hold up the exit.
+    // A request that is still blocking a thread must not delay the exit.
     runtime.shutdown_background();
     code
 }
 
-/// One worker fewer than there are cores, which leaves a core to the threads that write the log, sync, persist and send
-/// watch events. One worker more is mostly woken in vain. `TOKIO_WORKER_THREADS` overrides this.
+/// Uses one worker fewer than there are cores, which leaves a core for the threads that write the log, sync,
+/// persist and send watch events. An additional worker would mostly wake up to find no work.
+/// `TOKIO_WORKER_THREADS` overrides this.
 fn runtime() -> std::io::Result<Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
@@ -72,7 +73,7 @@ fn runtime() -> std::io::Result<Runtime> {
     builder.enable_all().build()
 }
 
-/// etcdctl exits with 128 for wrong arguments, and with 1 for unknown options and verbs.
+/// etcdctl exits with 128 for invalid arguments, and with 1 for unknown options and subcommands.
 fn usage_code(error: &clap::Error) -> u8 {
     let is_option = || match error.get(ContextKind::InvalidArg) {
         Some(ContextValue::String(name)) => name.starts_with('-'),
@@ -101,7 +102,7 @@ fn command() -> Command {
     verbs::commands(command).subcommands(docs::commands())
 }
 
-/// The commands of the binary by the name that it is called by.
+/// Selects the commands by the name that the binary was invoked under.
 fn own_command() -> Command {
     match verbs::is_called(verbs::ETCDCTL) {
         true => etcdctl_command(),
@@ -109,7 +110,7 @@ fn own_command() -> Command {
     }
 }
 
-/// The commands of a binary that is called `etcdctl`: no server, no local cluster.
+/// The commands of a binary invoked as `etcdctl`: no server and no local cluster.
 fn etcdctl_command() -> Command {
     let command = Command::new(verbs::ETCDCTL)
         .version(env!("CARGO_PKG_VERSION"))
@@ -143,7 +144,7 @@ async fn dispatch(matches: &ArgMatches) -> ExitCode {
 }
 
 async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
-    // Keys, password hashes and values are the user's alone, whatever it creates.
+    // Files contain keys, password hashes and values, so make every new file private to the user.
     rustix::process::umask(Mode::from_raw_mode(0o077));
     if matches.get_flag("version") {
         // Scripts read etcd's version from the first line.
@@ -177,7 +178,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     ended.map_err(crate::server::restart_if_requested)
 }
 
-/// A reader that has seen enough is no error.
+/// Prints to stdout, ignoring a broken pipe.
 fn print(text: String) -> anyhow::Result<()> {
     match output::write(text.as_bytes()) {
         Err(failed) if failed.code != 0 => anyhow::bail!(failed.message),
@@ -185,8 +186,8 @@ fn print(text: String) -> anyhow::Result<()> {
     }
 }
 
-/// A panic in one task ends the process, whatever the build profile: the others take over from a member that stopped,
-/// but not from one that half works.
+/// Aborts the process on a panic in any task, in every build profile. The cluster can fail over from a member
+/// that has crashed, but not from one that is partly working.
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

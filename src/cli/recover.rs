@@ -1,4 +1,4 @@
-//! `pontoon recover`: starts a new cluster from one surviving member, when the majority is lost for good.
+//! `pontoon recover`: starts a new cluster from one surviving member after a permanent loss of quorum.
 
 use std::path::Path;
 
@@ -45,7 +45,7 @@ fn summary(report: &Report) -> String {
     let other_members = found.members.iter().filter(|(id, _)| **id != report.member_id);
     let mut other_members: Vec<String> = other_members
         .map(|(id, (node, votes))| {
-            // One that was added before it had a name.
+            // A member that was added but never started has no name.
             let name = match node.name.is_empty() {
                 true => node.peer_urls.join(","),
                 false => node.name.clone(),

@@ -1,7 +1,8 @@
-//! `pontoon reference`: the pages of `docs/reference/` that follow from the program, as Markdown.
+//! `pontoon reference`: generates Markdown pages for `docs/reference/`.
 //!
-//! They are made of what the program runs by: the table of settings, the definitions of the command line, and what a
-//! member serves at `/metrics`. `tests/it/served.rs` compares the files with them, and writes them anew.
+//! The pages are built from the definitions that the program itself uses: the settings table, the command
+//! line, and a member's `/metrics` output. `tests/it/served.rs` compares the files with this output, and can
+//! regenerate them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Read};
@@ -18,7 +19,7 @@ Examples:
   pontoon reference settings
   curl -s 127.0.0.1:2379/metrics | pontoon reference metrics";
 
-/// The verb. It is for those who write the documentation, and not in the help.
+/// The subcommand. It is hidden from the help, because only documentation authors need it.
 pub fn command() -> Command {
     Command::new("reference")
         .about("Print a reference page as Markdown")
@@ -33,7 +34,7 @@ pub fn command() -> Command {
         .after_help(HELP)
 }
 
-/// The page that is asked for; `whole` is the command line.
+/// Renders the requested page. `whole` is the root command.
 pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
     match matches.get_one::<String>("page").map_or("", String::as_str) {
         "settings" => Ok(settings()),
@@ -51,14 +52,14 @@ pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
     }
 }
 
-/// What every page begins with.
+/// The header of every page.
 fn begin(title: &str, page: &str, text: &str) -> String {
     format!(
         "<!-- Printed by `pontoon reference {page}`: edit the texts in src/. -->\n\n# {title}\n\n{text}\n"
     )
 }
 
-/// The head of a table, with an empty line before it.
+/// A table header, preceded by an empty line.
 fn head(titles: &[&str]) -> String {
     format!("\n{}|{}\n", row(titles), "---|".repeat(titles.len()))
 }
@@ -71,7 +72,7 @@ fn code(text: &str) -> String {
     format!("`{text}`")
 }
 
-/// Plain text as Markdown: flags are code, and nothing else means anything.
+/// Converts plain text to Markdown: flags become code, and special characters are escaped.
 fn prose(text: &str) -> String {
     let is_flag = |word: &str| {
         let name = word.trim_start_matches('-');
@@ -88,7 +89,7 @@ fn prose(text: &str) -> String {
     words.join(" ")
 }
 
-/// A help text without `[default: …]` at its end, and what that says.
+/// Splits a trailing `[default: …]` off a help text, and returns the text and the default.
 fn without_default(help: &str) -> (&str, Option<&str>) {
     let parts = help
         .strip_suffix(']')
@@ -96,7 +97,7 @@ fn without_default(help: &str) -> (&str, Option<&str>) {
     parts.map_or((help, None), |(help, default)| (help, Some(default)))
 }
 
-/// A flag as a variable of the environment.
+/// The environment variable for a flag.
 fn variable(prefix: &str, flag: &str) -> String {
     code(&format!("{prefix}{}", flag.to_uppercase().replace('-', "_")))
 }
@@ -142,7 +143,7 @@ Unlike in etcd, a configuration file does not disable flags and environment vari
 | cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, followed by `AES_128_GCM_SHA256`, `AES_256_GCM_SHA384` or \
 `CHACHA20_POLY1305_SHA256` |";
 
-/// The sections of the settings' page, each with its first setting.
+/// The sections of the settings page, each with its first setting.
 const SECTIONS: [(&str, &str); 8] = [
     ("name", "Member and cluster"),
     ("heartbeat-interval", "Raft"),
@@ -228,7 +229,7 @@ All commands except `serve`, `cluster`, `recover`, `completion` and `man` accept
 after the command name. An option takes precedence over the environment, and `PONTOONCTL_…` takes \
 precedence over `ETCDCTL_…`.";
 
-/// What the codes mean that commands exit with.
+/// The exit codes and their meanings.
 const EXIT_CODES: [(u8, &str); 8] = [
     (0, "Success"),
     (
@@ -278,7 +279,7 @@ fn commands(mut whole: Command) -> String {
     page
 }
 
-/// The verbs that are in the help.
+/// The subcommands that appear in the help.
 fn shown(command: &Command) -> impl Iterator<Item = &Command> {
     let is_shown = |verb: &&Command| !verb.is_hide_set() && verb.get_name() != "help";
     command.get_subcommands().filter(is_shown)
@@ -288,7 +289,7 @@ fn about(verb: &Command) -> String {
     verb.get_about().map(ToString::to_string).unwrap_or_default()
 }
 
-/// One verb, and those below it. `known` holds the options that the page lists for the whole group.
+/// Describes a command and its subcommands. `known` holds the options already listed for the whole group.
 fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
     let name = format!("{group}{}", verb.get_name());
     let level = if group.is_empty() { "##" } else { "###" };
@@ -331,7 +332,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
     }
 }
 
-/// The options that all verbs of a group have, beside what is known.
+/// The options shared by all subcommands of a group, excluding those in `known`.
 fn shared(group: &Command, known: &[String]) -> Vec<String> {
     let below: Vec<Vec<String>> = shown(group).map(rows).collect();
     let is_shared = |row: &&String| {
@@ -341,7 +342,8 @@ fn shared(group: &Command, known: &[String]) -> Vec<String> {
     first.filter(is_shared).cloned().collect()
 }
 
-/// A row for each argument of a verb, and then for each option. Those of `serve` that are settings have their own page.
+/// One row for each positional argument, then one for each option. The settings of `serve` have their own
+/// page.
 fn rows(verb: &Command) -> Vec<String> {
     let is_setting = |arg: &Arg| SETTINGS.iter().any(|setting| setting.name == arg.get_id());
     let is_own = |arg: &&Arg| is_listed(arg) && !(verb.get_name() == "serve" && is_setting(arg));
@@ -358,7 +360,7 @@ fn is_listed(arg: &&Arg) -> bool {
     !arg.is_hide_set() && !matches!(arg.get_action(), Help | HelpLong | HelpShort | Version)
 }
 
-/// As it is typed.
+/// An argument as it is typed on the command line.
 fn spelled(arg: &Arg) -> String {
     match arg.get_short() {
         Some(short) => code(&format!("-{short}, {arg}")),
@@ -366,7 +368,7 @@ fn spelled(arg: &Arg) -> String {
     }
 }
 
-/// What an argument means, which values it may have, and its default.
+/// An argument's description, possible values and default.
 fn described(arg: &Arg) -> String {
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
     let (meaning, computed) = without_default(&help);
@@ -400,7 +402,7 @@ fn described(arg: &Arg) -> String {
     }
 }
 
-/// A help text as Markdown: what is indented in it is shown as it is.
+/// Converts a help text to Markdown. Indented lines become code blocks.
 fn paragraphs(text: &str) -> String {
     let (mut page, mut in_block, mut after_gap) = (String::new(), false, false);
     for line in text.lines() {
@@ -438,7 +440,7 @@ Metrics that describe etcd's internals are not exported: `etcd_debugging_server_
 
 Alerts and a dashboard are in [deploy/](../../deploy/README.md).";
 
-/// One metric, as a member describes it.
+/// One metric, as described by a member's `/metrics` output.
 #[derive(Default)]
 struct Metric<'a> {
     kind: &'a str,
@@ -446,7 +448,7 @@ struct Metric<'a> {
     labels: BTreeSet<&'a str>,
 }
 
-/// The page of the metrics that a member exports.
+/// Renders the metrics page from a member's `/metrics` output.
 fn metrics(exported: &str) -> anyhow::Result<String> {
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut last = "";
@@ -458,7 +460,7 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
         } else if let Some((name, kind)) = said("# TYPE ") {
             metrics.entry(name).or_default().kind = kind;
         } else if let Some((_, labels)) = line.split_once('{') {
-            // `a="…",b="…"} 1`: a label stands before each `="`, behind the last quote or comma.
+            // In `a="…",b="…"} 1`, each label name precedes a `="` and follows the last quote or comma.
             let before = labels.rsplit_once("=\"").map_or("", |(before, _)| before);
             let labels = before
                 .split("=\"")

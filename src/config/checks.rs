@@ -159,7 +159,8 @@ impl Values {
     fn data_dir(&self, name: &str) -> PathBuf {
         match self.get("data-dir") {
             "" => {
-                // Where an etcd ran without the setting, its data must not be passed over.
+                // If etcd ran here without this setting, use its default directory so that its data is not
+                // ignored.
                 let [ours, etcds] =
                     ["pontoon", "etcd"].map(|ending| PathBuf::from(format!("{name}.{ending}")));
                 if !ours.exists() && etcds.exists() {
@@ -297,7 +298,7 @@ impl Values {
     }
 }
 
-/// Whether etcd or Pontoon has stored a member in this data directory.
+/// Whether this data directory holds an etcd or Pontoon member.
 fn has_member(data_dir: &Path) -> bool {
     ["member", "member.toml"]
         .iter()

@@ -5,7 +5,7 @@ use anyhow::bail;
 use super::kind::items;
 use super::sources::Values;
 
-/// The gates of etcd's releases since 3.6. All but the first switch how etcd works inside.
+/// The gates of etcd 3.6 and later. All but the first control etcd's internals.
 const GATES: [&str; 11] = [
     "InitialCorruptCheck",
     "AllAlpha",
@@ -28,7 +28,7 @@ pub fn all(values: &Values) -> anyhow::Result<Vec<(&'static str, bool)>> {
         .collect()
 }
 
-/// Whether a gate is on. An unknown one is an error, whichever is asked for.
+/// Whether a gate is enabled. Fails if the setting contains any unknown gate.
 pub fn is_on(values: &Values, gate: &str) -> anyhow::Result<bool> {
     let mut found = false;
     for pair in items(values.get("feature-gates")) {

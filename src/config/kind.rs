@@ -40,7 +40,7 @@ pub enum Kind {
     /// A `time.Duration` in etcd. Like [`Kind::Millis`], except that a negative value means zero, and that a bare
     /// number in YAML or JSON is nanoseconds.
     GoDuration,
-    /// A format of its own, which is parsed where the setting is used.
+    /// A custom format, which is parsed where the setting is used.
     Custom,
 }
 

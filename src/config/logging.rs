@@ -1,4 +1,4 @@
-//! The settings of the log.
+//! The logging settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tracing_subscriber::EnvFilter;
 use super::kind::items;
 use super::sources::Values;
 
-/// Where the log goes, and how.
+/// The level, format and outputs of the log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Logging {
     /// `--log-level`, as comma-separated directives for `tracing`.
@@ -19,46 +19,46 @@ pub struct Logging {
     pub format: LogFormat,
     /// `--log-outputs`.
     pub outputs: Vec<LogOutput>,
-    /// `--log-rotation-config-json`; none: files grow for ever.
+    /// `--log-rotation-config-json`; `None` disables rotation.
     pub rotation: Option<Rotation>,
 }
 
-/// How a line looks.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     /// Pretty on a terminal, JSON elsewhere.
     Auto,
-    /// For people.
+    /// Human-readable text.
     Pretty,
-    /// For programs, as etcd writes it.
+    /// JSON with etcd's field names.
     Json,
 }
 
-/// Where it is written to.
+/// A log destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogOutput {
-    /// Where systemd and containers expect it.
+    /// Standard error, where systemd and containers expect logs.
     Stderr,
-    /// The other one.
+    /// Standard output.
     Stdout,
-    /// A file, which is continued.
+    /// A file, opened for appending.
     File(PathBuf),
 }
 
-/// When a log file is full, and what becomes of it.
+/// When to rotate a log file, and how to retain rotated files.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Rotation {
-    /// The size of a full file.
+    /// The size at which a file is rotated.
     pub bytes: u64,
-    /// How long full ones are kept; none: for ever.
+    /// How long rotated files are kept; `None` means forever.
     pub keep_for: Option<Duration>,
-    /// How many full ones are kept; none: all.
+    /// How many rotated files are kept; `None` means all.
     pub keep: Option<usize>,
-    /// Whether they are compressed.
+    /// Whether rotated files are compressed.
     pub compress: bool,
 }
 
-/// The names of etcd, in MB and days. `localtime` has no effect: the names of full files have UTC.
+/// etcd's field names, in MB and days. `localtime` has no effect: the names of rotated files always use UTC.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct RotationJson {
@@ -83,7 +83,7 @@ impl Default for RotationJson {
 }
 
 impl Values {
-    /// Validates the settings of the log.
+    /// Validates the logging settings.
     pub fn logging(&self) -> anyhow::Result<Logging> {
         let format = match self.get("log-format") {
             "pretty" | "console" => LogFormat::Pretty,
@@ -117,11 +117,11 @@ impl Values {
         let name = "log-rotation-config-json";
         let json: RotationJson = match self.get(name) {
             "" => RotationJson::default(),
-            // Go matches field names in any case.
+            // Go matches field names case-insensitively.
             text => serde_json::from_str(&text.to_lowercase()).with_context(|| self.label(name))?,
         };
         Ok(Rotation {
-            // As for etcd, 0 is the default.
+            // As in etcd, 0 selects the default.
             bytes: if json.maxsize == 0 { 100 } else { json.maxsize }.saturating_mul(1 << 20),
             keep_for: (json.maxage > 0).then(|| Duration::from_secs(json.maxage.saturating_mul(24 * 3600))),
             keep: (json.maxbackups > 0).then_some(json.maxbackups),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn rotation_has_the_numbers_of_etcd() {
+    fn rotation_uses_etcds_units_and_defaults() {
         let rotated = |json: &str| {
             let given = [
                 "--log-outputs=a.log",

@@ -7,11 +7,13 @@
 //! 3. the file of `--config-file` (TOML, YAML or JSON);
 //! 4. the default.
 //!
-//! In etcd a configuration file disables flags and environment. Here it does not, so that a container can set a member's name next to a file
-//! that all members share. The source of each value is kept, for `--print-config` and for error messages.
+//! In etcd, a configuration file disables flags and environment variables. Here it does not, so a container
+//! can set a member's name while all members share one file. The source of each value is kept for
+//! `--print-config` and for error messages.
 //!
-//! Files, in the order of use: [`settings`] the table · [`file`](mod@file) the configuration file · [`sources`] collects the values · [`kind`] parses
-//! them by type · [`checks`] and [`tls`] validate them together · [`logging`] the log · [`server_config`] the result · [`playground`] extra settings for members of `pontoon cluster`.
+//! [`settings`] holds the table, [`file`](mod@file) reads the configuration file, [`sources`] collects the
+//! values, and [`kind`] parses them by type. [`checks`], [`tls`] and [`logging`] validate them, and
+//! [`server_config`] holds the result. [`playground`] has extra settings for members of `pontoon cluster`.
 
 mod checks;
 mod feature_gates;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use crate::transport::tls::{Options, Protocol};
 
-/// What automatic compaction keeps.
+/// The history that automatic compaction retains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
-    /// All revisions of this last period.
+    /// All revisions from this most recent period.
     Period(Duration),
     /// This many of the newest revisions.
     Revisions {
@@ -26,13 +26,13 @@ pub enum Retention {
 pub struct HttpOptions {
     /// `--enable-grpc-gateway`.
     pub gateway: bool,
-    /// `--cors`: origins whose pages may read answers; `*` for all.
+    /// `--cors`: the origins allowed to read responses; `*` allows all.
     pub cors: Vec<String>,
     /// `--enable-web-page`.
     pub page: bool,
     /// The control API of `pontoon cluster`, if that started this member.
     pub control: Option<String>,
-    /// `--host-whitelist`: names by which clients may call this member; `*` for all.
+    /// `--host-whitelist`: the host names that clients may use for this member; `*` allows all.
     pub hosts: Vec<String>,
     /// `--feature-gates`: each of etcd's gates, and whether it is on; for the metrics.
     pub feature_gates: Vec<(&'static str, bool)>,
@@ -45,16 +45,16 @@ pub struct Discovery {
     pub domain: String,
     /// `--discovery-srv-name`; may be empty.
     pub name: String,
-    /// `--discovery-nameserver`; none: those of the system.
+    /// `--discovery-nameserver`; empty for the system's resolvers.
     pub servers: Vec<SocketAddr>,
 }
 
 /// Limits and timeouts of client connections.
 #[derive(Debug, Clone, Copy)]
 pub struct Connections {
-    /// `--max-concurrent-streams`; none: any number.
+    /// `--max-concurrent-streams`; `None` means no limit.
     pub max_streams: Option<u32>,
-    /// `--grpc-keepalive-interval`; none: connections are not pinged.
+    /// `--grpc-keepalive-interval`; `None` disables pings.
     pub ping_interval: Option<Duration>,
     /// `--grpc-keepalive-timeout`.
     pub ping_timeout: Duration,
@@ -67,7 +67,7 @@ pub struct Config {
     pub name: String,
     /// `--data-dir`.
     pub data_dir: PathBuf,
-    /// `--wal-dir`; none: in the data directory.
+    /// `--wal-dir`; `None` puts the WAL in the data directory.
     pub wal_dir: Option<PathBuf>,
     /// `--listen-client-urls`, and `--listen-client-http-urls`.
     pub listen_client_urls: Vec<String>,
@@ -87,13 +87,13 @@ pub struct Config {
     pub initial_advertise_peer_urls: Vec<String>,
     /// `--initial-cluster`: name and peer URLs of each member; empty with [`Config::discovery`].
     pub initial_cluster: BTreeMap<String, Vec<String>>,
-    /// Whether no setting names the members.
+    /// Whether neither `--initial-cluster` nor `--discovery-srv` is set.
     pub is_default_cluster: bool,
     /// `--discovery-srv`.
     pub discovery: Option<Discovery>,
     /// `--initial-cluster-token`.
     pub initial_cluster_token: String,
-    /// Whether no setting has the token.
+    /// Whether `--initial-cluster-token` is unset.
     pub is_default_token: bool,
     /// `--initial-cluster-state existing`.
     pub initial_cluster_existing: bool,
@@ -135,24 +135,24 @@ pub struct Config {
     pub client_cert_auth: bool,
     /// `--lease-checkpoint-interval`.
     pub lease_checkpoint_interval: Duration,
-    /// `--auto-compaction-mode` and `--auto-compaction-retention`; none: nothing is compacted by itself.
+    /// `--auto-compaction-mode` and `--auto-compaction-retention`; `None` disables automatic compaction.
     pub auto_compaction: Option<Retention>,
-    /// `--corrupt-check-time`; none: never.
+    /// `--corrupt-check-time`; `None` disables the periodic check.
     pub corrupt_check_time: Option<Duration>,
     /// `--initial-corrupt-check`.
     pub initial_corrupt_check: bool,
-    /// `--quota-backend-bytes`; none: no quota.
+    /// `--quota-backend-bytes`; `None` means no quota.
     pub quota_bytes: Option<u64>,
-    /// `--disk-reserve-bytes`; none: scaled to the volume.
+    /// `--disk-reserve-bytes`; `None` scales the reserve to the volume size.
     pub disk_reserve_bytes: Option<u64>,
-    /// `--scrub-bytes-per-second`; 0: off.
+    /// `--scrub-bytes-per-second`; 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
-    /// TLS of the client port.
+    /// TLS for the client port.
     pub client_tls: Tls,
     /// TLS between members.
     pub peer_tls: Tls,
-    /// `--peer-client-cert-file` and `--peer-client-key-file`: what this member shows when it connects to others; none: the same as when they
-    /// connect to it.
+    /// `--peer-client-cert-file` and `--peer-client-key-file`: the certificate that this member presents when
+    /// it connects to peers. If `None`, it presents the peer port's certificate.
     pub peer_client_cert: Option<(PathBuf, PathBuf)>,
 }
 

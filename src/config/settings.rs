@@ -7,29 +7,29 @@ use super::kind::Kind::{
     Urls,
 };
 
-/// What a setting does in this version.
+/// How this version supports a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// What it says.
+    /// The setting works as documented.
     Served,
-    /// Accepted, as compose files set it; nothing yet.
+    /// Accepted because compose files set it, but has no effect.
     Ignored,
-    /// Refused, if it asks for anything: to ignore it would do harm. Why, and what to do instead.
+    /// Rejected if enabled, because ignoring it would be harmful. Holds the reason and the alternative.
     Refused(&'static str),
 }
 
 /// One setting.
 pub struct Setting {
-    /// As a flag, without the dashes.
+    /// The flag name, without the leading dashes.
     pub name: &'static str,
     pub(super) kind: Kind,
-    /// As text.
+    /// The default value, as text.
     pub default: &'static str,
     /// Whether the zero value of its type (empty, `0` or `0s`) selects the default.
     pub zero_is_default: bool,
-    /// What it does, for `--help`.
+    /// The description for `--help`.
     pub help: &'static str,
-    /// Whether it does that.
+    /// Whether the setting is supported, ignored or rejected.
     pub effect: Support,
 }
 
@@ -75,15 +75,15 @@ const COUNT: Kind = Integer(0, i64::MAX);
 const COUNT_32: Kind = Integer(0, u32::MAX as i64);
 const TLS_VERSION: Kind = Choice(&["TLS1.2", "TLS1.3"]);
 
-/// Why there is no discovery service.
+/// The error for the flags of the discovery service.
 const NO_DISCOVERY: &str = "the discovery service is not supported: list the members in --initial-cluster, \
      or use DNS discovery with --discovery-srv";
-/// Why a client's common name is no reason to let it in.
+/// The error for `--client-cert-allowed-cn`.
 const NO_CLIENT_NAMES: &str = "clients cannot be restricted by common name, which is the user name if \
      authentication is enabled; restrict them by CA with --trusted-ca-file, or by host name with \
      --client-cert-allowed-hostname";
 
-/// All of them, in the order of `--help`.
+/// All settings, in the order of `--help`.
 pub const SETTINGS: &[Setting] = &[
     served(
         "name",
@@ -591,7 +591,7 @@ pub const SETTINGS: &[Setting] = &[
     ignored("client-key-file", Text),
     ignored("client-skip-client-san-verification", Bool),
     ignored("debug", Bool),
-    // Details of the discovery service, without which they mean nothing.
+    // These only configure the discovery service, which is not supported.
     ignored("discovery-cacert", Text),
     ignored("discovery-cert", Text),
     ignored("discovery-dial-timeout", GoDuration),
@@ -668,7 +668,7 @@ const ONCE_EXPERIMENTAL: &[&str] = &[
     "watch-progress-notify-interval",
 ];
 
-/// The names of a setting, the usual one first.
+/// The names of a setting, starting with the canonical one.
 pub fn spellings(name: &str) -> impl Iterator<Item = String> {
     let once = ONCE_EXPERIMENTAL
         .contains(&name)
@@ -676,7 +676,7 @@ pub fn spellings(name: &str) -> impl Iterator<Item = String> {
     std::iter::once(name.to_string()).chain(once)
 }
 
-/// The setting of this name, in any of its spellings.
+/// Finds a setting by any of its names.
 pub fn find(name: &str) -> Option<&'static Setting> {
     let is_it = |setting: &&Setting| spellings(setting.name).any(|spelling| spelling == name);
     SETTINGS.iter().find(is_it)
@@ -685,13 +685,14 @@ pub fn find(name: &str) -> Option<&'static Setting> {
 /// The prefixes of environment variables.
 pub const PREFIXES: [&str; 2] = ["PONTOON_", "ETCD_"];
 
-/// The name that a variable would have as a flag.
+/// The flag name that corresponds to an environment variable.
 pub fn name_of_variable(variable: &str) -> Option<String> {
     let rest = PREFIXES.iter().find_map(|prefix| variable.strip_prefix(prefix))?;
     Some(rest.to_lowercase().replace('_', "-"))
 }
 
-/// The arguments of `pontoon serve`, added to a command. As Go's flags have it, the last of several wins.
+/// Adds the arguments of `pontoon serve` to a command. As with Go's flags, the last value of a repeated flag
+/// wins.
 pub fn arguments(command: Command) -> Command {
     let switch = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     let file = Arg::new("config-file")
@@ -728,7 +729,7 @@ fn argument(setting: &Setting) -> Arg {
     }
 }
 
-/// The setting that was meant, if one is close.
+/// A "did you mean" suffix with the closest setting, or an empty string if none is close.
 pub fn suggestion(key: &str) -> String {
     let common = |name: &str| name.chars().zip(key.chars()).take_while(|(a, b)| a == b).count();
     let closest = SETTINGS

@@ -198,7 +198,8 @@ impl fmt::Display for Values {
     }
 }
 
-/// Reads a setting from the environment. An empty variable counts as not set, as compose files pass those for defaults.
+/// Reads a setting from the environment. An empty variable is treated as unset, because compose files pass
+/// empty values to select defaults.
 fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String, Origin)> {
     spellings(name).find_map(|name| {
         let upper = name.to_uppercase().replace('-', "_");
@@ -210,7 +211,8 @@ fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String,
     })
 }
 
-/// Warnings for environment variables that look like a setting but are none. They omit the values, which may be secret.
+/// Warnings for environment variables that have a known prefix but match no setting. The values are omitted,
+/// because they may be secret.
 pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String> {
     let unknown = |variable: String| {
         let name = name_of_variable(&variable)?;
@@ -228,7 +230,7 @@ pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String>
     variables.filter_map(unknown).collect()
 }
 
-/// Variables set by Kubernetes for a service named `etcd`, or by images of etcd.
+/// Variables set by Kubernetes for a service named `etcd`, or by etcd's container images.
 fn is_set_by_platform(name: &str) -> bool {
     ["version", "unsupported-arch", "port"].contains(&name)
         || name.starts_with("port-")
@@ -242,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn damaged_values_are_refused() {
+    fn fuzzed_values_do_not_panic() {
         let samples = [
             "heartbeat-interval=1s\nelection-timeout=9s\nquota-backend-bytes=8GiB\nauth-token-ttl=300",
             "name=a\ninitial-cluster=a=http://[::1]:1,b=unix://b:2\nlisten-peer-urls=http://0.0.0.0:1",

@@ -1,4 +1,4 @@
-//! What people type, and what becomes of it.
+//! Tests for parsing and validating settings.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ pub fn refusal(arguments_given: &[&str]) -> String {
 }
 
 #[test]
-fn a_flag_wins_over_the_environment_over_the_file_over_the_default() {
+fn precedence_is_flag_then_environment_then_file_then_default() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(
         file.path(),
@@ -58,7 +58,7 @@ fn a_flag_wins_over_the_environment_over_the_file_over_the_default() {
 }
 
 #[test]
-fn an_unknown_setting_in_the_file_is_an_error_with_its_line() {
+fn unknown_setting_in_file_is_reported_with_its_line() {
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), "\nheartbeat-intervall = 1\n").expect("written");
     let error = gather(&["--config-file", &file.path().to_string_lossy()], &[])
@@ -72,7 +72,7 @@ fn an_unknown_setting_in_the_file_is_an_error_with_its_line() {
 }
 
 #[test]
-fn bad_values_name_the_flag_the_value_and_what_is_allowed() {
+fn errors_name_the_flag_its_value_and_the_allowed_values() {
     for (arguments_given, expected) in [
         (
             &["--election-timeout", "300"][..],
@@ -101,7 +101,7 @@ fn bad_values_name_the_flag_the_value_and_what_is_allowed() {
 }
 
 #[test]
-fn what_is_kept_is_read_as_etcd_does() {
+fn compaction_retention_is_parsed_like_etcd() {
     let hour = Duration::from_secs(3600);
     for (mode, text, expected) in [
         ("periodic", "0", None),
@@ -132,7 +132,7 @@ fn what_is_kept_is_read_as_etcd_does() {
 }
 
 #[test]
-fn what_etcd_once_called_experimental_is_known_by_that_name_too() {
+fn experimental_aliases_are_accepted() {
     let values = gather(
         &["--experimental-corrupt-check-time", "10m"],
         &[("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true")],
@@ -143,7 +143,7 @@ fn what_etcd_once_called_experimental_is_known_by_that_name_too() {
 }
 
 #[test]
-fn the_quota_is_read_as_etcd_does() {
+fn quota_is_parsed_like_etcd() {
     for (text, expected) in [
         ("0", Some(2 << 30)),
         ("-1", None),
@@ -157,13 +157,14 @@ fn the_quota_is_read_as_etcd_does() {
 }
 
 #[test]
-fn what_has_no_effect_is_said() {
+fn ignored_settings_produce_warnings() {
     let values = gather(&["--max-wals", "5", "--enable-v2"], &[]).expect("gathered");
     assert_eq!(values.warnings().len(), 2);
     assert!(values.config().is_ok());
 }
 
-/// What compose files and charts set, without what is served here by the same name, and tested elsewhere.
+/// etcd flags that compose files and Helm charts set. This list only checks the names; other tests cover
+/// their behaviour.
 const OF_ETCD: &[&str] = &[
     "name",
     "data-dir",
@@ -238,7 +239,7 @@ const OF_ETCD: &[&str] = &[
 ];
 
 #[test]
-fn etcds_flags_are_known_as_flags_and_as_variables() {
+fn etcd_flags_are_accepted_as_flags_and_variables() {
     let command = arguments(Command::new("serve"));
     let is_known = |name: &str| {
         command.get_arguments().any(|argument| {
@@ -257,7 +258,7 @@ fn etcds_flags_are_known_as_flags_and_as_variables() {
 }
 
 #[test]
-fn streams_and_pings_of_connections_are_read_as_etcd_does() {
+fn stream_limit_and_keepalive_are_parsed_like_etcd() {
     let connections = |given: &[&str]| {
         let config = gather(given, &[]).and_then(|values| values.config());
         config.expect("valid").connections
@@ -277,7 +278,7 @@ fn streams_and_pings_of_connections_are_read_as_etcd_does() {
 }
 
 #[test]
-fn the_last_of_several_wins_and_switches_are_spelled_as_go_does() {
+fn last_repeated_flag_wins_and_booleans_use_go_syntax() {
     let given = [
         "--name=a",
         "--name",
@@ -307,7 +308,7 @@ fn the_last_of_several_wins_and_switches_are_spelled_as_go_does() {
 }
 
 #[test]
-fn variables_that_look_like_settings_and_are_none_are_told_without_their_values() {
+fn unknown_variables_produce_warnings_without_values() {
     let variables = [
         "ETCD_NAME",
         "ETCD_CONFIG_FILE",
@@ -317,7 +318,7 @@ fn variables_that_look_like_settings_and_are_none_are_told_without_their_values(
         "ETCDCTL_ENDPOINTS",
         "PONTOONCTL_NAME",
         "PATH",
-        // What Kubernetes sets where a service is called etcd, and images of etcd.
+        // Set by Kubernetes for a service named etcd, and by etcd's container images.
         "ETCD_SERVICE_HOST",
         "ETCD_SERVICE_PORT_CLIENT",
         "ETCD_PORT",
@@ -337,7 +338,7 @@ fn variables_that_look_like_settings_and_are_none_are_told_without_their_values(
 }
 
 #[test]
-fn a_duration_that_no_clock_can_add_is_refused() {
+fn overflowing_duration_is_rejected() {
     let refusal = refusal(&["--heartbeat-interval", "18446744073709551615s"]);
     assert!(refusal.contains("at most 292 years"), "{refusal}");
 }

@@ -1,7 +1,7 @@
 //! Validates the TLS settings, which are the same for the client port and the peer port except for their names.
 //!
-//! The URLs decide whether a port is encrypted. A TLS setting without effect is an error: whoever sets a certificate authority, a revocation
-//! list or allowed names wants to restrict access.
+//! The URLs determine whether a port is encrypted. A TLS setting that would have no effect is an error,
+//! because an operator who sets a CA, a revocation list or allowed names expects access to be restricted.
 
 use std::path::PathBuf;
 
@@ -20,11 +20,11 @@ pub(super) struct TlsSettings {
     allowed_cn: Option<&'static str>,
     allowed_hostname: &'static str,
     skip_address: Option<&'static str>,
-    /// The settings with URLs that are listened on.
+    /// The settings that hold listen URLs.
     listen: &'static [&'static str],
-    /// The settings with URLs that are dialled.
+    /// The settings that hold URLs to dial.
     dial: &'static [&'static str],
-    /// The setting by which further URLs to dial are discovered.
+    /// The setting that discovers more URLs to dial.
     discovery: Option<&'static str>,
 }
 
@@ -116,7 +116,7 @@ impl Values {
         Protocol::new(self.get(min), self.get(max), &self.list("cipher-suites"))
     }
 
-    /// Fails if client certificates are to be checked without a certificate authority.
+    /// Fails if client certificate checks are configured without a CA.
     fn check_authority(&self, names: &TlsSettings) -> anyhow::Result<()> {
         let ca = names.of("trusted-ca-file");
         if self.is_given(&ca) {
@@ -138,7 +138,7 @@ impl Values {
         Ok(())
     }
 
-    /// The certificate that this member shows to others, if it has one of its own for that.
+    /// The client certificate that this member presents to peers, if a separate one is configured.
     pub(super) fn peer_client_cert(&self) -> anyhow::Result<Option<(PathBuf, PathBuf)>> {
         let (cert, key) = (
             self.get("peer-client-cert-file"),
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn one_url_of_a_port_is_enough() {
+    fn one_https_url_enables_tls_for_its_port() {
         for urls in [
             [
                 "--listen-client-urls",
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn members_at_https_are_connected_to_from_a_plain_port() {
+    fn member_with_plaintext_port_can_dial_https_peers() {
         let urls = ["--initial-cluster", "default=http://a:1,b=https://b:1"];
         let advertised = ["--initial-advertise-peer-urls", "http://a:1"];
         let (_, peers) = both(&[&urls[..], &advertised].concat());
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn environment_and_file_set_it_as_flags_do() {
+    fn tls_is_configurable_by_environment_and_file() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let text = "cipher-suites = [\"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\"]\ntls-max-version = \"TLS1.2\"\n\
                     listen-peer-urls = \"https://a:2\"\npeer-cert-file = \"p.pem\"\npeer-key-file = \"p.key\"\n";

@@ -1,4 +1,4 @@
-//! Builders for clap arguments as etcdctl takes them, and readers for their values.
+//! Builders for etcdctl-style clap arguments, and accessors for their values.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -164,8 +164,8 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// Go programs take `-name` and `-name=value` as well as `--name`, and scripts that start etcd use it. So `serve` takes
-/// a single dash too. etcdctl does not.
+/// Go programs accept `-name` and `-name=value` as well as `--name`, and scripts that start etcd rely on
+/// this. So `serve` also accepts a single dash. etcdctl does not.
 pub fn accept_single_dash_flags(serve: &Command, given: Vec<OsString>) -> Vec<OsString> {
     let is_serve = given.get(1).is_some_and(|verb| verb == serve.get_name());
     let mut verbatim = !is_serve;
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn serve_takes_flags_with_a_single_dash() {
+    fn serve_accepts_flags_with_a_single_dash() {
         let serve = Command::new("serve")
             .arg(value("name", "").alias("called"))
             .arg(flag("v", "").short('v'));
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_take_true_and_false() {
+    fn boolean_flags_accept_true_and_false() {
         let command = Command::new("p")
             .arg(flag("hex", ""))
             .subcommand(Command::new("lock"))

@@ -103,7 +103,7 @@ pub fn common_args() -> Vec<Arg> {
     all.map(|arg| arg.help_heading("Global options")).collect()
 }
 
-/// What a command needs besides its own arguments.
+/// The state that a command needs in addition to its own arguments.
 pub struct Context {
     pub client: Arc<Client>,
     /// The settings of `client`, for commands that open further clients.
@@ -113,7 +113,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Options may stand before the verb (`root`) or after it (`verb`).
+    /// Options may appear before the subcommand (`root`) or after it (`verb`).
     pub async fn new(root: &ArgMatches, verb: &ArgMatches) -> Result<Context, CommandError> {
         let settings = Settings { root, verb };
         let format = settings.get("write-out");
@@ -155,7 +155,7 @@ impl Context {
         })
     }
 
-    /// Prints a response in the format that `-w` asks for; `simple` is its text for people.
+    /// Prints a response in the format selected by `-w`. `simple` is its human-readable text.
     pub fn print(&self, simple: Vec<u8>, answer: &impl Printable) -> Result<(), CommandError> {
         match format::render(self.format, simple, answer) {
             Some(bytes) => output::write(&bytes),
@@ -167,14 +167,15 @@ impl Context {
         self.print((simple + "\n").into_bytes(), answer)
     }
 
-    /// The error for a command that does not have the chosen format: key-value pairs have no table, for example.
+    /// The error for a command that does not support the selected format. For example, `get` has no table
+    /// format.
     pub fn unsupported_format(&self) -> CommandError {
         CommandError::unsupported(format!("{} not supported as output format", self.format.name()))
     }
 }
 
-/// Reads an option from the command line, else from PONTOONCTL_… or ETCDCTL_… in the environment, else takes its
-/// default.
+/// Reads an option from the command line, then from `PONTOONCTL_…` or `ETCDCTL_…` in the environment, and
+/// falls back to its default.
 struct Settings<'a> {
     root: &'a ArgMatches,
     verb: &'a ArgMatches,
@@ -201,7 +202,7 @@ impl Settings<'_> {
         parse_duration(name, &self.get(name))
     }
 
-    /// The key to log in with, if one is given or a login is to be signed.
+    /// The key to authenticate with, if `--identity` is set or the command is `login-proof`.
     fn identity(&self) -> Result<Option<Identity>, CommandError> {
         let (key, user) = (self.get("identity"), self.get("user"));
         let to_prove = self.verb.try_get_one::<String>(LOGIN_PROOF_USER).ok().flatten();
@@ -223,13 +224,13 @@ impl Settings<'_> {
         }
     }
 
-    /// TLS is used if any certificate option or an https:// endpoint asks for it.
+    /// TLS is enabled by any certificate option or https:// endpoint.
     fn tls(&self, endpoints: &[String]) -> Result<Option<Arc<ClientTls>>, CommandError> {
         let path = |name| PathBuf::from(self.get(name));
         let files = Files {
             ca: path("cacert"),
             cert: path("cert"),
-            // `user add` takes a key of another kind by this name.
+            // Without `--cert`, `user add` treats `--key` as an SSH public key.
             key: match self.get("cert").is_empty() {
                 true => PathBuf::new(),
                 false => path("key-file"),
@@ -244,8 +245,8 @@ impl Settings<'_> {
         tls(files, skip_verify, use_tls)
     }
 
-    /// `--endpoints`, or what DNS lists. If DNS lists none that is allowed, this fails: the default endpoint could
-    /// belong to another cluster.
+    /// `--endpoints`, or the endpoints discovered by DNS. Fails if DNS returns no allowed endpoint, because
+    /// the default endpoint could belong to another cluster.
     async fn endpoints(&self) -> Result<Vec<String>, CommandError> {
         let domain = self.get("discovery-srv");
         if domain.is_empty() {
@@ -286,7 +287,7 @@ impl Settings<'_> {
     }
 }
 
-/// Pontoon's variables come before etcdctl's.
+/// Pontoon's variables take precedence over etcdctl's.
 fn env_value(name: &str) -> Option<String> {
     let upper = name.trim_end_matches("-file").to_uppercase().replace('-', "_");
     let ours = ["PONTOONCTL_", "ETCDCTL_"];
@@ -294,7 +295,7 @@ fn env_value(name: &str) -> Option<String> {
         .find_map(|prefix| std::env::var(format!("{prefix}{upper}")).ok())
 }
 
-/// The user's own key, where OpenSSH makes it.
+/// The user's SSH key, in OpenSSH's default location.
 fn own_key() -> Option<PathBuf> {
     let directory = std::env::home_dir()?.join(".ssh");
     let keys = ["id_ed25519", "id_ecdsa"].map(|name| directory.join(name));

@@ -4,7 +4,7 @@ use crate::client::{ClientError, WatchError};
 
 /// etcdctl's exit codes.
 pub mod exit {
-    /// The server refused the request; also any error without a code of its own.
+    /// The server rejected the request, or an error has no more specific code.
     pub const ERROR: u8 = 1;
     /// Connecting or logging in failed.
     pub const BAD_CONNECTION: u8 = 2;
@@ -16,7 +16,7 @@ pub mod exit {
     pub const INTERRUPTED: u8 = 5;
     /// Reading or writing a file or a pipe failed.
     pub const IO: u8 = 6;
-    /// `serve` only: the member was removed from its cluster, so starting it again is no use.
+    /// `serve` only: the member was removed from its cluster, so it should not be restarted.
     pub const REMOVED: u8 = 6;
     pub const BAD_ARGUMENTS: u8 = 128;
 }
@@ -53,7 +53,7 @@ impl CommandError {
         CommandError::new(exit::BAD_FEATURE, message)
     }
 
-    /// Everything is printed already; only the exit code is left.
+    /// An exit code without a message, for errors that have already been printed.
     pub fn silent(code: u8) -> Self {
         CommandError::new(code, "")
     }

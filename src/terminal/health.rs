@@ -1,4 +1,4 @@
-//! The health check of etcdctl: whether a cluster can commit and has no alarm.
+//! etcdctl's health check: whether a cluster can commit and has no active alarm.
 
 use bytes::Bytes;
 use tonic::Code;
@@ -7,12 +7,12 @@ use super::format::alarm_name;
 use crate::client::{Client, ClientError};
 use crate::pb::etcdserverpb::{AlarmRequest, RangeRequest};
 
-/// "Permission denied" counts as success: the server did answer.
+/// "Permission denied" counts as success, because the server responded.
 fn denied(error: &ClientError) -> bool {
     error.code() == Some(Code::PermissionDenied)
 }
 
-/// A linearizable read must succeed, which takes a quorum.
+/// Checks that a linearizable read succeeds, which requires a quorum.
 pub async fn check_read(client: &Client) -> Result<(), String> {
     let request = RangeRequest {
         key: Bytes::from_static(b"health"),

@@ -1,7 +1,7 @@
-//! What every client command is made of: arguments, the connection to a cluster, output formats and exit codes.
+//! Building blocks for client commands: arguments, the cluster connection, output formats and exit codes.
 //!
-//! Code belongs here if both etcdctl's verbs ([`crate::cli`]) and the commands around a cluster ([`crate::tools`]) need
-//! it. It uses the client and knows nothing of either.
+//! Code belongs here if both etcdctl's subcommands ([`crate::cli`]) and the cluster tools ([`crate::tools`])
+//! need it. It uses the client, and depends on neither of those modules.
 //!
 //! Data goes to stdout, everything else to stderr.
 

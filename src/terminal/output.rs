@@ -1,7 +1,7 @@
 //! Printing: responses to stdout, everything else to stderr.
 //!
-//! `println!` panics when the reader of a pipe has gone (`pontoon watch … | head`). Here that ends the command quietly
-//! and with success: the reader has what it wanted.
+//! `println!` panics on a broken pipe (`pontoon watch … | head`). Here, a broken pipe ends the command
+//! silently and successfully.
 
 use std::io::{ErrorKind, Write};
 

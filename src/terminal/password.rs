@@ -17,7 +17,7 @@ pub fn prompt(question: &str) -> Result<String, CommandError> {
     line
 }
 
-/// Prompts twice, as the user cannot see a typing error.
+/// Prompts twice, because the user cannot see typos.
 pub fn prompt_twice(user: &str) -> Result<String, CommandError> {
     let first = prompt(&format!("Password of {user}: "))?;
     if first.is_empty() {
@@ -37,7 +37,7 @@ pub fn read_line() -> Result<String, CommandError> {
     Ok(line.trim_end_matches(['\r', '\n']).to_string())
 }
 
-/// The terminal does not echo input until this is dropped. Holds its original settings.
+/// Disables terminal echo until dropped. Holds the terminal's original settings.
 struct EchoDisabled(Termios);
 
 impl EchoDisabled {

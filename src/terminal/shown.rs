@@ -2,12 +2,12 @@
 
 use std::io::IsTerminal;
 
-/// Escapes control characters, and those that turn the direction of what follows.
+/// Escapes control characters and bidirectional formatting characters.
 pub fn shown(text: &str) -> String {
     String::from_utf8_lossy(&escaped(text.as_bytes())).into_owned()
 }
 
-/// The same for bytes, but only if stdout is a terminal: programs get them unchanged.
+/// Like [`shown`] for bytes, but only if stdout is a terminal. Piped output is unchanged.
 pub fn for_terminal(bytes: &[u8]) -> Vec<u8> {
     if std::io::stdout().is_terminal() {
         escaped(bytes)
@@ -53,7 +53,7 @@ fn escaped(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Marks, embeddings, overrides and isolates of Unicode's bidirectional algorithm, and separators of lines.
+/// Unicode's bidirectional marks, embeddings, overrides and isolates, and its line and paragraph separators.
 fn is_directional(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_terminal_would_obey_is_escaped() {
+    fn control_characters_are_escaped() {
         for (text, expected) in [
             ("node1 · Zürich", "node1 · Zürich"),
             ("a\u{1b}[31m\nb", "a\\x1b[31m\\x0ab"),

@@ -1,11 +1,11 @@
-//! SIGINT and SIGTERM, for commands that have to clean up. They listen before they acquire or write anything: before that, a
-//! signal just ends the process.
+//! SIGINT and SIGTERM handling for commands that have to clean up. They install the handlers before they
+//! acquire or write anything. Until then, a signal simply terminates the process.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::error::{CommandError, exit};
 
-/// Both signals.
+/// Listeners for SIGINT and SIGTERM.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,

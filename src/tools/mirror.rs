@@ -1,11 +1,11 @@
 //! `make-mirror`: keeps a copy of a key range in another cluster.
 //!
-//! First it copies the pairs as of one revision, page by page. Then it copies every change after that revision, from a
-//! watch. Changes of one revision are written in one transaction if the limits allow it, and revisions that arrive
-//! during a write share the next one.
+//! It first copies the key-value pairs at one revision, page by page. It then watches the range and copies
+//! every later change. Changes of one revision are written in one transaction if the limits allow it, and
+//! revisions that arrive during a write share the next transaction.
 //!
-//! If the outcome of a write is unknown, it is repeated. That is safe: nobody else writes these keys, writes are made
-//! in order, and puts and deletes are idempotent.
+//! A write with an unknown outcome is retried. That is safe, because no other client writes these keys,
+//! writes are made in order, and puts and deletes are idempotent.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

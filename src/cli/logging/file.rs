@@ -1,5 +1,5 @@
-//! A log file. When it is full it gets the time into its name, and a new one begins. Full files are compressed and
-//! removed in the background, as the settings say.
+//! A log file with rotation. A full file is renamed with a timestamp, and a new one is started. Rotated files
+//! are compressed and removed in the background, as configured.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -18,7 +18,7 @@ pub struct LogFile {
     path: PathBuf,
     rotation: Option<Rotation>,
     current: Mutex<Current>,
-    /// Held while full files are pruned.
+    /// Held while rotated files are pruned.
     pruning: Arc<Mutex<()>>,
 }
 
@@ -36,7 +36,7 @@ impl Current {
 }
 
 impl LogFile {
-    /// Opens or continues the file.
+    /// Opens the file for appending, and creates it if necessary.
     pub fn open(path: &Path, rotation: Option<Rotation>) -> anyhow::Result<LogFile> {
         if let Some(dir) = path.parent() {
             std::fs::create_dir_all(dir).with_context(|| format!("--log-outputs {}", path.display()))?;
@@ -50,7 +50,7 @@ impl LogFile {
         })
     }
 
-    /// Writes a line. One that does not fit any more begins the next file.
+    /// Writes a line, rotating the file first if the line does not fit.
     pub fn write(&self, line: &[u8]) -> io::Result<()> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let size = line.len() as u64;
@@ -58,7 +58,7 @@ impl LogFile {
             && current.bytes > 0
             && current.bytes + size > rotation.bytes
         {
-            // If that fails, the full file goes on, and the next line tries again.
+            // If rotation fails, keep writing to the full file. The next line retries.
             if let Ok(next) = self.begin_next(rotation) {
                 *current = next;
             }
@@ -69,7 +69,7 @@ impl LogFile {
 
     fn begin_next(&self, rotation: &Rotation) -> io::Result<Current> {
         match std::fs::rename(&self.path, full_name(&self.path, SystemTime::now())) {
-            // Somebody else has moved it away.
+            // A missing file is not an error: another process has moved it.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -77,7 +77,7 @@ impl LogFile {
         let (path, rotation, pruning) = (self.path.clone(), rotation.clone(), self.pruning.clone());
         let prune = move || {
             let _one_at_a_time = pruning.lock().unwrap_or_else(PoisonError::into_inner);
-            // What could not be done now is done when the next file is full.
+            // Failures are retried at the next rotation.
             let _ = prune(&path, &rotation, SystemTime::now());
         };
         let _ = std::thread::Builder::new()
@@ -105,7 +105,7 @@ fn parts(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension)
 }
 
-/// Removes the full files that are too many or too old, and compresses the others.
+/// Removes rotated files that exceed the count or age limit, and compresses the rest.
 fn prune(path: &Path, rotation: &Rotation, now: SystemTime) -> io::Result<()> {
     for (newer, file) in full_files(path)?.into_iter().enumerate() {
         let age = now
@@ -121,7 +121,7 @@ fn prune(path: &Path, rotation: &Rotation, now: SystemTime) -> io::Result<()> {
     Ok(())
 }
 
-/// The newest comes first.
+/// Lists the rotated files, newest first.
 fn full_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let (stem, extension) = parts(path);
@@ -132,7 +132,7 @@ fn full_files(path: &Path) -> io::Result<Vec<PathBuf>> {
         let time = plain
             .strip_prefix(&stem)
             .and_then(|rest| rest.strip_suffix(&extension));
-        // Not what only begins with the same name.
+        // Skip unrelated files that only share the name's prefix.
         if time.is_some_and(|time| time.len() == "-2026-01-02T03-04-05.678".len() && time.starts_with("-2")) {
             names.push(name);
         }
@@ -168,7 +168,7 @@ mod tests {
         }
     }
 
-    /// All files in the directory, in their order.
+    /// The sorted names of all files in the directory.
     fn names(dir: &Path) -> Vec<String> {
         let mut names: Vec<String> = std::fs::read_dir(dir)
             .expect("a directory")
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_file_gets_the_time_into_its_name() {
+    fn rotated_file_name_has_a_timestamp() {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_234);
         assert_eq!(
             full_name(Path::new("/var/log/a.log"), time),
@@ -198,29 +198,33 @@ mod tests {
     }
 
     #[test]
-    fn lines_stay_whole_and_files_below_their_size() {
+    fn rotation_keeps_lines_whole_and_files_within_the_limit() {
         let dir = tempfile::TempDir::new().expect("a directory");
         let path = dir.path().join("a.log");
         let log = LogFile::open(&path, Some(rotation(9, false))).expect("opened");
         log.write(b"123456\n").expect("written");
         log.write(b"78\n").expect("written");
-        assert_eq!(names(dir.path()), ["a.log"], "the file is full now, and not more");
+        assert_eq!(
+            names(dir.path()),
+            ["a.log"],
+            "a file exactly at the limit is not rotated"
+        );
         log.write(b"9\n").expect("written");
         assert_eq!(std::fs::read(&path).expect("read"), b"9\n");
         assert_eq!(full_files(&path).expect("listed").len(), 1);
-        // A file that was taken away is replaced.
+        // A deleted file is recreated.
         std::fs::remove_file(&path).expect("removed");
         log.write(b"123456789\n").expect("written");
         log.write(b"9\n").expect("written");
         assert_eq!(std::fs::read(&path).expect("read"), b"9\n");
-        // A restart goes on in the same file.
+        // After a restart, lines are appended to the same file.
         let log = LogFile::open(&path, None).expect("opened");
         log.write(b"a line longer than ten bytes\n").expect("written");
         assert!(std::fs::read(&path).expect("read").starts_with(b"9\na line"));
     }
 
     #[test]
-    fn the_newest_stay_compressed() {
+    fn prune_keeps_and_compresses_the_newest_files() {
         let dir = tempfile::TempDir::new().expect("a directory");
         let path = dir.path().join("a.log");
         let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000 + seconds);
@@ -242,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn old_ones_go() {
+    fn prune_removes_expired_files() {
         let dir = tempfile::TempDir::new().expect("a directory");
         let path = dir.path().join("a.log");
         std::fs::write(full_name(&path, SystemTime::now()), "old").expect("written");

@@ -1,4 +1,4 @@
-//! Lines of the log as JSON, with the names that etcd's have: `level`, `ts`, `caller`, `msg`, and then the fields.
+//! JSON log lines with etcd's field names: `level`, `ts`, `caller` and `msg`, followed by the event's fields.
 
 use std::fmt::{self, Write};
 
@@ -10,7 +10,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
-/// The format.
+/// Formats events as etcd-style JSON.
 pub struct EtcdJson;
 
 impl<S, N> FormatEvent<S, N> for EtcdJson
@@ -51,7 +51,7 @@ fn line(event: &Event<'_>, time: String) -> Map<String, Value> {
         format!("{file}:{}", metadata.line().unwrap_or(0)).into(),
     );
     line.insert("msg".to_string(), fields.message.into());
-    // A field may not take the place of one of these.
+    // Event fields must not overwrite the standard ones.
     for (name, value) in fields.others {
         line.entry(name).or_insert(value);
     }
@@ -74,7 +74,7 @@ impl Visit for Fields {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         match field.name() {
             "message" => {
-                // A String takes all.
+                // Writing to a `String` cannot fail.
                 let _ = write!(self.message, "{value:?}");
             }
             _ => self.add(field, format!("{value:?}").into()),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_have_the_names_of_etcd() {
+    fn lines_use_etcd_field_names() {
         let lines = Arc::new(Lines::default());
         let subscriber = tracing_subscriber::fmt()
             .event_format(EtcdJson)

@@ -1,4 +1,4 @@
-//! The log of a member: what is in it, how a line looks ([`json`]), and where it goes ([`file`](mod@file)).
+//! Logging for a member: the filter, the line format ([`json`]) and the outputs ([`file`](mod@file)).
 
 mod file;
 mod json;
@@ -11,7 +11,7 @@ use tracing_subscriber::EnvFilter;
 use self::file::LogFile;
 use crate::config::{LogFormat, LogOutput, Logging};
 
-/// Starts the log.
+/// Initializes logging.
 pub fn init(settings: &Logging) -> anyhow::Result<()> {
     let outputs: anyhow::Result<Vec<Output>> = settings
         .outputs
@@ -45,8 +45,8 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
 fn filter(level: &str) -> anyhow::Result<EnvFilter> {
     let filter = match std::env::var("RUST_LOG").ok().filter(|filter| !filter.is_empty()) {
         Some(filter) => filter,
-        // openraft logs each step, and each request that its caller gave up, as an error. What matters of it is logged
-        // from its metrics.
+        // openraft logs every step, and logs every request abandoned by its caller as an error. The important
+        // events are logged from its metrics instead.
         None if !level.contains(['=', ',']) => format!("{level},openraft=off,sled=warn,h2=warn"),
         None => level.to_string(),
     };
@@ -77,11 +77,11 @@ impl Output {
     }
 }
 
-/// Writes each line to all of them.
+/// Writes each line to every output.
 struct Outputs(Vec<Output>);
 
 impl Write for &Outputs {
-    /// Gets whole lines. An output that fails does not keep the line from the others.
+    /// Receives whole lines. A failing output does not prevent writes to the others.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let results: Vec<io::Result<()>> = self.0.iter().map(|output| output.write(line)).collect();
         results.into_iter().collect::<io::Result<()>>()?;

@@ -1,4 +1,4 @@
-//! `ls`, `tree`, `exists`: commands that etcdctl lacks. Keys are treated as paths, with `/` between their parts.
+//! `ls`, `tree`, `exists`: commands that etcdctl lacks. Keys are treated as paths separated by `/`.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;
 use crate::terminal::shown::for_terminal;
 
-/// Keys in each request.
+/// The number of keys per request.
 const PAGE: i64 = 1000;
 
 const HELP_LS: &str = "\
@@ -70,7 +70,7 @@ async fn exists(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Com
     Ok(ExitCode::from(if count == 0 { exit::ERROR } else { 0 }))
 }
 
-/// Reads the keys of a range page by page, in order, all as of the revision of the first page.
+/// Reads the keys of a range in order, page by page, all at the revision of the first page.
 struct KeyPages<'a> {
     context: &'a Context,
     next: Bytes,
@@ -150,7 +150,7 @@ async fn ls(context: &Context, prefix: Bytes) -> Result<ExitCode, CommandError> 
     }
 }
 
-/// A part of a path, with the parts below it.
+/// A path segment and its children.
 #[derive(Default)]
 struct TreeNode(BTreeMap<Vec<u8>, TreeNode>);
 
@@ -215,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_cut_after_its_next_slash() {
+    fn key_is_truncated_after_the_next_slash() {
         assert_eq!(up_to_next_slash(b"a/b/c", b""), b"a/");
         assert_eq!(up_to_next_slash(b"a/b/c", b"a/"), b"a/b/");
         assert_eq!(up_to_next_slash(b"a/b/c", b"a"), b"a/");
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_drawn() {
+    fn tree_is_drawn_with_branches() {
         let mut root = TreeNode::default();
         for key in ["a", "a/b", "a/c/d", "e"] {
             root.add(key.as_bytes(), usize::MAX);
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_has_a_depth_limit() {
+    fn tree_respects_the_depth_limit() {
         let mut root = TreeNode::default();
         root.add(b"a/b/c", 2);
         let mut out = Vec::new();

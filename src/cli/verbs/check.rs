@@ -1,7 +1,7 @@
-//! `check perf` and `check datascale`: whether a cluster is fast enough, and how much memory a load takes.
+//! `check perf` and `check datascale`: check a cluster's write performance and memory usage.
 //!
-//! Both write below a prefix that must be empty, at a given rate or a given number of pairs, with a bounded number of
-//! concurrent requests. Then they delete what they wrote, also if they are interrupted.
+//! Both write under a prefix that must be empty, with a bounded number of concurrent requests: `perf` at a
+//! given rate, `datascale` a given number of keys. Afterwards they delete their keys, even if interrupted.
 
 use std::pin::pin;
 use std::process::ExitCode;
@@ -212,7 +212,7 @@ async fn perf(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comma
     loop {
         let writer = tokio::select! {
             writer = writers.join_next() => writer,
-            // A write that is under way must not come after the keys are deleted.
+            // Let in-flight writes finish, so that none lands after the keys are deleted.
             () = signals.received() => {
                 is_interrupted.store(true, Ordering::Relaxed);
                 continue;
@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_passes_or_fails() {
+    fn verdict_checks_throughput_and_latency() {
         let mut times = LatencyStats::default();
         (0..150).for_each(|_| times.add(Duration::from_millis(2)));
         let (passed, report) = verdict(&times, 150, Duration::from_secs(1));
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn the_standard_deviation_is_that_of_all_latencies() {
+    fn standard_deviation_covers_all_latencies() {
         let mut times = LatencyStats::default();
         times.add(Duration::from_secs(1));
         times.add(Duration::from_secs(3));

@@ -152,7 +152,7 @@ fn print_health(health: &EndpointHealth) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// `pontoon health`, for the health checks of containers.
+/// `pontoon health`, for container health checks.
 async fn local_health(context: &Context) -> Result<ExitCode, CommandError> {
     let started = Instant::now();
     match check_health(&context.client).await {

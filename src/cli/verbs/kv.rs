@@ -213,7 +213,8 @@ async fn get(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comman
     Ok(ExitCode::from(if missing { exit::ERROR } else { 0 }))
 }
 
-/// Reads a range in chunks. Pairs in the simple format are printed as they come, and are not in the response any more.
+/// Reads a range in chunks. In the simple format, key-value pairs are printed as they arrive and omitted from
+/// the returned response.
 async fn read_chunks(
     context: &Context,
     request: RangeRequest,

@@ -146,7 +146,7 @@ async fn defrag(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Com
     Ok(ExitCode::from(if failed { exit::ERROR } else { 0 }))
 }
 
-/// Only the leader accepts this request, so it is searched among the endpoints.
+/// Only the leader accepts this request, so this looks for the leader among the endpoints.
 async fn move_leader(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
     let target_id = parse_member_id(text(matches, "id"))?;
     for endpoint in context.client.endpoints() {

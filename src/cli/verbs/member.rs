@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_settings_list_all_members() {
+    fn new_member_settings_list_all_members() {
         let member = |id, name: &str, urls: &[&str]| Member {
             id,
             name: name.to_string(),

@@ -1,7 +1,7 @@
-//! etcdctl's verbs, one file for each family, and the table of all commands that talk to a cluster.
+//! etcdctl's subcommands, one file per family, and the table of all commands that connect to a cluster.
 //!
-//! A verb belongs here if it sends a request or two and prints the response. Larger commands are in [`crate::tools`].
-//! Each module has `commands()`, the clap definitions, and `run()`.
+//! A subcommand belongs here if it sends a request or two and prints the response. Larger commands are in
+//! [`crate::tools`]. Each module has `commands()`, which returns the clap definitions, and `run()`.
 
 pub mod auth;
 pub mod browse;
@@ -29,12 +29,12 @@ use crate::terminal::error::CommandError;
 use crate::terminal::output;
 use crate::tools::{bench, chaos, doctor, events, import, mirror, top};
 
-/// Called by this name, the binary behaves as etcdctl.
+/// Invoked under this name, the binary behaves like etcdctl.
 pub const ETCDCTL: &str = "etcdctl";
 /// The version of etcd's API that is implemented.
 const API_VERSION: &str = "3.5";
 
-/// Whether the binary, or a link to it, was called by this name.
+/// Whether the binary, or a link to it, was invoked under this name.
 pub fn is_called(name: &str) -> bool {
     let called = std::env::args_os().next();
     let called = called.as_deref().map(Path::new).and_then(Path::file_name);
@@ -72,14 +72,14 @@ pub fn commands(command: Command) -> Command {
     ];
     let global = |arg: Arg| arg.global(true);
     let verbs = verbs.into_iter().flatten();
-    // As in etcdctl, the last of several wins.
+    // As in etcdctl, the last value of a repeated option wins.
     let verbs = verbs.map(|verb| {
         verb.args(common_args().into_iter().map(global))
             .args_override_self(true)
-            // As in etcdctl, the beginning of a verb is enough if no other one begins so.
+            // As in etcdctl, a subcommand can be abbreviated to any unique prefix.
             .infer_subcommands(true)
     });
-    // The shared options may stand before the verb too. Commands such as `serve` do not take them.
+    // The shared options may also precede the subcommand. Commands such as `serve` do not accept them.
     command
         .args(common_args())
         .args_override_self(true)
@@ -118,7 +118,7 @@ fn print_options() -> Result<ExitCode, CommandError> {
     output::write(all.render_help().to_string().as_bytes()).map(|()| ExitCode::SUCCESS)
 }
 
-/// Not as etcdctl: scripts may compare its output.
+/// Prints no hint when invoked as etcdctl, because scripts may compare its output.
 fn print_explain_hint(message: &str) {
     if let Some(code) = explain::error_code_in(message).filter(|_| !is_called(ETCDCTL)) {
         output::error_line(format!("What it means: pontoon explain {code}"));
@@ -153,7 +153,7 @@ async fn dispatch(context: &Context, verb: &str, matches: &ArgMatches) -> Result
     }
 }
 
-/// As etcdctl, this prints first the etcd version whose verbs these are, as scripts expect.
+/// When invoked as etcdctl, prints the compatible etcd version first, as scripts expect.
 fn version() -> Result<ExitCode, CommandError> {
     if is_called(ETCDCTL) {
         output::line(format!("etcdctl version: {ETCD_VERSION}"))?;

@@ -1,5 +1,5 @@
-//! Splits a line into words as etcdctl's interactive forms do: at blanks; within double quotes Go's escapes apply;
-//! within single quotes nothing is special.
+//! Splits a line into words like etcdctl's interactive modes. Whitespace separates words, Go's escapes apply
+//! inside double quotes, and single quotes preserve everything literally.
 //!
 //! ```text
 //! put "a b" 'c "d' e\f "\x00\n"   →   put | a b | c "d | e\f | NUL LF
@@ -14,7 +14,7 @@ pub fn split(line: &[u8]) -> Vec<Vec<u8>> {
     words
 }
 
-/// The first word and the rest of the line. An unquoted word ends at a blank or before one of `ends`.
+/// The first word and the rest of the line. An unquoted word ends at whitespace or before one of `ends`.
 pub fn split_first_word<'a>(line: &'a [u8], ends: &[u8]) -> Option<(Vec<u8>, &'a [u8])> {
     let line = line.trim_ascii_start();
     match line.first()? {
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn escapes_are_those_of_go() {
+    fn go_escapes_are_decoded() {
         let words = split(br#""\x00\n\"\\\101\u00e9""#);
         assert_eq!(words, ["\0\n\"\\A\u{e9}".as_bytes()]);
         for wrong in [&br#""open"#[..], br#""\q""#, br#""\x0""#, br#""\777""#, b"'open"] {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unquoted_word_ends_at_a_blank_or_delimiter() {
+    fn unquoted_word_ends_at_whitespace_or_delimiter() {
         assert_eq!(
             split_first_word(b"key) = 1", b")"),
             Some((b"key".to_vec(), &b") = 1"[..]))

@@ -117,7 +117,7 @@ fn path(matches: &ArgMatches) -> &Path {
     matches.get_one::<PathBuf>("file").expect("it is required")
 }
 
-/// If anything fails, FILE keeps its old content: the backup gets its name only once it is complete.
+/// If anything fails, FILE keeps its old content: the backup is renamed into place only once it is complete.
 async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
     let started = Instant::now();
     let file = &replaceable(file)?;
@@ -145,7 +145,7 @@ async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
     output::write(format!("Snapshot saved at {}\n", file.display()).as_bytes())
 }
 
-/// The file behind a link. What is no regular file, such as a device or a pipe, must not be replaced by one.
+/// Resolves symlinks. Rejects anything but a regular file, so that a device or a pipe is never replaced.
 fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
     match std::fs::metadata(file) {
         Ok(found) if !found.is_file() => {
@@ -153,7 +153,7 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
             Err(CommandError::bad_arguments(reason))
         }
         Ok(_) => std::fs::canonicalize(file).map_err(|error| CommandError::other(error.to_string())),
-        // The target of a link may be missing still.
+        // The target of a symlink may not exist yet.
         Err(_) => Ok(std::fs::read_link(file).map_or(file.to_path_buf(), |target| {
             file.parent().unwrap_or(Path::new("")).join(target)
         })),
@@ -164,8 +164,8 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
     let cannot =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", partial_file.display()));
     let mut stream = context.client.snapshot().await?;
-    // A leftover may be a link, or readable by others, and the backup holds all keys and the password hashes. If the
-    // leftover can't be removed, `create_new` fails.
+    // A leftover file may be a symlink or readable by others, and the backup holds all keys and password
+    // hashes. If the leftover can't be removed, `create_new` fails.
     let _ = std::fs::remove_file(partial_file);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600);
@@ -188,7 +188,7 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
     }
 }
 
-/// Reads the backup back before it gets its final name.
+/// Verifies the backup by reading it back, then renames it into place.
 fn verify_and_rename(partial_file: &Path, file: &Path) -> Result<Status, OpenError> {
     let status = Backup::open(partial_file, false)?.status()?;
     std::fs::rename(partial_file, file)?;
@@ -197,7 +197,7 @@ fn verify_and_rename(partial_file: &Path, file: &Path) -> Result<Status, OpenErr
     Ok(status)
 }
 
-/// A file without a checksum is read all the same, and said to have none.
+/// Opens a backup. A file without a checksum is accepted with a warning.
 fn open(file: &Path) -> Result<Backup, OpenError> {
     match Backup::open(file, false) {
         Err(OpenError::NoChecksum) => {
@@ -248,11 +248,11 @@ fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> 
     )
 }
 
-/// A value, with its names in a table, in fields and in JSON.
+/// A value, with its names in the table, fields and JSON formats.
 struct Column {
     names: [&'static str; 3],
     value: Value,
-    /// As people read it.
+    /// The human-readable form.
     shown: String,
 }
 

@@ -1,4 +1,4 @@
-//! `txn`, and its input format: compares, then requests for success, then those for failure. An empty line ends each
+//! `txn` and its input format: comparisons, success requests and failure requests. An empty line ends each
 //! part.
 //!
 //! ```text
@@ -74,7 +74,7 @@ fn read(mut lines: impl Iterator<Item = Vec<u8>>, interactive: bool) -> Result<T
             match lines.next() {
                 Some(line) if line.trim_ascii().is_empty() => return Ok(part),
                 Some(line) => part.push(line),
-                // The input may be cut off. Running an incomplete transaction would be a guess.
+                // The input may be truncated, so do not run a transaction that could be incomplete.
                 None => {
                     return Err(CommandError::invalid_input(
                         "EOF: each of the three parts must end with an empty line",
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_is_read_as_etcdctl_writes_it() {
+    fn etcdctl_transaction_format_is_parsed() {
         let text = "value(\"k\") = \"a b\"\nmod(\"k\") > \"3\"\n\nput k \"c d\" --lease 1f\nget --prefix k\n\ndel k\n\n";
         let txn = read_text(text).expect("well formed");
         assert_eq!(
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_that_was_cut_off_is_refused() {
+    fn truncated_transaction_is_rejected() {
         assert!(read_text("\n\n\n").is_ok());
         assert!(read_text("\nput a b\n\n").is_err());
         assert!(read_text("\nput a b").is_err());
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_refused() {
+    fn malformed_lines_are_rejected() {
         for line in [
             "value(k = 1",
             "size(\"k\") = \"1\"",

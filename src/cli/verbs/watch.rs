@@ -22,7 +22,7 @@ use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::{event_lines, quote, type_name};
 use crate::terminal::output;
 
-/// Lines of input that are not processed yet. When the queue is full, reading waits.
+/// The maximum number of unprocessed input lines. When the queue is full, the reader blocks.
 const LINE_QUEUE: usize = 16;
 
 const HELP: &str = "\
@@ -117,7 +117,7 @@ impl WatchTarget {
     }
 }
 
-/// Reads the range from the arguments, else from the environment.
+/// Reads the range from the arguments, falling back to the environment.
 fn watched_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
     let from_environment = |name: &str| std::env::var_os(name).map(|value| Bytes::from(value.into_vec()));
     let (key, end) = match optional_bytes(matches, "key") {
@@ -141,7 +141,7 @@ fn watched_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
 }
 
 enum WatchEnd {
-    /// The server canceled it, and the reason is printed.
+    /// The server canceled the watch, and the reason has been printed.
     Canceled,
     Failed(CommandError),
 }
@@ -176,7 +176,7 @@ async fn follow(
     }
 }
 
-/// Prints the reason for the end of a watch, and the response that carries it.
+/// Prints why a watch ended, and the response that carried the reason.
 fn watch_ended(context: &Context, error: WatchError) -> WatchEnd {
     let reason = error.to_string();
     match error {
@@ -279,7 +279,7 @@ fn parse_watch(words: &[OsString]) -> Result<WatchTarget, String> {
     WatchTarget::of(&matches, has_separator).map_err(|failed| failed.message)
 }
 
-/// Reading a terminal blocks, so it has a thread of its own.
+/// Reads stdin on a dedicated thread, because reading from a terminal blocks.
 fn stdin_lines() -> mpsc::Receiver<Vec<u8>> {
     let (sender, lines) = mpsc::channel(LINE_QUEUE);
     std::thread::spawn(move || {

@@ -1,7 +1,8 @@
 //! The configuration file: TOML, etcd's format in YAML or JSON, or lines of `KEY=value`.
 //!
-//! The keys are the names of the flags. etcd's format puts some of them into sections under shorter names, and writes some durations in
-//! nanoseconds. [`SECTIONS`] and [`Kind::GoDuration`] cover these cases, so that a file for etcd has the same meaning here:
+//! The keys are the flag names. etcd's format puts some of them into sections under shorter names, and writes
+//! some durations in nanoseconds. [`SECTIONS`] and [`Kind::GoDuration`] cover these cases, so that an etcd
+//! configuration file has the same meaning here:
 //!
 //! ```yaml
 //! name: n1
@@ -12,7 +13,8 @@
 //!   cert-file: n1.pem                # --peer-cert-file
 //! ```
 //!
-//! A key without a value counts as not set. Unknown keys are errors, while etcd ignores them. Each value keeps its line number for messages.
+//! A key without a value is treated as unset. Unknown keys are errors, whereas etcd ignores them. Each value
+//! keeps its line number for error messages.
 //!
 //! Files: [`tree`] and [`variables`] parse the formats into one tree.
 
@@ -30,11 +32,11 @@ use self::tree::{Entry, Node};
 use super::kind::Kind;
 use super::settings::{find, suggestion};
 
-/// How a file is written.
+/// The format of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
     Toml,
-    /// etcd's; JSON is a part of YAML.
+    /// etcd's format. JSON is a subset of YAML.
     Yaml,
     Variables,
 }
@@ -49,7 +51,7 @@ impl Form {
     }
 }
 
-/// A section of etcd's format: its keys are flags with a prefix, except for some with other names.
+/// A section of etcd's format. Its keys map to flags by adding a prefix, except for a few that are renamed.
 struct Section {
     name: &'static str,
     prefix: &'static str,
@@ -121,7 +123,8 @@ pub fn decode(bytes: &[u8]) -> anyhow::Result<String> {
     text.context("the file is neither UTF-8 nor UTF-16 with a byte-order mark: save it as UTF-8")
 }
 
-/// Chooses the format by the file extension. Without a known one, TOML is tried before YAML: no YAML file with settings is valid TOML.
+/// Chooses the format by the file extension. Without a known extension, TOML is tried before YAML: no YAML
+/// file with settings is valid TOML.
 fn parse(path: &Path, text: &str) -> anyhow::Result<(Form, Vec<Entry>)> {
     let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
     let form = match extension.to_str() {

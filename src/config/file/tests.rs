@@ -1,11 +1,11 @@
-//! Files as people have them, and what is wrong with them.
+//! Tests for valid and invalid configuration files.
 
 use std::time::Duration;
 
 use super::super::tests::gather;
 use super::super::{Config, Values};
 
-/// A file of this name, and what becomes of it beside flags and environment.
+/// Writes a file with this name and text, and loads it together with the flags and environment.
 fn given(name: &str, text: &str, flags: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Values> {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join(name);
@@ -19,7 +19,7 @@ fn config(name: &str, text: &str) -> Config {
     config.unwrap_or_else(|error| panic!("{text}\n{error:#}"))
 }
 
-/// What is said about a file, behind its directory.
+/// The error message for an invalid file. Asserts that it names the file.
 fn refusal(name: &str, text: &str) -> String {
     let result = given(name, text, &[], &[]).and_then(|values| values.config());
     let error = format!("{:#}", result.expect_err("must be refused"));
@@ -27,7 +27,7 @@ fn refusal(name: &str, text: &str) -> String {
     error
 }
 
-/// Every key of the sample file that etcd's releases come with, with a value as it has.
+/// Every key of the sample file shipped with etcd, with a value of the same form.
 const SAMPLE: &str = r#"
 # A comment.
 name: 'default'
@@ -90,7 +90,7 @@ tls-max-version: 'TLS1.3'
 "#;
 
 #[test]
-fn a_file_with_every_key_of_etcds_sample_is_taken() {
+fn every_key_of_etcds_sample_file_is_accepted() {
     let values = given("etcd.conf.yml", SAMPLE, &[], &[]).expect("taken");
     let config = values.config().expect("valid");
     assert_eq!(config.name, "default");
@@ -113,7 +113,7 @@ fn a_file_with_every_key_of_etcds_sample_is_taken() {
 }
 
 #[test]
-fn one_setting_is_the_same_in_every_form() {
+fn all_formats_give_the_same_values() {
     let toml = "name = 'n1'\nmax-txn-ops = 7\ncors = ['a', 'b']\npre-vote = true\n\
                 [peer-transport-security]\ncert-file = 'p.pem'\n";
     let yaml = "name: n1\nmax-txn-ops: 7\ncors: [a, b]\npre-vote: true\npeer-transport-security:\n  cert-file: p.pem\n";
@@ -146,7 +146,7 @@ fn one_setting_is_the_same_in_every_form() {
 }
 
 #[test]
-fn a_number_is_what_it_is_in_etcds_form() {
+fn bare_numbers_use_etcds_units_in_yaml_and_json() {
     let yaml = config(
         "a.yaml",
         "heartbeat-interval: 50\nelection-timeout: 500\ngrpc-keepalive-timeout: 3000000000\ncorrupt-check-time: 0\n\
@@ -167,7 +167,7 @@ fn a_number_is_what_it_is_in_etcds_form() {
 }
 
 #[test]
-fn flags_and_environment_win_over_a_file_of_any_form() {
+fn flags_and_environment_override_the_file() {
     let environment = [
         ("ETCD_NAME", "env"),
         ("ETCD_DATA_DIR", ""),
@@ -180,12 +180,12 @@ fn flags_and_environment_win_over_a_file_of_any_form() {
         (config.name.as_str(), config.max_txn_ops, config.max_learners),
         ("env", 8, 2)
     );
-    // A variable without a value is not set.
+    // An empty variable is treated as unset.
     assert_eq!(config.data_dir.to_string_lossy(), "here");
 }
 
 #[test]
-fn the_file_may_be_named_by_a_variable() {
+fn environment_variable_selects_the_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("etcd.yml");
     std::fs::write(&path, "name: n7\n").expect("written");
@@ -196,7 +196,7 @@ fn the_file_may_be_named_by_a_variable() {
 }
 
 #[test]
-fn what_is_wrong_with_a_file_is_told_with_its_line() {
+fn file_errors_report_cause_and_line() {
     for (name, text, said) in [
         (
             "a.yml",
@@ -275,7 +275,7 @@ fn what_is_wrong_with_a_file_is_told_with_its_line() {
 }
 
 #[test]
-fn files_are_read_in_the_encodings_of_editors() {
+fn utf8_and_utf16_with_byte_order_marks_are_decoded() {
     let text = "name: n1\r\nelection-timeout: 2000\r\n";
     let utf16 = |mark: u16, bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
         std::iter::once(mark)
@@ -304,7 +304,7 @@ fn files_are_read_in_the_encodings_of_editors() {
 }
 
 #[test]
-fn damaged_files_are_refused() {
+fn fuzzed_files_do_not_panic() {
     let samples = [
         SAMPLE,
         "# a\nexport ETCD_NAME=\"n1\" # b\nPONTOON_CORS='*'\nETCD_AUTO_TLS=yes\n",
@@ -320,7 +320,7 @@ fn damaged_files_are_refused() {
 }
 
 #[test]
-fn lines_of_variables_are_read_however_they_were_typed() {
+fn env_file_syntax_variants_are_accepted() {
     for text in [
         "ETCD_NAME=n#1\nPONTOON_ENABLE_WEB_PAGE=false\n",
         "\u{feff}#[Member]\r\n\r\nETCD_NAME=\"n#1\"\r\nETCD_ENABLE_WEB_PAGE='False' # off\r\n",
@@ -332,7 +332,7 @@ fn lines_of_variables_are_read_however_they_were_typed() {
 }
 
 #[test]
-fn a_wrong_line_of_variables_is_named_with_its_cause() {
+fn env_file_errors_report_cause_and_line() {
     for (line, cause) in [
         ("ETCD_NAME", "line 2: expected KEY=value"),
         ("NAME=a", "line 2: a key must begin with"),

@@ -8,13 +8,13 @@ use toml::de::{DeTable, DeValue};
 pub enum Node {
     /// A key without a value.
     Nothing,
-    /// A text, or true or false.
+    /// A string or a boolean.
     Text(String),
     /// A number.
     Number(String),
-    /// Several values.
+    /// A list of values.
     List(Vec<Node>),
-    /// Keys below this one.
+    /// Nested keys.
     Section(Vec<Entry>),
 }
 
@@ -26,7 +26,7 @@ pub struct Entry {
     pub node: Node,
 }
 
-/// The keys of a file; or what is wrong with it, and in which line.
+/// Parses the keys of a TOML file. An error includes the line number.
 pub fn toml_entries(text: &str) -> Result<Vec<Entry>, String> {
     let table = DeTable::parse(text).map_err(|error| error.to_string())?;
     Ok(toml_table(text, table.get_ref()))
@@ -62,7 +62,7 @@ fn toml_node(text: &str, value: &DeValue<'_>) -> Node {
     }
 }
 
-/// The same of YAML.
+/// Like [`toml_entries`], for YAML.
 pub fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
     let documents = MarkedYaml::load_from_str(text)
         .map_err(|error| format!("line {}: {}", error.marker().line(), error.info()))?;

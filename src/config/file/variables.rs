@@ -1,12 +1,12 @@
-//! Parses lines of `KEY=value`, such as those of `/etc/default/etcd`. The keys are those of the environment.
+//! Parses `KEY=value` lines, as in `/etc/default/etcd`. The keys are environment variable names.
 //!
-//! Shells, systemd and Docker read such files each in its own way. What only a shell would do, to replace `$NAME` or to
-//! continue a line, is refused.
+//! Shells, systemd and Docker each read such files differently. Shell-only syntax, namely `$NAME` expansion
+//! and line continuation, is rejected.
 
 use super::tree::{Entry, Node};
 use crate::config::settings::name_of_variable;
 
-/// Whether the first key is in capitals, which no other form has.
+/// Whether the first key is in upper case, which is true of no other format.
 pub fn is_recognized(text: &str) -> bool {
     let first = assignments(text)
         .next()
@@ -21,7 +21,7 @@ pub fn entries(text: &str) -> Result<Vec<Entry>, String> {
         .collect()
 }
 
-/// The lines that are no comments, with their numbers.
+/// The non-comment lines, with their line numbers.
 fn assignments(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let line_end = if text.contains('\n') { '\n' } else { '\r' };
     (1..)
@@ -42,7 +42,7 @@ fn entry(line: usize, text: &str) -> Result<Entry, &'static str> {
     })
 }
 
-/// What follows `=`, without quotes and without a comment.
+/// The text after `=`, without quotes or a trailing comment.
 fn value(text: &str) -> Result<&str, &'static str> {
     let quote = text
         .trim_start()

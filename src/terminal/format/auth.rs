@@ -67,7 +67,7 @@ impl Printable for AuthRoleGetResponse {
     fn fields(&self) -> Option<Fields> {
         let fields = Fields::with_header(self.header.as_ref());
         Some(fields.each(&self.perm, |fields, perm| {
-            // The leading blank is etcdctl's.
+            // etcdctl also prints the leading space.
             let kind = match perm.perm_type() {
                 Type::Read => " READ",
                 Type::Write => " WRITE",
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_role_as_etcdctl_prints_it() {
+    fn role_output_matches_etcdctl() {
         let perm = |kind: Type, key: &'static [u8], end: &'static [u8]| Permission {
             perm_type: kind as i32,
             key: key.into(),

@@ -117,7 +117,7 @@ pub fn alarm_name(alarm: &AlarmMember) -> &'static str {
     }
 }
 
-/// One alarm a line. The blank at the end of the line is etcd's.
+/// One alarm per line. etcdctl also prints the trailing space.
 pub fn alarm_lines(response: &AlarmResponse) -> Vec<u8> {
     let line = |alarm: &AlarmMember| format!("memberID:{} alarm:{} \n", alarm.member_id, alarm_name(alarm));
     response.alarms.iter().map(line).collect::<String>().into_bytes()

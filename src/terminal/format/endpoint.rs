@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{Fields, Printable, comma_lines, json_header, json_object, json_object_omitempty, table};
 use crate::pb::etcdserverpb::{HashKvResponse, StatusResponse};
 
-/// One response from each endpoint that gave one.
+/// One response from each endpoint that responded.
 pub struct PerEndpoint<T>(pub Vec<T>);
 
 pub struct EndpointStatus {

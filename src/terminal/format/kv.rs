@@ -11,7 +11,7 @@ use crate::pb::etcdserverpb::{
 };
 use crate::pb::mvccpb::KeyValue;
 
-/// How `simple` prints pairs.
+/// How the `simple` format prints key-value pairs.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Style {
     pub values_only: bool,
@@ -29,7 +29,7 @@ fn add_line(out: &mut Vec<u8>, bytes: &Bytes, style: Style) {
     out.push(b'\n');
 }
 
-/// Key and value, each on a line of its own.
+/// Prints the key and the value on separate lines.
 pub fn pair_lines(kvs: &[KeyValue], style: Style) -> Vec<u8> {
     let mut out = Vec::new();
     for kv in kvs {
@@ -128,7 +128,7 @@ fn add_txn(fields: Fields, response: &TxnResponse) -> Fields {
     })
 }
 
-/// The names of the union's members are those of Go's generated code.
+/// The variant names match Go's generated code.
 fn json_op(op: &ResponseOp) -> Value {
     let response = match &op.response {
         Some(Response::ResponseRange(range)) => json!({"response_range": range.json()}),
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_what_etcdctl_prints() {
+    fn json_output_matches_etcdctl() {
         assert_eq!(
             range().json().to_string(),
             r#"{"header":{"cluster_id":1,"member_id":2,"revision":3,"raft_term":4},"kvs":[{"key":"aw==","create_revision":2,"mod_revision":3,"version":2,"value":"dg=="}],"count":1}"#
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_what_etcdctl_prints() {
+    fn fields_output_matches_etcdctl() {
         let fields = range().fields().map(|fields| fields.0).unwrap_or_default();
         let (head, rest) = fields.split_once("\"Key\"").expect("a key");
         assert_eq!(
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_in_lines() {
+    fn simple_output_prints_keys_and_values_on_separate_lines() {
         let style = Style::default();
         assert_eq!(pair_lines(&[kv()], style), b"k\nv\n");
         let values_only = Style {

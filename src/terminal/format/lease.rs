@@ -9,7 +9,7 @@ use crate::pb::etcdserverpb::{
     LeaseTimeToLiveResponse, ResponseHeader,
 };
 
-/// Leaves out empty fields of the header, but none of the response's own.
+/// Omits empty header fields, but keeps all of the response's own fields.
 fn flat(header: Option<&ResponseHeader>, fields: Vec<(&'static str, Value)>) -> Value {
     let header = header.map(header_values).unwrap_or_default();
     let header = header.into_iter().filter(|(_, value)| *value != json!(0));

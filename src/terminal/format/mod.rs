@@ -1,8 +1,8 @@
-//! Output formats of `-w`: etcdctl's, to the letter where scripts depend on it.
+//! The output formats of `-w`. They match etcdctl's exactly wherever scripts depend on them.
 //!
-//! A response that is [`Printable`] knows its formats for programs: `json`, `fields`, `table` and `protobuf`. It lacks
-//! those that etcdctl lacks. The text for people, `simple`, often names what was requested too, so the command makes
-//! it.
+//! A [`Printable`] response implements the machine-readable formats that etcdctl supports for it: `json`,
+//! `fields`, `table` and `protobuf`. The human-readable format, `simple`, often includes parts of the
+//! request, so each command builds it.
 
 pub mod auth;
 pub mod cluster;
@@ -56,12 +56,12 @@ impl OutputFormat {
     }
 }
 
-/// A response with formats for programs.
+/// A response with machine-readable formats.
 pub trait Printable {
     /// Whether the `simple` format is stored data, which reaches a terminal unescaped, as with `cat`.
     const IS_RAW: bool = false;
 
-    /// Field names and omitted fields are those of Go's encoder for etcd's types.
+    /// Field names and omitted fields match Go's JSON encoding of etcd's types.
     fn json(&self) -> Value;
     fn fields(&self) -> Option<Fields> {
         None
@@ -74,7 +74,7 @@ pub trait Printable {
     }
 }
 
-/// None if the response does not have this format.
+/// Returns `None` if the response does not support this format.
 pub fn render<P: Printable>(format: OutputFormat, simple: Vec<u8>, response: &P) -> Option<Vec<u8>> {
     match format {
         OutputFormat::Simple if P::IS_RAW => Some(simple),
@@ -86,8 +86,8 @@ pub fn render<P: Printable>(format: OutputFormat, simple: Vec<u8>, response: &P)
     }
 }
 
-/// Escapes the characters that could end a script in a web page, as Go's encoder does, and those that control a terminal. In
-/// JSON they occur in strings only.
+/// Escapes HTML-sensitive characters, as Go's encoder does, and terminal control characters. In JSON, they
+/// only occur inside strings.
 fn json_line(value: &Value) -> String {
     let mut line = String::new();
     for c in value.to_string().chars() {
@@ -138,7 +138,7 @@ impl Fields {
     }
 }
 
-/// Quotes as Go's `%q`: unprintable characters are escaped.
+/// Quotes like Go's `%q`: unprintable characters are escaped.
 pub fn quote(bytes: &[u8]) -> String {
     let mut out = String::from("\"");
     for chunk in bytes.utf8_chunks() {
@@ -263,14 +263,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_is_quoted_like_go_does() {
+    fn quoting_matches_go() {
         assert_eq!(quote(b"a\"b\\c\n"), r#""a\"b\\c\n""#);
         assert_eq!(quote(b"\0\x7f\xff\xc3\xa9"), "\"\\x00\\x7f\\xff\u{e9}\"");
         assert_eq!(quote("\u{85}".as_bytes()), "\"\\u0085\"");
     }
 
     #[test]
-    fn tables_look_like_etcdctls() {
+    fn table_layout_matches_etcdctl() {
         let rows = vec![
             vec!["1".to_string(), "started".to_string()],
             vec!["22".to_string(), String::new()],
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_escaped_like_go_does() {
+    fn json_escaping_matches_go() {
         assert_eq!(
             json_line(&json!({"a": "<&>\u{9b}"})),
             "{\"a\":\"\\u003c\\u0026\\u003e\\u009b\"}\n"

@@ -16,7 +16,7 @@ pub fn type_name(event: &Event) -> &'static str {
     }
 }
 
-/// The event's type, the previous pair if there is one, and the pair.
+/// The event's type, the previous key-value pair if there is one, and the current key-value pair.
 pub fn event_lines(event: &Event, style: Style) -> Vec<u8> {
     let kind = format!("{}\n", type_name(event)).into_bytes();
     let previous = pair_lines(event.prev_kv.as_slice(), style);

@@ -1,7 +1,7 @@
-//! A client of the load: it sends one operation after another, built from prepared parts.
+//! A benchmark client, which sends one operation after another, built from prepared parts.
 //!
-//! Failed requests are not repeated, so the results are the servers' own. A client uses its connections in turn, so
-//! even a single client spreads its load over all endpoints.
+//! Failed requests are not retried, so the results reflect the servers alone. A client uses its connections
+//! round-robin, so even a single client spreads its load over all endpoints.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -28,7 +28,7 @@ use crate::pb::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
 
-/// After a failed operation, so that immediate failures do not cause a busy loop.
+/// The pause after a failed operation, so that immediate failures do not cause a busy loop.
 const PAUSE: Duration = Duration::from_millis(10);
 /// The field `kvs` of RangeResponse.
 const RANGE_RESPONSE_KVS: u64 = 2;
@@ -266,7 +266,7 @@ impl Renewal {
     }
 }
 
-/// Writes the pair if the key's revision is `known`, else reads the revision.
+/// Builds a transaction that puts `pair` if the key's revision is `known`, and otherwise reads the revision.
 fn compare_and_swap_request(key: Bytes, known: i64, pair: PutRequest) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),

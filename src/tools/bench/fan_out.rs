@@ -26,7 +26,7 @@ const MAX_PENDING_WRITES: u32 = 16;
 const TIMESTAMP_BYTES: usize = 8;
 
 pub struct FanOut {
-    /// The origin of the times in values.
+    /// The reference point for the timestamps in values.
     base: Instant,
     watchers: u64,
     capacity: Semaphore,
@@ -49,7 +49,7 @@ impl FanOut {
 
     /// Waits until the writer may send the next write.
     pub async fn wait_for_capacity(&self) {
-        // Closed once a watcher is lost: the writer does not wait for that one.
+        // The semaphore is closed when a watcher is lost, so that the writer does not wait for that watcher.
         if let Ok(capacity) = self.capacity.acquire().await {
             capacity.forget();
         }
@@ -64,7 +64,7 @@ impl FanOut {
             true => {
                 self.written.fetch_add(1, Ordering::Relaxed);
             }
-            // There may be no events for it.
+            // A failed write may produce no events.
             false => self.release_capacity(),
         }
     }
@@ -82,7 +82,7 @@ impl FanOut {
             .checked_add(Duration::from_nanos(u64::from_be_bytes(*timestamp)))
     }
 
-    /// Waits until all events are delivered, at most for `limit`. Returns the number of missing events.
+    /// Waits up to `limit` for all events to be delivered. Returns the number of missing events.
     pub async fn wait_delivered(&self, limit: Duration) -> u64 {
         let _ = tokio::time::timeout(limit, self.capacity.acquire_many(MAX_PENDING_WRITES)).await;
         let expected = self.written.load(Ordering::Relaxed) * self.watchers;
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_contains_the_time_of_its_write() {
+    fn value_contains_the_time_of_its_write() {
         let fan_out = FanOut::new(1);
         let at = fan_out.base + Duration::from_micros(1_234_567);
         let value = fan_out.with_timestamp(at, &[7; 20]);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_writer_waits_for_the_watchers() {
+    async fn writer_waits_for_the_watchers() {
         let fan_out = FanOut::new(2);
         for _ in 0..MAX_PENDING_WRITES {
             fan_out.wait_for_capacity().await;

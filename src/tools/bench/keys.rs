@@ -1,4 +1,4 @@
-//! The keys of a load: their names, how they are chosen, and the values written to them.
+//! The keys of a benchmark: their names, their distribution, and the values written to them.
 //!
 //! Keys are numbers below the size of the key space, with a prefix and leading zeros. So all keys have the same length
 //! and sort by number: key 17 of `/bench/`, 12 bytes long, is `/bench/00017`.
@@ -10,7 +10,7 @@ use rand_distr::{Distribution as _, Zipf};
 
 /// The number of different values.
 const POOL_BYTES: usize = 64 << 10;
-/// A prime above every key space. Multiplying by it, modulo the size of the space, permutes the keys.
+/// A prime larger than any key space. Multiplying by it, modulo the size of the space, permutes the keys.
 const SCATTER: u64 = 2_654_435_761;
 
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ impl KeySpace {
         name.into()
     }
 
-    /// The reverse of `key`; None for other keys.
+    /// The inverse of `key`. Returns `None` for keys outside the key space.
     pub fn number_of(&self, name: &[u8]) -> Option<u64> {
         let digits = name.strip_prefix(&self.prefix[..])?;
         let number = std::str::from_utf8(digits).ok()?.parse().ok()?;
@@ -55,9 +55,10 @@ impl KeySpace {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Distribution {
     Uniform,
-    /// In order, over and over. All clients share one pass.
+    /// In order, wrapping around. All clients share one pass.
     Sequential,
-    /// The n-th most popular key is chosen as often as `1 / n^skew`. Popular keys are scattered over the space.
+    /// The n-th most popular key is chosen with a weight of `1 / n^skew`. Popular keys are scattered over the
+    /// space.
     Zipf {
         skew: f64,
     },
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_one_length_and_the_order_of_their_numbers() {
+    fn keys_have_equal_length_and_sort_by_number() {
         let space = space(8, 10_000).expect("they fit");
         assert_eq!(space.key(17), "/b/00017");
         assert!(space.key(99) < space.key(100));
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sequence_depends_only_on_seed_and_client() {
+    fn sequence_depends_only_on_seed_and_client() {
         let zipf = Distribution::Zipf { skew: 0.99 };
         for distribution in [Distribution::Uniform, zipf] {
             assert_eq!(numbers(distribution, 1, 50), numbers(distribution, 1, 50));
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn few_keys_are_popular_and_scattered() {
+    fn zipf_has_a_few_scattered_hot_keys() {
         let mut times = vec![0; 1000];
         for number in numbers(Distribution::Zipf { skew: 0.99 }, 0, 20_000) {
             times[usize::try_from(number).expect("small")] += 1;
@@ -220,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn values_have_the_length_asked_for() {
+    fn values_have_the_requested_length() {
         let values = ValuePool::new(300, 1);
         let mut generator = generator(Distribution::Uniform, 0);
         let (one, other) = (generator.value(&values), generator.value(&values));

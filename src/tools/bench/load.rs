@@ -69,7 +69,7 @@ impl<'a> Load<'a> {
         })
     }
 
-    /// Waits for the end, and returns the results. `timeout` is that of a single call.
+    /// Waits for the run to end, and returns the results. `timeout` applies to a single call.
     pub async fn finish(mut self, timeout: Duration) -> Result<BenchResults, CommandError> {
         let plan = self.shared.plan.clone();
         let interval = self.schedule.interval;
@@ -213,8 +213,8 @@ fn usage_since(pids: &[u32], before: &[Usage]) -> Vec<(u32, Usage)> {
     used
 }
 
-/// Sums up the statistics and shows the progress: a line for each second if requested, else one line on the terminal
-/// that is updated.
+/// Accumulates the statistics and shows progress: one line per second if requested, otherwise a single
+/// terminal line that is updated in place.
 struct Progress {
     name: String,
     each_second: bool,

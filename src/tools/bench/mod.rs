@@ -1,4 +1,4 @@
-//! `pontoon bench`: puts a load on an etcd v3 endpoint, Pontoon's or etcd's, and measures it.
+//! `pontoon bench`: benchmarks an etcd v3 endpoint, either Pontoon or etcd.
 //!
 //! ```text
 //! Plan ──► Workers: threads and their connections ──► prepare: keys that must exist
@@ -9,9 +9,10 @@
 //!            └─► Load: progress each second, the servers' CPU time, the end ──► Report
 //! ```
 //!
-//! A load generator that needs as much CPU time as the servers on the same machine distorts the results. So this one
-//! has its own gRPC client on h2, without tonic's layers ([`grpc_client::connection`], [`grpc_client`]). It scans responses instead
-//! of decoding them ([`grpc_client::wire`]), and its threads share nothing ([`workers`]).
+//! A load generator that needs as much CPU time as the servers on the same machine distorts the results. So
+//! this one has its own gRPC client on h2, without tonic's layers ([`grpc_client::connection`],
+//! [`grpc_client`]). It scans responses instead of decoding them ([`grpc_client::wire`]), and its threads
+//! share nothing ([`workers`]).
 //!
 //! Memory depends on the number of clients and threads, not on the number of operations. Only `txn` keeps a revision
 //! for each key.

@@ -35,7 +35,7 @@ pub enum Workload {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Preload {
-    /// All, if the workload reads keys and any is missing.
+    /// Write all keys if the workload reads keys and any are missing.
     Auto,
     All,
     None,
@@ -45,12 +45,12 @@ pub enum Preload {
 pub struct Plan {
     pub name: String,
     pub workload: Workload,
-    /// Each has at most one pending request.
+    /// The number of clients. Each has at most one request in flight.
     pub clients: u64,
-    /// HTTP/2 connections; None for one for each thread and endpoint.
+    /// The number of HTTP/2 connections; `None` means one per thread and endpoint.
     pub connections: Option<u64>,
     pub threads: u64,
-    /// Operations a second; None for a closed loop.
+    /// Operations per second; `None` means a closed loop.
     pub rate: Option<f64>,
     pub length: Length,
     pub space: KeySpace,
@@ -63,7 +63,7 @@ pub struct Plan {
     pub leader_only: bool,
     pub preload: Preload,
     pub pids: Vec<u32>,
-    /// Report each second.
+    /// Whether to report per-second statistics.
     pub seconds: bool,
 }
 

@@ -7,9 +7,9 @@ use crate::terminal::error::CommandError;
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Usage {
     pub cpu_s: f64,
-    /// Present resident memory.
+    /// Current resident memory.
     pub resident_bytes: u64,
-    /// Bytes written to disks; None without permission to read them.
+    /// Bytes written to disk; `None` without permission to read the counter.
     pub written_bytes: Option<u64>,
 }
 
@@ -38,7 +38,7 @@ impl Usage {
         processes.iter().map(|process| Usage::read(*process)).collect()
     }
 
-    /// The difference to `before`. Memory is the present value.
+    /// The usage since `before`. Memory is the current value, not a difference.
     pub fn since(self, before: &Usage) -> Usage {
         let written = self.written_bytes.zip(before.written_bytes);
         Usage {
@@ -49,8 +49,8 @@ impl Usage {
     }
 }
 
-/// Sums `utime` and `stime`, the 14th and 15th fields of `/proc/PID/stat`. The second field is the name in brackets,
-/// which may contain blanks and brackets.
+/// Sums `utime` and `stime`, the 14th and 15th fields of `/proc/PID/stat`. The second field is the name in
+/// parentheses, which may itself contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut words = after_name.split_ascii_whitespace().skip(11);
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_a_difference_but_for_memory() {
+    fn since_subtracts_everything_except_memory() {
         let usage = |cpu_s, resident_bytes, written| Usage {
             cpu_s,
             resident_bytes,
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn this_process_has_used_something() {
+    fn usage_of_the_current_process_is_readable() {
         let usage = Usage::read(std::process::id()).expect("this process runs");
         assert!(usage.resident_bytes > 0);
         assert!(Usage::read(u32::MAX).is_err());

@@ -29,7 +29,7 @@ pub struct BenchResults {
     pub own: Usage,
     /// Resource usage of the servers, by process id.
     pub servers: Vec<(u32, Usage)>,
-    /// Each second, if requested.
+    /// Per-second statistics, if requested.
     pub seconds: Vec<SecondStats>,
 }
 
@@ -95,7 +95,7 @@ impl Report {
         self.results.servers.iter().map(|(_, usage)| usage)
     }
 
-    /// Bytes written to disks for each operation; None if they cannot be read.
+    /// Bytes written to disk per operation; `None` if the counters cannot be read.
     fn written_per_op(&self) -> Option<f64> {
         let written: Option<u64> = self.servers().map(|usage| usage.written_bytes).sum();
         written.map(|written| written as f64 / self.results.stats.answered.max(1) as f64)
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_the_main_results() {
+    fn table_has_the_main_results() {
         let table = report("put --rate 500").table().expect("a table");
         for words in [
             "500/s due",
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_short() {
+    fn numbers_are_grouped_and_rounded() {
         assert_eq!(
             [grouped(0.0), grouped(999.0), grouped(1_234_567.4)],
             ["0", "999", "1,234,567"]

@@ -1,4 +1,4 @@
-//! When operations start.
+//! Schedules the start of each operation.
 //!
 //! **Closed loop**: each client starts its next operation when the last one has ended, so the request rate depends on
 //! the servers' speed. **Open loop**: operations are due at a fixed rate, the n-th at `n / rate`. A client takes the
@@ -110,8 +110,8 @@ impl Schedule {
         }
     }
 
-    /// Releases the operations of an open loop when they are due. This blocks its thread: the operating system's sleep
-    /// is some twenty times more precise than the runtime's timer, which has a resolution of a millisecond.
+    /// Releases the operations of an open loop when they are due. This blocks its thread, because an OS sleep
+    /// is about 20× more precise than the runtime's timer, which has millisecond resolution.
     pub fn run_open_loop(&self, clients: usize) {
         let Some(open_loop) = &self.open_loop else { return };
         let mut released = 0;
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_are_due_at_even_distances() {
+    fn operations_are_due_at_even_intervals() {
         assert_eq!(due_at(1000.0, 0), NO_TIME);
         assert_eq!(due_at(1000.0, 2500), Duration::from_millis(2500));
         assert_eq!(due_by(1000.0, NO_TIME), 0);
@@ -171,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn the_warm_up_adds_operations() {
+    fn warm_up_adds_operations() {
         let second = Duration::from_secs(1);
         assert_eq!(count(10.0, length(second, End::After(3 * second))), 40);
         assert_eq!(count(10.0, length(second, End::Total(3))), 13);
     }
 
     #[tokio::test]
-    async fn a_closed_loop_ends_with_its_total() {
+    async fn closed_loop_ends_after_its_total() {
         let schedule = Schedule::begin(length(NO_TIME, End::Total(3)), None);
         let mut started = 0;
         while let Some(at) = schedule.next().await {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_warm_up_does_not_count_towards_the_total() {
+    async fn warm_up_does_not_count_towards_the_total() {
         let schedule = Schedule::begin(length(AN_HOUR, End::Total(1)), None);
         for _ in 0..10 {
             assert!(schedule.next().await.is_some());
@@ -197,13 +197,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_loop_ends_with_its_time() {
+    async fn closed_loop_ends_after_its_duration() {
         let schedule = Schedule::begin(length(NO_TIME, End::After(NO_TIME)), None);
         assert!(schedule.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn an_open_loop_counts_from_when_an_operation_was_due() {
+    async fn open_loop_measures_from_the_due_time() {
         let schedule = Schedule::begin(length(NO_TIME, End::Total(20)), Some(10_000.0));
         schedule.run_open_loop(2);
         for number in 0..20 {

@@ -1,4 +1,4 @@
-//! Statistics of a load: how many operations ended how, and their latencies, in constant memory.
+//! Benchmark statistics in constant memory: operation counts by outcome, and latencies.
 //!
 //! Two rules define what belongs to the measured interval. An operation is **counted** if it ended within the interval,
 //! so that throughput and the servers' CPU time refer to the same span. Its **latency** is recorded if it started (or
@@ -20,9 +20,9 @@ const DIGITS: u8 = 3;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     Done,
-    /// It was answered, but a key was missing, or the comparison failed.
+    /// The server responded, but a key was missing or the comparison failed.
     Missed,
-    /// It failed, or its outcome is unknown.
+    /// The operation failed, or its outcome is unknown.
     Failed(Code),
 }
 
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_above_the_range_is_recorded_as_its_maximum() {
+    fn latency_above_the_range_is_clamped() {
         let from = Instant::now();
         let interval = Interval { from, until: None };
         let mut stats = LoadStats::default();

@@ -102,7 +102,8 @@ impl Batch {
 
     fn insert(&mut self, change: Change) {
         let change = match (self.remove(change.key()), change) {
-            // A key that came and went, as lock keys do, needs no write and no revision of its own.
+            // A key that is created and then deleted, as lock keys are, needs no write and no revision of its
+            // own.
             (Some(Change::Create(_)), Change::Delete(_)) => return,
             (Some(Change::Create(_)), Change::Put(kv)) => Change::Create(kv),
             (_, change) => change,

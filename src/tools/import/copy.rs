@@ -1,5 +1,5 @@
-//! Copies the source's pairs as of one revision. Source and target are read side by side in key order, and only
-//! differences are written. For an empty target that is everything.
+//! Copies the source's key-value pairs at one revision. Source and target are read side by side in key order,
+//! and only the differences are written. For an empty target, that is every key.
 //!
 //! Leased keys are written last, in the order of their create revisions, so that the queues of locks and elections keep
 //! their order. Only their names are held in memory; the values are read again.
@@ -98,7 +98,7 @@ impl Migration {
         Ok(source.revision)
     }
 
-    /// Keeps the oldest keys that the target already has in the right order, and creates all later ones again.
+    /// Keeps the oldest keys that the target already has in the right order, and recreates all later ones.
     async fn copy_leased(
         &self,
         mut keys: Vec<LeasedKey>,

@@ -22,7 +22,7 @@ const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 pub enum Followed {
     /// All changes up to this revision of the source are applied.
     UpTo(i64),
-    /// It cannot continue for this reason; source and target must be compared again.
+    /// Following stopped for this reason; source and target must be compared again.
     Interrupted(&'static str),
 }
 

@@ -1,18 +1,20 @@
-//! `pontoon import`: moves a live etcd cluster here, while its clients keep working.
+//! `pontoon import`: migrates a live etcd cluster while its clients keep running.
 //!
 //! 1. **Copy** ([`copy`]): all pairs as of one revision of the source, page by page, with their leases.
 //! 2. **Follow** ([`follow`]): every change since then, from a watch ([`read_ahead`]).
 //! 3. **Switch**: when the writers have stopped, the user presses Ctrl-C. The remaining changes are applied and the key
 //!    counts compared. Then clients can use the new cluster.
 //!
-//! Both phases pack their changes into transactions ([`batch`]) and pipeline them ([`writer`]). Leases keep their IDs and
-//! TTLs, and are renewed here as long as they exist at the source ([`leases`]). Leased keys keep their creation order.
+//! Both phases pack their changes into transactions ([`batch`]) and pipeline them ([`writer`]). Leases keep
+//! their IDs and TTLs, and are renewed at the target as long as they exist at the source ([`leases`]). Leased
+//! keys keep their creation order.
 //!
 //! Revisions, versions, users and roles are not imported, as clients cannot write them. A backup contains them:
 //! `pontoon snapshot save`, `pontoon snapshot restore`.
 //!
-//! If the source has compacted changes that are still needed, or a lease has expired here, source and target are
-//! compared again, pair by pair, and differences are corrected. `--resume` starts with the same comparison.
+//! If the source has compacted changes that are still needed, or a lease has expired at the target, source
+//! and target are compared again key by key, and differences are corrected. `--resume` starts with the same
+//! comparison.
 
 pub(super) mod batch;
 mod copy;
@@ -146,7 +148,8 @@ impl Migration {
         })
     }
 
-    /// Prints what is about to happen, or refuses. Returns what to do with keys that only the target has.
+    /// Validates source and target, and prints a summary. Returns how to handle keys that only the target
+    /// has.
     async fn check(&self, matches: &ArgMatches) -> Result<ExtraKeys, CommandError> {
         let (from, to) = (self.source.status().await?, self.target.status().await?);
         let cluster = |header: &Option<crate::pb::etcdserverpb::ResponseHeader>| {

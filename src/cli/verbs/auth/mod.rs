@@ -1,4 +1,4 @@
-//! `auth`, `user`, `role`: access control.
+//! `auth`, `user`, `role`: authentication and RBAC.
 
 pub mod user_keys;
 
@@ -234,7 +234,7 @@ fn new_password(matches: &ArgMatches, user: &str) -> Result<String, CommandError
 async fn user_add(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
     let given = text(matches, "username");
     let no_password = matches.get_flag("no-password");
-    // Read first: a user without the key that was meant is of no use.
+    // Read the keys first, so that a bad key file does not leave behind a user who cannot log in.
     let tls_key = matches.get_one::<String>("key-file");
     let keys = matches
         .get_one::<String>("public-key")
@@ -245,7 +245,7 @@ async fn user_add(context: &Context, matches: &ArgMatches) -> Result<(), Command
         (Some(password), _) => (given.to_string(), password),
         (None, _) if no_password => (given.to_string(), String::new()),
         (None, Some((name, password))) => (name.to_string(), password.to_string()),
-        // An empty password lets nobody in.
+        // An empty password never authenticates.
         (None, None) if keys.is_some() => (given.to_string(), String::new()),
         (None, None) => (given.to_string(), new_password(matches, given)?),
     };

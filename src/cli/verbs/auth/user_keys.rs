@@ -1,4 +1,4 @@
-//! `user add-key`, `user revoke-key`, `user list-keys`, `login-proof`: logins by key instead of by password.
+//! `user add-key`, `user revoke-key`, `user list-keys`, `login-proof`: public key authentication.
 
 use std::io::Read;
 use std::path::Path;
@@ -41,7 +41,7 @@ pub async fn print_login_proof(context: &Context) -> Result<(), CommandError> {
     output::line(context.client.login_proof().await?)
 }
 
-/// The keys in a file: one a line, as in `id_ed25519.pub` and `authorized_keys`.
+/// Reads the keys in a file, one per line, as in `id_ed25519.pub` and `authorized_keys`.
 pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
     let unusable = |why: String| CommandError::bad_arguments(format!("{path}: {why}"));
     let bytes = match path {
@@ -88,7 +88,7 @@ pub async fn add(context: &Context, user: &str, keys: Vec<PublicKey>) -> Result<
     Ok(())
 }
 
-/// The key is named by its fingerprint, or by its file.
+/// Revokes a key, identified by its fingerprint or its file.
 pub async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
     let (user, wanted) = (text(matches, "username"), text(matches, "public-key"));
     let keys = match wanted.starts_with("SHA256:") {
@@ -111,7 +111,7 @@ pub async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), Comma
     Ok(())
 }
 
-/// In the columns of `ssh-add -l`.
+/// Lists a user's keys in the format of `ssh-add -l`.
 pub async fn list(context: &Context, user: &str) -> Result<(), CommandError> {
     for key in list_keys(context, user).await?.keys {
         let kind = SshKey::from_bytes(&key.blob).map(|key| key.algorithm().to_string());
@@ -129,7 +129,7 @@ async fn list_keys(context: &Context, user: &str) -> Result<ListKeysResponse, Co
     Ok(context.client.user_list_keys(request).await?)
 }
 
-/// As `ssh-keygen -l` prints it.
+/// The fingerprint as `ssh-keygen -l` prints it.
 fn fingerprint(key: &PublicKey) -> String {
     format!(
         "SHA256:{}",
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_as_openssh_writes_them() {
+    fn openssh_public_keys_are_parsed() {
         let line =
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGxWHjYVkwBv2yc5WdDE+SOImJKQN1aUj0LwIFt8GZSa alice@laptop";
         let key = parse_key(line).expect("a key");

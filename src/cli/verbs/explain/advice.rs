@@ -1,8 +1,8 @@
-//! What usually leads to each error of the API, and what to do next.
+//! The usual cause of each API error, and how to fix it.
 
 use crate::error::Error;
 
-/// The usual cause, and what to do next.
+/// Returns the usual cause and the suggested fix.
 pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
     match error {
         Error::EmptyKey => (

@@ -1,8 +1,9 @@
-//! `pontoon explain CODE`: what an error means, what usually causes it, and what to do next.
+//! `pontoon explain CODE`: prints an error's meaning, its usual cause and a suggested fix.
 //!
-//! The errors and their meanings come from [`crate::error`], causes and advice from [`advice`](mod@advice), and whatever else a
-//! member or the command line says from [`others`] and [`startup`]. A code is the error's name in kebab case: `NoSpace` is `no-space`.
-//! Errors printed by the command line name their code.
+//! API errors and their meanings come from [`crate::error`], and their causes and fixes from
+//! [`advice`](mod@advice). All other messages of the server and the command line are in [`others`] and
+//! [`startup`]. A code is the error's name in kebab case: `NoSpace` is `no-space`. The command line prints
+//! the code with each error.
 
 mod advice;
 mod others;
@@ -64,7 +65,7 @@ pub fn run(matches: &ArgMatches) -> Result<ExitCode, CommandError> {
     }
 }
 
-/// The code of the error that a message mentions. Where several texts match, the longest one counts.
+/// The code of the error that a message contains. If several texts match, the longest wins.
 pub fn error_code_in(message: &str) -> Option<String> {
     let own = Error::ALL.iter().map(|error| (error.text(), kebab(error.name())));
     let others = OTHERS
@@ -156,14 +157,15 @@ mod tests {
             }
             assert!(
                 codes.insert(explanation.code.clone()),
-                "{} is there twice",
+                "duplicate code {}",
                 explanation.code
             );
         }
         assert!(codes.len() > Error::ALL.len(), "{codes:?}");
     }
 
-    /// The first text within the parentheses that `source` begins with, with an X in place of each `{…}`.
+    /// The first string literal inside the parentheses that `source` begins with. Each `{…}` is replaced by
+    /// an X.
     fn first_text(source: &str) -> Option<String> {
         let (mut depth, mut text, mut in_text, mut in_place) = (0, String::new(), false, false);
         let mut letters = source.chars();
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_a_member_says_to_clients_can_be_explained() {
+    fn every_status_message_has_an_explanation() {
         let (mut dirs, mut unknown, mut known) = (vec!["src/api".into(), "src/http".into()], Vec::new(), 0);
         while let Some(dir) = dirs.pop() {
             for entry in std::fs::read_dir::<std::path::PathBuf>(dir).expect("a directory") {
@@ -206,7 +208,7 @@ mod tests {
                     let Some(text) = arguments.strip_prefix('(').and_then(|_| first_text(arguments)) else {
                         continue;
                     };
-                    // Nothing but what somebody else says.
+                    // Skip messages that only wrap another error.
                     let own = text.replace('X', "").replace("pontoon", "");
                     if own.trim_matches([' ', ':']).is_empty() {
                         continue;
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_found_by_its_text_within_a_message() {
+    fn error_is_found_by_its_text_within_a_message() {
         for error in Error::ALL {
             let message = format!("cannot do it: {} (and more)", error.text());
             assert_eq!(error_code_in(&message), Some(kebab(error.name())), "{message}");

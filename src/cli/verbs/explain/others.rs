@@ -1,11 +1,11 @@
-//! Texts that are no error of [`crate::error`]: those of the client, of HTTP, and of rare cases.
+//! Messages that are not in [`crate::error`]: client errors, HTTP errors and rare cases.
 
 use crate::error::Error;
 
-/// What can be said about some texts.
+/// The explanation for a group of related messages.
 pub(super) struct Other {
     pub code: &'static str,
-    /// Each is part of a message; the first one stands for all.
+    /// Substrings that identify the messages. The first one is displayed for the whole group.
     pub texts: &'static [&'static str],
     /// The gRPC status code.
     pub grpc: &'static str,
@@ -14,9 +14,9 @@ pub(super) struct Other {
     pub next: &'static str,
 }
 
-/// Other words for errors of the API.
+/// Alternative messages for API errors.
 pub(super) const ALIASES: [(&str, Error); 6] = [
-    // Of some methods etcd returns the bare error.
+    // For some methods, etcd returns the error without its usual prefix.
     ("auth: permission denied", Error::PermissionDenied),
     ("received message larger than max", Error::RequestTooLarge),
     ("an object is longer than", Error::RequestTooLarge),

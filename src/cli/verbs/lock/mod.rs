@@ -1,10 +1,10 @@
 //! `lock` and `elect`: distributed locks and leader election.
 //!
-//! The command itself stands in the queue ([`queue`]), so it outlives any member that it asks.
+//! The command itself waits in the queue ([`queue`]), so it survives the failure of any member.
 //!
-//! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease expires soon after, and
-//! with it the lock or the leadership. If it ends in order, also by Ctrl-C, it revokes the lease, and the next in the
-//! queue need not wait.
+//! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease soon expires,
+//! which releases the lock or the leadership. On a graceful exit, including Ctrl-C, it revokes the lease, so
+//! the next waiter can proceed immediately.
 
 pub mod queue;
 
@@ -148,7 +148,7 @@ async fn while_session_lives<T>(
     }
 }
 
-/// Ends the session and passes the outcome on.
+/// Closes the session and returns `outcome`.
 async fn close_session(
     session: Session,
     outcome: Result<ExitCode, CommandError>,
@@ -161,12 +161,12 @@ async fn close_session(
     outcome
 }
 
-/// Tells why the command still waits.
+/// Reports an error that is about to be retried.
 fn report(error: &ClientError) {
     output::error_line(format!("retrying: {error}"));
 }
 
-/// Prints the key-value pair that stands for the lock or the leadership.
+/// Prints the key-value pair that represents the lock or the leadership.
 async fn print_key(context: &Context, key: &[u8]) -> Result<(), CommandError> {
     let request = RangeRequest {
         key: key.to_vec().into(),
@@ -199,10 +199,11 @@ async fn run_command(
             output::error_line("Error: session expired: the lock was lost, terminating the command");
             terminate(&child);
             exit_code(child.wait().await)?;
-            // Its own exit code does not count: part of its work was done without the lock.
+            // Ignore the command's exit code: part of its work was done without the lock.
             return Ok(ExitCode::from(exit::ERROR));
         }
-        // Ctrl-C at a terminal reaches the command too; a signal to this process alone is passed on.
+        // Ctrl-C at a terminal also reaches the command, but a signal sent only to this process must be
+        // forwarded.
         () = signals.received() => terminate(&child),
     }
     exit_code(child.wait().await)
@@ -214,7 +215,7 @@ fn terminate(child: &Child) {
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
     if let Some(id) = id {
-        // An error means that it has ended already.
+        // An error means that the process has already exited.
         let _ = kill_process(id, rustix::process::Signal::TERM);
     }
 }
@@ -231,7 +232,7 @@ fn exit_code(status: std::io::Result<ExitStatus>) -> Result<ExitCode, CommandErr
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(exit::ERROR)))
 }
 
-/// Prints each new leader. Goes on with another endpoint if one is lost.
+/// Prints each new leader. Fails over to another endpoint if the connection is lost.
 async fn observe(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
     let name = bytes(matches, "name");
     let mut signals = Signals::listen()?;

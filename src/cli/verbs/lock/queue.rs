@@ -1,7 +1,8 @@
-//! How `lock` and `elect` wait for their turn: by a key in the queue, as etcdctl and etcd's client library do.
+//! The wait queue of `lock` and `elect`. Each waiter has one key, as in etcdctl and etcd's client library.
 //!
-//! The key with the lowest create revision is first. Everybody else watches the key before their own, and looks again when it
-//! is deleted. Requests are repeated at other endpoints, so a member that dies costs nobody the place.
+//! The key with the lowest create revision is first. Every other waiter watches its predecessor's key, and
+//! checks again when that key is deleted. Requests are retried on other endpoints, so waiters keep their
+//! positions when a member fails.
 
 use bytes::Bytes;
 
@@ -14,10 +15,10 @@ use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::pb::etcdserverpb::{PutRequest, ResponseHeader, TxnRequest, WatchCreateRequest};
 use crate::terminal::error::CommandError;
 
-/// The first place in a queue.
+/// The first position in a queue.
 pub struct Turn {
     pub key: Bytes,
-    /// The revision at which it was found to be first.
+    /// The revision at which the key was found to be first.
     pub revision: i64,
 }
 
@@ -25,8 +26,8 @@ fn revision(header: Option<&ResponseHeader>) -> i64 {
     header.map_or(0, |header| header.revision)
 }
 
-/// Joins the queue by a key that is attached to the lease, and waits until it is first. `report` gets errors after which
-/// it tries again.
+/// Joins the queue with a key attached to the lease, and waits until that key is first. `report` is called
+/// for each error that is retried.
 pub async fn wait_for_turn(
     client: &Client,
     name: &Bytes,
@@ -43,7 +44,7 @@ pub async fn wait_for_turn(
         ..PutRequest::default()
     };
     let first = Op::RequestRange(oldest_key(&prefix));
-    // It is there already if this is asked for the second time.
+    // The key already exists if this request is a retry.
     let join = TxnRequest {
         compare: vec![created_at(&key, 0)],
         success: ops([Op::RequestPut(put), first.clone()]),
@@ -72,7 +73,8 @@ pub async fn wait_for_turn(
     Ok(Turn { key, revision })
 }
 
-/// Waits until a key that is there at a revision is deleted. Also returns if it can't be known any more.
+/// Waits for the deletion of a key that exists at `revision`. Also returns if that history has been
+/// compacted.
 async fn wait_for_deletion(client: &Client, key: &Bytes, revision: i64) -> Result<(), CommandError> {
     let deletion = WatchCreateRequest {
         key: key.clone(),

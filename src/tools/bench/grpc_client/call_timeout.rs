@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
-/// The timer is reset only when it fires. That is much cheaper than a timer for each call, as nearly all calls end in
-/// time.
+/// The timer is reset only when it fires. That is much cheaper than one timer per call, because nearly all
+/// calls finish in time.
 pub struct CallTimeout {
     limit: Duration,
     timer: Pin<Box<Sleep>>,

@@ -1,15 +1,15 @@
 //! HTTP/2 connections of the load generator, without tonic's channel.
 //!
-//! tonic's channel sends a request through a queue to a task, through layers to another, and bodies through pipes to a
-//! third. Each hop wakes a task. That cost some 15 µs an operation, as much as a server needs for a read, on cores that
-//! the servers need too.
+//! tonic's channel passes a request through a queue to one task and through middleware to another, and pipes
+//! bodies to a third. Each hop wakes a task. That costs about 15 µs per operation, as much as a server needs
+//! for a read, on cores that the servers also need.
 //!
 //! Here one task drives a connection, and its clients are tasks of the same thread, whose runtime has a single queue.
 //! Data from the server makes many clients ready. All of them run before the connection's task does, so their next
 //! requests go out in one write.
 //!
-//! If a connection has ended, the next call opens a new one; pending calls fail. An idle connection is probed with
-//! pings, as the keepalive options say.
+//! If a connection is closed, pending calls fail and the next call opens a new one. A silent connection is
+//! probed with pings, according to the keepalive options.
 
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
@@ -66,7 +66,7 @@ impl Method {
 #[derive(Clone)]
 pub struct ActiveConnection {
     pub requests: SendRequest<Bytes>,
-    /// Each pending call holds a strong reference, which shows the keepalive task whether there are any.
+    /// Each pending call holds a strong reference, so the keepalive task can check for pending calls.
     pub calls: Weak<()>,
 }
 
@@ -98,12 +98,12 @@ impl SharedConnection {
         }))
     }
 
-    /// The connection as it is, even if it has ended.
+    /// The current connection, even if it is closed.
     pub async fn active(&self) -> ActiveConnection {
         self.active.lock().await.clone()
     }
 
-    /// The connection in use, or a new one if that has ended.
+    /// The current connection, or a new one if it is closed.
     pub async fn usable(&self) -> Result<ActiveConnection, Status> {
         let mut active = self.active.lock().await;
         if poll_fn(|cx| active.requests.poll_ready(cx)).await.is_err() {
@@ -114,7 +114,7 @@ impl SharedConnection {
     }
 }
 
-/// None if the token is not valid.
+/// Returns `None` if the token is invalid.
 fn request_templates(origin: &Uri, token: Option<&AsciiMetadataValue>) -> Option<Vec<Request<()>>> {
     let mut headers = HeaderMap::with_capacity(4);
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -187,7 +187,8 @@ async fn drive(
     }
 }
 
-/// Returns when a ping is not answered. Pings are sent only while calls are pending: servers treat others as an attack.
+/// Returns when a ping times out. Pings are sent only while calls are pending, because servers treat other
+/// pings as abuse.
 async fn keep_alive(mut pings: PingPong, calls: Arc<()>, options: &Options) {
     loop {
         sleep(options.probe_interval()).await;

@@ -261,7 +261,7 @@ mod tests {
     const REQUEST: LeaseGrantRequest = LeaseGrantRequest { ttl: 60, id: 0 };
     const LEASE: i64 = 0x1234_5678_9abc;
 
-    /// What the test server does with a call.
+    /// How the test server handles a call.
     enum Reaction {
         /// Sends these chunks, then trailers.
         Respond(Vec<Bytes>, &'static [(&'static str, &'static str)]),
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_may_be_split_anywhere() {
+    async fn response_may_be_split_anywhere() {
         let mut script = vec![Reaction::Respond(vec![response()], GRPC_OK)];
         for at in 0..=response().len() {
             let parts = vec![response().slice(..at), response().slice(at..)];
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_connection_is_replaced() {
+    async fn closed_connection_is_replaced() {
         let respond = || Reaction::Respond(vec![response()], GRPC_OK);
         let mut client = client(vec![respond(), Reaction::Disconnect, respond()]).await;
         let mut other = GrpcClient::new(&client.connection).await;
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_timeout_applies_to_each_call() {
+    async fn timeout_applies_to_each_call() {
         let mut client = client(vec![
             Reaction::Hang,
             Reaction::Respond(vec![response()], GRPC_OK),
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_returns_messages_until_it_ends() {
+    async fn stream_returns_messages_until_it_ends() {
         let both = Bytes::from([response(), response()].concat());
         let parts = vec![both.slice(..3), both.slice(3..20), both.slice(20..)];
         let cut_off = vec![response(), response().slice(..3)];

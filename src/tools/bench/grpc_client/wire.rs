@@ -6,10 +6,11 @@
 //!   0  00 00 00 2a  0a 14 …            compressed? · length · message
 //! ```
 //!
-//! and the message is a sequence of fields. Each has a key (field number and wire type), then a number, or a length and
-//! as many bytes. A range of a thousand keys is a thousand such fields, of which the load generator needs only the
-//! count. Decoding them would cost it more than the server spends, and copy all bytes. [`FieldCounter`] counts them in
-//! the chunks as they arrive, in some ten steps each. [`for_each_field`] finds a few fields in a complete message.
+//! and the message is a sequence of fields. Each field has a key (field number and wire type), followed by
+//! either a number, or a length and that many bytes. A range of a thousand keys is a thousand such fields,
+//! and the load generator only needs their count. Decoding them would copy every byte and cost more CPU time
+//! than the server spends. [`FieldCounter`] counts them as the chunks arrive, in about ten steps per field.
+//! [`for_each_field`] finds a few fields in a complete message.
 
 use bytes::{Buf, Bytes};
 use tonic::Status;
@@ -103,7 +104,7 @@ pub struct FieldCounter {
     number: Varint,
 }
 
-/// What the next byte belongs to.
+/// The element that the next byte belongs to.
 #[derive(Clone, Copy, PartialEq)]
 enum Expecting {
     /// A field's key.
@@ -268,7 +269,7 @@ mod tests {
     use crate::pb::etcdserverpb::{RangeResponse, ResponseHeader};
     use crate::pb::mvccpb::KeyValue;
 
-    /// Field number of the pairs in a range's answer.
+    /// The field number of `kvs` in a `RangeResponse`.
     const KVS: u64 = 2;
 
     fn message(keys: usize, value: usize) -> Vec<u8> {
@@ -319,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_found_whatever_the_chunks() {
+    fn messages_are_decoded_at_any_chunk_size() {
         let messages = [&b"one"[..], b"", &[7; 300], b"four"];
         let stream = framed(&messages);
         for size in 1..stream.len() {
@@ -337,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_message_is_incomplete() {
+    fn truncated_message_is_incomplete() {
         let stream = framed(&[b"one"]);
         for length in 1..stream.len() {
             let mut decoder = MessageDecoder::default();
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_complete_message_is_not_copied() {
+    fn complete_message_is_not_copied() {
         let mut stream = Bytes::from(framed(&[b"one", b"", &[7; 300]]));
         stream.truncate(stream.len() - 1);
         let decoder = MessageDecoder::default();
@@ -367,13 +368,13 @@ mod tests {
     }
 
     #[test]
-    fn a_compressed_message_is_refused() {
+    fn compressed_message_is_rejected() {
         let cut = MessageDecoder::default().decode(&mut &[1, 0, 0, 0, 1, 7][..], &mut Vec::new());
         assert_eq!(cut.expect_err("compressed").code(), tonic::Code::Internal);
     }
 
     #[test]
-    fn fields_are_counted_whatever_the_chunks() {
+    fn fields_are_counted_at_any_chunk_size() {
         for (keys, value) in [(0, 0), (1, 0), (3, 127), (5, 128), (2, 20_000)] {
             let message = message(keys, value);
             for size in [1, 2, 3, 7, 130, 16_384, message.len()] {
@@ -384,9 +385,9 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_message_has_no_count() {
+    fn truncated_message_has_no_count() {
         let message = message(2, 10);
-        // But where a field ends: that is a message too.
+        // A message truncated at a field boundary is still valid.
         let ends = [0, 13, 13 + 35, 13 + 70, 13 + 72];
         for length in 0..message.len() {
             let decoded = RangeResponse::decode(&message[..length]).ok();
@@ -421,7 +422,7 @@ mod tests {
     #[test]
     fn invalid_messages_are_refused() {
         for wrong in [
-            // Field 0; the pairs as a number; groups; a number of eleven bytes, of more than 64 bits.
+            // Field 0; `kvs` as a varint; groups; an 11-byte varint; a varint of more than 64 bits.
             &[0x02, 0x00][..],
             &[0x10, 0x01],
             &[0x1b, 0x1c],
