@@ -134,7 +134,8 @@ Unlike in etcd, a configuration file does not disable flags and environment vari
 
 | type | format |
 |---|---|
-| duration | `500ms`, `2s`, `10m`. A bare number means milliseconds, unless stated otherwise. In YAML and JSON, as in etcd, it means nanoseconds for \
+| duration | `500ms`, `2s`, `10m`. A bare number means milliseconds, unless stated otherwise. In YAML and \
+JSON, as in etcd, it means nanoseconds for \
 `corrupt-check-time`, `grpc-keepalive-interval`, `grpc-keepalive-timeout` and `watch-progress-notify-interval` |
 | number | `10000`, without a unit |
 | size | `1048576`, `1MiB`, `1.5GB` |
@@ -184,8 +185,8 @@ fn settings() -> String {
          member logs a warning: {}.\n",
         flags(|setting| setting.effect == Support::Ignored)
     );
-    page += "\n## Flags of etcd that are refused\n\nIgnoring these flags would be harmful, so a member refuses \
-         to start if one of them is set to anything other than `false` or `off`.\n";
+    page += "\n## Flags of etcd that are refused\n\nIgnoring these flags would be harmful, so a member \
+         refuses to start if one of them is set to anything other than `false` or `off`.\n";
     page += &head(&["flag", "reason"]);
     for (why, flags) in refused {
         page += &row(&[&flags.join(", "), &prose(why)]);

@@ -91,7 +91,7 @@ tls-max-version: 'TLS1.3'
 
 #[test]
 fn every_key_of_etcds_sample_file_is_accepted() {
-    let values = given("etcd.conf.yml", SAMPLE, &[], &[]).expect("taken");
+    let values = given("etcd.conf.yml", SAMPLE, &[], &[]).expect("accepted");
     let config = values.config().expect("valid");
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_string_lossy(), "default.pontoon");
@@ -174,7 +174,7 @@ fn flags_and_environment_override_the_file() {
         ("ETCD_MAX_TXN_OPS", "9"),
     ];
     let text = "name: file\ndata-dir: here\nmax-txn-ops: 1\nmax-learners: 2\n";
-    let values = given("a.yml", text, &["--max-txn-ops", "8"], &environment).expect("taken");
+    let values = given("a.yml", text, &["--max-txn-ops", "8"], &environment).expect("accepted");
     let config = values.config().expect("valid");
     assert_eq!(
         (config.name.as_str(), config.max_txn_ops, config.max_learners),

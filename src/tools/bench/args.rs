@@ -13,7 +13,7 @@ const MAX_KEYS: u64 = 1_000_000_000;
 const HELP: &str = "\
 Each client has one request in flight. With --rate, operations start on a fixed schedule, whether or not \
 earlier ones have completed, and latency is measured from the scheduled time. Operations for which no \
-client became free are reported as not started. Exits with 1 if no operation succeeded.
+client became free are reported as not started. Exits with 1 if no operation got a response.
 
 Examples:
   pontoon bench put --clients 128 --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379

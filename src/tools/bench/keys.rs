@@ -152,7 +152,7 @@ mod tests {
     }
 
     fn generator(distribution: Distribution, client: u64) -> DataGenerator {
-        DataGenerator::new(distribution, 1000, 7, client, 4).expect("it can be distributed so")
+        DataGenerator::new(distribution, 1000, 7, client, 4).expect("valid parameters")
     }
 
     fn numbers(distribution: Distribution, client: u64, count: usize) -> Vec<u64> {
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn keys_have_equal_length_and_sort_by_number() {
-        let space = space(8, 10_000).expect("they fit");
+        let space = space(8, 10_000).expect("the keys fit");
         assert_eq!(space.key(17), "/b/00017");
         assert!(space.key(99) < space.key(100));
         assert_eq!(space.number_of(b"/b/00017"), Some(17));

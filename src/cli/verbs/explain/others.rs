@@ -65,7 +65,8 @@ pub(super) const OTHERS: &[Other] = &[
         ],
         grpc: "none",
         meaning: "The TLS handshake failed. Nothing was sent.",
-        cause: "The endpoint uses http:// instead of https://, or a certificate is missing, expired or signed \
+        cause: "The endpoint uses http:// instead of https://, or a certificate is missing, \
+             expired or signed \
              by a different CA.",
         next: "Set --cacert, --cert and --key to match the members' TLS settings. Run openssl x509 -noout \
              -text -in FILE to see a certificate's names and expiry date.",
@@ -88,7 +89,8 @@ pub(super) const OTHERS: &[Other] = &[
         ],
         grpc: "Unimplemented",
         meaning: "This version does not support the RPC, or does not support these options.",
-        cause: "The client uses a newer API, the method name is misspelled, or Pontoon does not need this RPC.",
+        cause: "The client uses a newer API, the method name is misspelled, or Pontoon does \
+             not need this RPC.",
         next: "See docs/reference/etcd-api.md for the supported RPCs, and for alternatives to the others.",
     },
     Other {
@@ -103,7 +105,8 @@ pub(super) const OTHERS: &[Other] = &[
             "a condition is on one key",
         ],
         grpc: "InvalidArgument",
-        meaning: "A request to /kv/ has an unknown or invalid parameter or header. The request had no effect.",
+        meaning: "A request to /kv/ has an unknown or invalid parameter or header. The request \
+             had no effect.",
         cause: "A name is misspelled. Unknown parameters are rejected instead of silently ignored.",
         next: "See docs/reference/http.md for the parameters of each method.",
     },
@@ -128,7 +131,8 @@ pub(super) const OTHERS: &[Other] = &[
         code: "slow-client",
         texts: &["did not come in time", "took none of the data"],
         grpc: "Cancelled",
-        meaning: "The client was too slow to send its request or to read the response, so the member canceled \
+        meaning: "The client was too slow to send its request or to read the response, so the \
+             member canceled \
              the request.",
         cause: "The client process was paused, or the connection is half-open.",
         next: "Retry the request. Members do not hold resources for stalled clients.",
@@ -178,7 +182,8 @@ pub(super) const OTHERS: &[Other] = &[
         code: "no-room-to-defragment",
         texts: &["defragmenting needs"],
         grpc: "ResourceExhausted",
-        meaning: "There is not enough disk space for the copy that defragmentation writes. Nothing was changed.",
+        meaning: "There is not enough disk space for the copy that defragmentation writes. \
+             Nothing was changed.",
         cause: "The disk is small, or other files are filling it.",
         next: "Free up space, or compact first: the copy contains only the retained data.",
     },
@@ -191,7 +196,8 @@ pub(super) const OTHERS: &[Other] = &[
         ],
         grpc: "InvalidArgument",
         meaning: "The downgrade request is invalid.",
-        cause: "The target is not the version immediately before the cluster's, or there is no downgrade to cancel.",
+        cause: "The target is not the version immediately before the cluster's, or there is no \
+             downgrade to cancel.",
         next: "See docs/operating/upgrades.md for how to roll back to an older build.",
     },
     Other {

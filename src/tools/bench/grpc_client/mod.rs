@@ -290,16 +290,16 @@ mod tests {
             let mut head = Response::new(());
             match self {
                 Reaction::Respond(parts, end) => {
-                    let mut body = call.send_response(head, false).expect("it is open");
+                    let mut body = call.send_response(head, false).expect("an open stream");
                     for part in parts {
-                        body.send_data(part, false).expect("it is open");
+                        body.send_data(part, false).expect("an open stream");
                     }
-                    body.send_trailers(headers(end)).expect("it is open");
+                    body.send_trailers(headers(end)).expect("an open stream");
                 }
                 Reaction::HeadersOnly(status, end) => {
                     *head.status_mut() = StatusCode::from_u16(status).expect("a status");
                     *head.headers_mut() = headers(end);
-                    call.send_response(head, true).expect("it is open");
+                    call.send_response(head, true).expect("an open stream");
                 }
                 Reaction::Reset(reason) => call.send_reset(reason),
                 Reaction::Disconnect => return false,
@@ -318,7 +318,7 @@ mod tests {
             while let Ok((stream, _)) = listener.accept().await {
                 let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
                 while let Some(Ok((_, call))) = connection.accept().await {
-                    let reaction = script.next().expect("no more calls than those");
+                    let reaction = script.next().expect("a scripted reaction");
                     if !reaction.apply(call, &mut waiting) {
                         break;
                     }
@@ -326,7 +326,7 @@ mod tests {
             }
         });
         let connection = SharedConnection::open(Options::default(), &address, None, Handle::current()).await;
-        GrpcClient::new(&connection.expect("it listens")).await
+        GrpcClient::new(&connection.expect("a connection")).await
     }
 
     fn response() -> Bytes {
@@ -426,7 +426,7 @@ mod tests {
         let mut stream = client
             .open_stream(Method::KeepAlive, &REQUEST)
             .await
-            .expect("it is open");
+            .expect("an open stream");
         for _ in 0..2 {
             let message: Option<LeaseGrantResponse> = stream.next().await.expect("a message");
             assert_eq!(message.map(|message| message.id), Some(LEASE));
@@ -435,7 +435,7 @@ mod tests {
         let mut stream = client
             .open_stream(Method::KeepAlive, &REQUEST)
             .await
-            .expect("it is open");
+            .expect("an open stream");
         assert!(stream.next::<LeaseGrantResponse>().await.is_ok());
         assert!(stream.next::<LeaseGrantResponse>().await.is_err());
     }
