@@ -1,4 +1,4 @@
-//! `pontoon recover`: starts a new cluster from one surviving member, when the majority is lost for good.
+//! `pontoon recover`: starts a new cluster from one surviving member after a permanent loss of quorum.
 
 use std::path::Path;
 
@@ -9,13 +9,14 @@ use crate::server::data_dir::force_new_cluster::Report;
 
 pub fn command() -> Command {
     Command::new("recover")
-        .about("Make a surviving member a cluster of its own, when the majority is lost for good")
+        .about("Turn a surviving member into a single-member cluster after a permanent loss of quorum")
         .long_about(
-            "Make a surviving member a cluster of its own, when the majority is lost for good.\n\nStop the member \
-             first. It keeps its data and gets a new cluster id; start it with its usual command, then add members. \
-             Whatever its disk never received is lost: with --dry-run on each disk that is left, find the one whose \
-             last entry has the highest term, then the highest index, and recover that one alone. The other old \
-             members must not run again: remove their data directories.",
+            "Turn a surviving member into a single-member cluster after a permanent loss of quorum.\n\nStop \
+             the member first. It keeps its data and gets a new cluster ID. Afterwards, start it with its \
+             usual command, then add members. Entries that never reached its disk are lost, so run \
+             --dry-run on every surviving data directory, choose the one whose last entry has the highest \
+             term (then the highest index), and recover only that member. The other old members must not \
+             run again: remove their data directories.",
         )
         .arg(
             Arg::new("data-dir")
@@ -28,7 +29,7 @@ pub fn command() -> Command {
             Arg::new("dry-run")
                 .long("dry-run")
                 .action(ArgAction::SetTrue)
-                .help("Say what would be done and lost; change nothing"),
+                .help("Report what would be done and what would be lost, without changing anything"),
         )
 }
 
@@ -44,18 +45,18 @@ fn summary(report: &Report) -> String {
     let other_members = found.members.iter().filter(|(id, _)| **id != report.member_id);
     let mut other_members: Vec<String> = other_members
         .map(|(id, (node, votes))| {
-            // One that was added before it had a name.
+            // A member that was added but never started has no name.
             let name = match node.name.is_empty() {
                 true => node.peer_urls.join(","),
                 false => node.name.clone(),
             };
-            let learner = if *votes { "" } else { ", no vote" };
+            let learner = if *votes { "" } else { ", learner" };
             format!("{name} ({id:x}{learner})")
         })
         .collect();
     other_members.sort();
     let other_members = match other_members.is_empty() {
-        true => "nobody".to_string(),
+        true => "none".to_string(),
         false => other_members.join(", "),
     };
     let (term, index) = found.last.unwrap_or_default();
@@ -67,28 +68,29 @@ fn summary(report: &Report) -> String {
         format!("left behind:  {other_members}"),
         format!("last entry:   term {term}, index {index}"),
         format!(
-            "committed:    up to index {}, as far as this member knows",
+            "committed:    up to index {}, according to this member",
             found.committed
         ),
         format!(
-            "uncertain:    {} entries after that; each may have been acknowledged, so all are kept",
+            "uncertain:    {} later entries; they may have been acknowledged, so all are kept",
             found.possibly_uncommitted()
         ),
-        "lost:         what this disk never received; a disk with a later last entry (term first, then index) has more"
+        "lost:         entries that never reached this disk; a disk with a later last entry (term first, \
+         then index) has more"
             .to_string(),
     ];
     if report.was_removed {
         lines.push(
-            "warning:      it was removed from its cluster, or was about to be: if that one still serves, this is a copy of \
-             old data"
+            "warning:      this member was removed from its cluster, or was being removed; if that cluster \
+             is still running, this data is stale"
                 .to_string(),
         );
     }
     lines.push(match report.new_cluster_id {
         None => "nothing was changed".to_string(),
         Some(id) => format!(
-            "cluster {id:x} now consists of this member alone: start it with its usual command, then add members; \
-             remove the data directories of the others"
+            "cluster {id:x} now consists of this member alone: start it with its usual command, then add \
+             members; remove the data directories of the old members"
         ),
     });
     lines.join("\n") + "\n"

@@ -1,4 +1,4 @@
-//! Builders for clap arguments as etcdctl takes them, and readers for their values.
+//! Builders for etcdctl-style clap arguments, and accessors for their values.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -78,21 +78,23 @@ pub fn parse_decimal(matches: &ArgMatches, name: &str, what: &str) -> Result<i64
 pub fn parse_lease_id(text: &str) -> Result<i64, CommandError> {
     let parsed = i64::from_str_radix(text, 16);
     parsed.map_err(|error| {
-        CommandError::bad_arguments(format!("bad lease ID {text:?} ({error}), expecting it in hex"))
+        CommandError::bad_arguments(format!("bad lease ID {text:?} ({error}), expected hexadecimal"))
     })
 }
 
 pub fn parse_member_id(text: &str) -> Result<u64, CommandError> {
     let parsed = u64::from_str_radix(text, 16);
     parsed.map_err(|error| {
-        CommandError::bad_arguments(format!("bad member ID {text:?} ({error}), expecting it in hex"))
+        CommandError::bad_arguments(format!("bad member ID {text:?} ({error}), expected hexadecimal"))
     })
 }
 
 pub fn parse_duration(name: &str, text: &str) -> Result<Duration, CommandError> {
     let parsed = humantime::parse_duration(text);
     parsed.map_err(|error| {
-        CommandError::bad_arguments(format!("--{name} {text:?}: {error}; such as 5s or 500ms"))
+        CommandError::bad_arguments(format!(
+            "--{name} {text:?}: {error}; expected a duration such as 5s or 500ms"
+        ))
     })
 }
 
@@ -100,12 +102,15 @@ pub fn parse_duration(name: &str, text: &str) -> Result<Duration, CommandError> 
 pub fn key_range_args(command: Command, what: &'static str) -> Command {
     command
         .arg(positional("key", "The key").required(true))
-        .arg(positional("range_end", "The key to stop before"))
+        .arg(positional("range_end", "End of the range (exclusive)"))
         .arg(
-            flag("prefix", "All keys that begin with KEY")
-                .help(format!("{what} all keys that begin with KEY")),
+            flag("prefix", "All keys with the prefix KEY")
+                .help(format!("{what} all keys with the prefix KEY")),
         )
-        .arg(flag("from-key", "All keys from KEY on").help(format!("{what} all keys from KEY on")))
+        .arg(
+            flag("from-key", "All keys greater than or equal to KEY")
+                .help(format!("{what} all keys greater than or equal to KEY")),
+        )
 }
 
 /// Reads the arguments of [`key_range_args`].
@@ -119,7 +124,7 @@ pub fn key_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
     let end = optional_bytes(matches, "range_end");
     if (prefix || from_key) && end.is_some() {
         return Err(CommandError::bad_arguments(
-            "too many arguments: RANGE_END goes with neither `--prefix` nor `--from-key`",
+            "too many arguments: RANGE_END cannot be combined with `--prefix` or `--from-key`",
         ));
     }
     let key = bytes(matches, "key");
@@ -159,8 +164,8 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     }
 }
 
-/// Go programs take `-name` and `-name=value` as well as `--name`, and scripts that start etcd use it. So `serve` takes
-/// a single dash too. etcdctl does not.
+/// Go programs accept `-name` and `-name=value` as well as `--name`, and scripts that start etcd rely on
+/// this. So `serve` also accepts a single dash. etcdctl does not.
 pub fn accept_single_dash_flags(serve: &Command, given: Vec<OsString>) -> Vec<OsString> {
     let is_serve = given.get(1).is_some_and(|verb| verb == serve.get_name());
     let mut verbatim = !is_serve;
@@ -237,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn serve_takes_flags_with_a_single_dash() {
+    fn serve_accepts_flags_with_a_single_dash() {
         let serve = Command::new("serve")
             .arg(value("name", "").alias("called"))
             .arg(flag("v", "").short('v'));
@@ -260,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_take_true_and_false() {
+    fn boolean_flags_accept_true_and_false() {
         let command = Command::new("p")
             .arg(flag("hex", ""))
             .subcommand(Command::new("lock"))

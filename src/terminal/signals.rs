@@ -1,11 +1,11 @@
-//! SIGINT and SIGTERM, for commands that have to clean up. They listen before they acquire or write anything: before that, a
-//! signal just ends the process.
+//! SIGINT and SIGTERM handling for commands that have to clean up. They install the handlers before they
+//! acquire or write anything. Until then, a signal simply terminates the process.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::error::{CommandError, exit};
 
-/// Both signals.
+/// Listeners for SIGINT and SIGTERM.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -14,7 +14,8 @@ pub struct Signals {
 impl Signals {
     pub fn listen() -> Result<Signals, CommandError> {
         let listen = |kind| {
-            signal(kind).map_err(|error| CommandError::other(format!("cannot listen to signals: {error}")))
+            signal(kind)
+                .map_err(|error| CommandError::other(format!("cannot install a signal handler: {error}")))
         };
         Ok(Signals {
             interrupt: listen(SignalKind::interrupt())?,

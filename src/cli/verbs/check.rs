@@ -1,7 +1,7 @@
-//! `check perf` and `check datascale`: whether a cluster is fast enough, and how much memory a load takes.
+//! `check perf` and `check datascale`: check a cluster's write performance and memory usage.
 //!
-//! Both write below a prefix that must be empty, at a given rate or a given number of pairs, with a bounded number of
-//! concurrent requests. Then they delete what they wrote, also if they are interrupted.
+//! Both write under a prefix that must be empty, with a bounded number of concurrent requests: `perf` at a
+//! given rate, `datascale` a given number of keys. Afterwards they delete their keys, even if interrupted.
 
 use std::pin::pin;
 use std::process::ExitCode;
@@ -64,30 +64,34 @@ fn datascale_load(name: &str) -> Option<u32> {
 }
 
 const HELP_PERF: &str = "\
-Loads: s 150 writes a second by 50 clients, m 1000 by 200, l 8000 by 500, xl 15000 by 1000. Values \
-are of 1 KiB. It passes with nine tenths of that rate, no request slower than 0.5 s, and a standard \
-deviation below 0.1 s; else it exits with 1.";
+Loads: s is 150 writes per second from 50 clients, m is 1000 from 200, l is 8000 from 500, and xl is 15000 \
+from 1000. Values are 1 KiB. The check passes if throughput reaches 90% of that rate, no request takes \
+longer than 0.5 s, and the standard deviation of the latency is below 0.1 s. Otherwise it exits with 1.";
 
 const HELP_DATASCALE: &str = "\
-Loads: s 10 thousand pairs, m 100 thousand, l 1 million, xl 3 million, with values of 1 KiB. The \
-memory is what the first endpoint's /metrics say before and after.";
+Loads: s is 10,000 keys, m is 100,000, l is 1 million, and xl is 3 million. Values are 1 KiB. Memory usage \
+is read from the first endpoint's /metrics before and after the writes.";
 
 pub fn commands() -> Vec<Command> {
     let common = |prefix: &'static str| -> Vec<Arg> {
         vec![
-            value("load", "s, m, l or xl").default_value("s"),
-            value("prefix", "Prefix of the keys to write; there must be none yet").default_value(prefix),
+            value("load", "Load size: s, m, l or xl").default_value("s"),
+            value(
+                "prefix",
+                "Prefix of the keys to write; no existing key may have it",
+            )
+            .default_value(prefix),
             flag("auto-compact", "Compact afterwards"),
             flag("auto-defrag", "Defragment afterwards"),
         ]
     };
     let perf = Command::new("perf")
-        .about("Test whether the cluster keeps up with a rate of writes")
+        .about("Check whether the cluster sustains a given write rate")
         .args(common("/pontoon-check-perf/"))
-        .arg(value("duration", "How long").default_value("60s"))
+        .arg(value("duration", "How long to run the check").default_value("60s"))
         .after_help(HELP_PERF);
     let datascale = Command::new("datascale")
-        .about("Measure how much memory a number of pairs takes")
+        .about("Measure the memory used by a given number of keys")
         .args(common("/pontoon-check-datascale/"))
         .after_help(HELP_DATASCALE);
     vec![
@@ -110,7 +114,7 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
 
 fn unknown_load(matches: &ArgMatches) -> CommandError {
     CommandError::unsupported(format!(
-        "unknown load option {}: s, m, l or xl",
+        "unknown load option {}: expected s, m, l or xl",
         text(matches, "load")
     ))
 }
@@ -208,7 +212,7 @@ async fn perf(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comma
     loop {
         let writer = tokio::select! {
             writer = writers.join_next() => writer,
-            // A write that is under way must not come after the keys are deleted.
+            // Let in-flight writes finish, so that none lands after the keys are deleted.
             () = signals.received() => {
                 is_interrupted.store(true, Ordering::Relaxed);
                 continue;
@@ -334,7 +338,7 @@ async fn datascale(context: &Context, matches: &ArgMatches) -> Result<ExitCode, 
     let used = after? - before;
     if used < 0.0 {
         output::line(format!(
-            "FAIL: less memory is in use than before: {:.2} MB.",
+            "FAIL: memory usage decreased during the check: {:.2} MB.",
             used / 1e6
         ))?;
         return Ok(ExitCode::from(exit::ERROR));
@@ -347,11 +351,8 @@ async fn datascale(context: &Context, matches: &ArgMatches) -> Result<ExitCode, 
 }
 
 async fn resident_memory(endpoint: &str) -> Result<f64, CommandError> {
-    let failed = |why: String| {
-        CommandError::other(format!(
-            "cannot read the memory in use from {endpoint}/metrics: {why}"
-        ))
-    };
+    let failed =
+        |why: String| CommandError::other(format!("cannot read memory usage from {endpoint}/metrics: {why}"));
     let address = endpoint.trim_start_matches("http://").trim_end_matches('/');
     let fetch = async {
         let mut stream = TcpStream::connect(address).await?;
@@ -363,7 +364,7 @@ async fn resident_memory(endpoint: &str) -> Result<f64, CommandError> {
         Ok::<_, std::io::Error>(answer)
     };
     let answer = tokio::time::timeout(Duration::from_secs(5), fetch).await;
-    let answer = answer.map_err(|_| failed("no answer in 5s".to_string()))?;
+    let answer = answer.map_err(|_| failed("no response within 5s".to_string()))?;
     let answer = answer.map_err(|error| failed(error.to_string()))?;
     let text = String::from_utf8_lossy(&answer);
     let line = text
@@ -378,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_load_passes_or_fails() {
+    fn verdict_checks_throughput_and_latency() {
         let mut times = LatencyStats::default();
         (0..150).for_each(|_| times.add(Duration::from_millis(2)));
         let (passed, report) = verdict(&times, 150, Duration::from_secs(1));
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn the_standard_deviation_is_that_of_all_latencies() {
+    fn standard_deviation_covers_all_latencies() {
         let mut times = LatencyStats::default();
         times.add(Duration::from_secs(1));
         times.add(Duration::from_secs(3));

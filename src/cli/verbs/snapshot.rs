@@ -27,26 +27,26 @@ pub fn command() -> Command {
         Arg::new("file")
             .value_name("FILE")
             .required(true)
-            .help("The backup")
+            .help("Backup file")
             .value_parser(clap::value_parser!(PathBuf))
     };
     Command::new("snapshot")
-        .about("Save, check and restore backups")
+        .about("Save, verify and restore backups")
         .subcommand_required(true)
         .subcommand(
             Command::new("save")
-                .about("Save a backup of the first endpoint that answers")
+                .about("Save a backup from the first endpoint that responds")
                 .arg(file()),
         )
         .subcommand(
             Command::new("status")
-                .about("Check a backup, and show its revision, keys and size")
+                .about("Verify a backup, and show its revision, key count and size")
                 .arg(file()),
         )
         .subcommand(
             Command::new("hashkv")
-                .about("Show the hash of a backup's keys and values: that of endpoint hashkv at the same revision")
-                .arg(number("rev", "As of this revision; the newest if it is not given"))
+                .about("Show a backup's key-value hash, which matches endpoint hashkv at the same revision")
+                .arg(number("rev", "Hash up to this revision; the latest if omitted"))
                 .arg(file()),
         )
         .subcommand(restore_command().arg(file()))
@@ -59,7 +59,7 @@ fn restore_command() -> Command {
         Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
     };
     Command::new("restore")
-        .about("Create the data directory of a member from a backup, for a new cluster")
+        .about("Restore a backup into the data directory of a member of a new cluster")
         .arg(value("name", "The member's name").default_value("default"))
         .arg(value(
             "data-dir",
@@ -71,11 +71,12 @@ fn restore_command() -> Command {
         ))
         .arg(value(
             "initial-cluster",
-            "All members of the new cluster, name=url,name=url [default: as the member is started]",
+            "All members of the new cluster: name=url,name=url [default: the value that the member is \
+             started with]",
         ))
         .arg(value(
             "initial-cluster-token",
-            "The new cluster's token [default: as the member is started]",
+            "Token of the new cluster [default: the value that the member is started with]",
         ))
         .arg(value(
             "initial-advertise-peer-urls",
@@ -83,19 +84,21 @@ fn restore_command() -> Command {
         ))
         .arg(flag(
             "skip-hash-check",
-            "Accept a file without a checksum, such as member/snap/db of an etcd's data directory",
+            "Accept a file without a checksum, such as member/snap/db from an etcd data directory",
         ))
         .arg(
             value(
                 "bump-revision",
-                "Raise the newest revision by this number, above all that clients may have seen",
+                "Increase the latest revision by this amount, to exceed any revision that clients may have \
+                 seen",
             )
             .value_parser(clap::value_parser!(u32))
             .default_value("0"),
         )
         .arg(flag(
             "mark-compacted",
-            "Compact all revisions before the newest, so that watches from there start anew",
+            "Mark all revisions before the latest as compacted, so that watchers at older revisions start \
+             over",
         ))
 }
 
@@ -114,7 +117,7 @@ fn path(matches: &ArgMatches) -> &Path {
     matches.get_one::<PathBuf>("file").expect("it is required")
 }
 
-/// If anything fails, FILE keeps its old content: the backup gets its name only once it is complete.
+/// If anything fails, FILE keeps its old content: the backup is renamed into place only once it is complete.
 async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
     let started = Instant::now();
     let file = &replaceable(file)?;
@@ -133,7 +136,7 @@ async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
         }
     };
     output::error_line(format!(
-        "revision {}, {} pairs, {} in {:.1?}; checksum and structure are valid",
+        "revision {}, {} keys, {} in {:.1?}; checksum and structure are valid",
         status.revision,
         status.total_key,
         format::size(status.total_size as i64),
@@ -142,18 +145,15 @@ async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
     output::write(format!("Snapshot saved at {}\n", file.display()).as_bytes())
 }
 
-/// The file behind a link. What is no regular file, such as a device or a pipe, must not be replaced by one.
+/// Resolves symlinks. Rejects anything but a regular file, so that a device or a pipe is never replaced.
 fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
     match std::fs::metadata(file) {
         Ok(found) if !found.is_file() => {
-            let reason = format!(
-                "{}: there is something else than a file of this name",
-                file.display()
-            );
+            let reason = format!("{}: exists and is not a regular file", file.display());
             Err(CommandError::bad_arguments(reason))
         }
         Ok(_) => std::fs::canonicalize(file).map_err(|error| CommandError::other(error.to_string())),
-        // The target of a link may be missing still.
+        // The target of a symlink may not exist yet.
         Err(_) => Ok(std::fs::read_link(file).map_or(file.to_path_buf(), |target| {
             file.parent().unwrap_or(Path::new("")).join(target)
         })),
@@ -164,8 +164,8 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
     let cannot =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", partial_file.display()));
     let mut stream = context.client.snapshot().await?;
-    // A leftover may be a link, or readable by others, and the backup holds all keys and the password hashes. If the
-    // leftover can't be removed, `create_new` fails.
+    // A leftover file may be a symlink or readable by others, and the backup holds all keys and password
+    // hashes. If the leftover can't be removed, `create_new` fails.
     let _ = std::fs::remove_file(partial_file);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600);
@@ -188,7 +188,7 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
     }
 }
 
-/// Reads the backup back before it gets its final name.
+/// Verifies the backup by reading it back, then renames it into place.
 fn verify_and_rename(partial_file: &Path, file: &Path) -> Result<Status, OpenError> {
     let status = Backup::open(partial_file, false)?.status()?;
     std::fs::rename(partial_file, file)?;
@@ -197,11 +197,11 @@ fn verify_and_rename(partial_file: &Path, file: &Path) -> Result<Status, OpenErr
     Ok(status)
 }
 
-/// A file without a checksum is read all the same, and said to have none.
+/// Opens a backup. A file without a checksum is accepted with a warning.
 fn open(file: &Path) -> Result<Backup, OpenError> {
     match Backup::open(file, false) {
         Err(OpenError::NoChecksum) => {
-            output::error_line(format!("{}: it has no checksum", file.display()));
+            output::error_line(format!("{}: the file has no checksum", file.display()));
             Backup::open(file, true)
         }
         opened => opened,
@@ -248,11 +248,11 @@ fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> 
     )
 }
 
-/// A value, with its names in a table, in fields and in JSON.
+/// A value, with its names in the table, fields and JSON formats.
 struct Column {
     names: [&'static str; 3],
     value: Value,
-    /// As people read it.
+    /// The human-readable form.
     shown: String,
 }
 
@@ -329,8 +329,8 @@ fn restore(matches: &ArgMatches) -> Result<(), CommandError> {
     };
     let dir = data_dir.display();
     let text = format!(
-        "restored {} versions up to revision {}{compacted} into {dir}\nstart it with: pontoon serve --name {name} \
-         --data-dir {dir} …; the cluster begins when all its members have started\n",
+        "restored {} versions up to revision {}{compacted} into {dir}\nstart it with: pontoon serve --name \
+         {name} --data-dir {dir} …; the cluster forms once all its members have started\n",
         summary.versions, summary.revision,
     );
     output::write(text.as_bytes())
@@ -345,7 +345,7 @@ fn checked_initial_cluster(name: &str, initial_cluster: &str, own: &str) -> Resu
         .map_err(|error| CommandError::bad_arguments(format!("--initial-cluster: {error:#}")))?;
     let Some(urls) = members.get(name) else {
         return Err(CommandError::bad_arguments(format!(
-            "--initial-cluster: this member, --name {name:?}, is not in it"
+            "--initial-cluster: does not include this member (--name {name:?})"
         )));
     };
     match own.is_empty() || own.split(',').eq(urls.iter().map(String::as_str)) {

@@ -8,13 +8,13 @@ use toml::de::{DeTable, DeValue};
 pub enum Node {
     /// A key without a value.
     Nothing,
-    /// A text, or true or false.
+    /// A string or a boolean.
     Text(String),
     /// A number.
     Number(String),
-    /// Several values.
+    /// A list of values.
     List(Vec<Node>),
-    /// Keys below this one.
+    /// Nested keys.
     Section(Vec<Entry>),
 }
 
@@ -26,7 +26,7 @@ pub struct Entry {
     pub node: Node,
 }
 
-/// The keys of a file; or what is wrong with it, and in which line.
+/// Parses the keys of a TOML file. An error includes the line number.
 pub fn toml_entries(text: &str) -> Result<Vec<Entry>, String> {
     let table = DeTable::parse(text).map_err(|error| error.to_string())?;
     Ok(toml_table(text, table.get_ref()))
@@ -62,7 +62,7 @@ fn toml_node(text: &str, value: &DeValue<'_>) -> Node {
     }
 }
 
-/// The same of YAML.
+/// Like [`toml_entries`], for YAML.
 pub fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
     let documents = MarkedYaml::load_from_str(text)
         .map_err(|error| format!("line {}: {}", error.marker().line(), error.info()))?;
@@ -75,7 +75,7 @@ pub fn yaml_entries(text: &str) -> Result<Vec<Entry>, String> {
             _ => Err(format!("line {}: {expected}", only.span.start.line())),
         },
         [_, second, ..] => Err(format!(
-            "line {}: a second document begins: {expected}, in one",
+            "line {}: unexpected second document: {expected}, in a single document",
             second.span.start.line()
         )),
     }
@@ -95,7 +95,7 @@ fn yaml_node(node: &MarkedYaml<'_>) -> Result<Node, String> {
             Node::Section(pairs.iter().map(entry).collect::<Result<_, _>>()?)
         }
         YamlData::Tagged(..) | YamlData::Alias(_) | YamlData::Representation(..) | YamlData::BadValue => {
-            return Err(format!("line {line}: a value that no setting can have"));
+            return Err(format!("line {line}: unsupported YAML value"));
         }
     })
 }
@@ -108,6 +108,6 @@ fn yaml_entry(key: &MarkedYaml<'_>, value: &MarkedYaml<'_>) -> Result<Entry, Str
             line,
             node: yaml_node(value)?,
         }),
-        _ => Err(format!("line {line}: a key that is no name")),
+        _ => Err(format!("line {line}: a key must be a string")),
     }
 }

@@ -1,11 +1,11 @@
-//! Texts that are no error of [`crate::error`]: those of the client, of HTTP, and of rare cases.
+//! Messages that are not in [`crate::error`]: client errors, HTTP errors and rare cases.
 
 use crate::error::Error;
 
-/// What can be said about some texts.
+/// The explanation for a group of related messages.
 pub(super) struct Other {
     pub code: &'static str,
-    /// Each is part of a message; the first one stands for all.
+    /// Substrings that identify the messages. The first one is displayed for the whole group.
     pub texts: &'static [&'static str],
     /// The gRPC status code.
     pub grpc: &'static str,
@@ -14,9 +14,9 @@ pub(super) struct Other {
     pub next: &'static str,
 }
 
-/// Other words for errors of the API.
+/// Alternative messages for API errors.
 pub(super) const ALIASES: [(&str, Error); 6] = [
-    // Of some methods etcd returns the bare error.
+    // For some methods, etcd returns the error without its usual prefix.
     ("auth: permission denied", Error::PermissionDenied),
     ("received message larger than max", Error::RequestTooLarge),
     ("an object is longer than", Error::RequestTooLarge),
@@ -30,9 +30,11 @@ pub(super) const OTHERS: &[Other] = &[
         code: "unreachable",
         texts: &["cannot reach", "transport error", "closed the connection"],
         grpc: "none",
-        meaning: "No connection to any of the endpoints could be made: nothing was sent.",
-        cause: "No member runs there, the address is wrong, a firewall is between, or one side refuses the other's certificate.",
-        next: "Run pontoon doctor; check --endpoints, and --cacert if members are at https://. To try Pontoon out: pontoon cluster.",
+        meaning: "The client could not connect to any endpoint. Nothing was sent.",
+        cause: "No member is running there, the address is wrong, a firewall blocks the connection, or one \
+             side rejects the other's certificate.",
+        next: "Run pontoon doctor. Check --endpoints, and --cacert if the members use https://. To start a \
+             local test cluster, run pontoon cluster.",
     },
     Other {
         code: "not-grpc",
@@ -42,9 +44,9 @@ pub(super) const OTHERS: &[Other] = &[
             "is this the port for clients?",
         ],
         grpc: "none",
-        meaning: "Something listens there, and does not speak gRPC in plain.",
-        cause: "The member's port is encrypted, or another program has it.",
-        next: "Give the endpoint as https://…, with --cacert; pontoon doctor finds out more.",
+        meaning: "The port accepts connections, but does not serve plaintext gRPC.",
+        cause: "The member's port uses TLS, or another program is listening on it.",
+        next: "Use an https:// endpoint with --cacert. Run pontoon doctor for details.",
     },
     Other {
         code: "tls",
@@ -62,18 +64,20 @@ pub(super) const OTHERS: &[Other] = &[
             "the certificate is not valid yet",
         ],
         grpc: "none",
-        meaning: "The two sides of a connection did not agree on its encryption: nothing was sent.",
-        cause: "http:// in place of https://, a certificate of another authority, one that has expired, or none.",
-        next: "Give --cacert, --cert and --key as the members have them; openssl x509 -noout -text -in FILE shows whom a \
-               certificate is for, and until when.",
+        meaning: "The TLS handshake failed. Nothing was sent.",
+        cause: "The endpoint uses http:// instead of https://, or a certificate is missing, \
+             expired or signed \
+             by a different CA.",
+        next: "Set --cacert, --cert and --key to match the members' TLS settings. Run openssl x509 -noout \
+             -text -in FILE to see a certificate's names and expiry date.",
     },
     Other {
         code: "deadline-exceeded",
         texts: &["context deadline exceeded"],
         grpc: "DeadlineExceeded",
-        meaning: "The answer did not come within --command-timeout: a write may have happened or not.",
-        cause: "There is no majority, a disk or a network is slow, or a range is very large.",
-        next: "pontoon endpoint health --cluster; check whether the write happened before you repeat it.",
+        meaning: "No response arrived within --command-timeout. A write may or may not have been applied.",
+        cause: "The cluster has no quorum, a disk or the network is slow, or the range is very large.",
+        next: "Run pontoon endpoint health --cluster. Check whether the write took effect before you retry.",
     },
     Other {
         code: "not-served",
@@ -84,9 +88,10 @@ pub(super) const OTHERS: &[Other] = &[
             "needs no preparation",
         ],
         grpc: "Unimplemented",
-        meaning: "This version does not serve the call, or not in this form.",
-        cause: "A client of a newer API, a misspelled method, or a call that is not needed here.",
-        next: "docs/reference/etcd-api.md lists what is served, and what takes the place of the rest.",
+        meaning: "This version does not support the RPC, or does not support these options.",
+        cause: "The client uses a newer API, the method name is misspelled, or Pontoon does \
+             not need this RPC.",
+        next: "See docs/reference/etcd-api.md for the supported RPCs, and for alternatives to the others.",
     },
     Other {
         code: "bad-parameter",
@@ -100,49 +105,54 @@ pub(super) const OTHERS: &[Other] = &[
             "a condition is on one key",
         ],
         grpc: "InvalidArgument",
-        meaning: "A parameter or header of a request to /kv/ is unknown or has a wrong value: nothing was done.",
-        cause: "A misspelled name, which would otherwise be passed over.",
-        next: "docs/reference/http.md lists the parameters of each method.",
+        meaning: "A request to /kv/ has an unknown or invalid parameter or header. The request \
+             had no effect.",
+        cause: "A name is misspelled. Unknown parameters are rejected instead of silently ignored.",
+        next: "See docs/reference/http.md for the parameters of each method.",
     },
     Other {
         code: "bad-json",
         texts: &["duplicate field", "invalid base64", "invalid type: "],
         grpc: "InvalidArgument",
-        meaning: "The JSON of a request does not fit the message: nothing was done. The field is named before the text.",
-        cause: "A key or value that is not in base64, or a field of another type.",
-        next: "Encode keys and values: printf foo | base64; or use /kv/, which takes them as they are.",
+        meaning: "The JSON body does not match the request message, so the request had no effect. The error \
+             begins with the field name.",
+        cause: "A key or value is not base64-encoded, or a field has the wrong type.",
+        next: "Encode keys and values (printf foo | base64), or use /kv/, which accepts them unencoded.",
     },
     Other {
         code: "precondition-failed",
         texts: &["the precondition does not hold"],
         grpc: "none",
-        meaning: "The key is not as If-Match or If-None-Match wants it: nothing was written.",
-        cause: "Somebody else wrote or deleted the key since it was read.",
-        next: "Read the key again, and repeat the change with its new ETag.",
+        meaning: "The key does not satisfy If-Match or If-None-Match. Nothing was written.",
+        cause: "Another client wrote or deleted the key after it was read.",
+        next: "Read the key again, and retry with its new ETag.",
     },
     Other {
         code: "slow-client",
         texts: &["did not come in time", "took none of the data"],
         grpc: "Cancelled",
-        meaning: "The client was too slow to send its request, or to take the answer, and the member gave up.",
-        cause: "A paused program, or a connection that lost its other side.",
-        next: "Repeat it. A member keeps nothing for clients that stand still.",
+        meaning: "The client was too slow to send its request or to read the response, so the \
+             member canceled \
+             the request.",
+        cause: "The client process was paused, or the connection is half-open.",
+        next: "Retry the request. Members do not hold resources for stalled clients.",
     },
     Other {
         code: "bad-timeout",
         texts: &["malformed grpc-timeout"],
         grpc: "Internal",
-        meaning: "The header grpc-timeout is no time: nothing was done.",
-        cause: "A client that writes it by hand.",
-        next: "At most eight digits and a unit: 500m are milliseconds, 5S seconds.",
+        meaning: "The grpc-timeout header is not a valid duration. The request had no effect.",
+        cause: "The client sets the header manually.",
+        next: "Use at most eight digits and a unit: 500m is 500 milliseconds, and 5S is 5 seconds.",
     },
     Other {
         code: "session-expired",
         texts: &["mutex: session is expired", "session expired"],
         grpc: "Unknown",
-        meaning: "The lease that held a lock, or a place in its queue, has ended: somebody else may have the lock.",
-        cause: "The program stood still, or was cut off, for longer than the lease's TTL.",
-        next: "Stop what the lock protects, and take it again; a longer --ttl bears longer pauses.",
+        meaning: "The lease of a lock holder or waiter has expired. Another client may hold the lock.",
+        cause: "The program was paused or partitioned for longer than the lease's TTL.",
+        next: "Stop the work that the lock protects, and acquire the lock again. A longer --ttl tolerates \
+             longer pauses.",
     },
     Other {
         code: "election",
@@ -152,9 +162,9 @@ pub(super) const OTHERS: &[Other] = &[
             "\"leader\" field must be provided",
         ],
         grpc: "Unknown",
-        meaning: "Nobody leads this election, or not who asks.",
-        cause: "The leader has resigned, or its lease has ended.",
-        next: "pontoon elect --listen NAME shows who leads; campaign again.",
+        meaning: "The election has no leader, or the caller is not the leader.",
+        cause: "The leader has resigned, or its lease has expired.",
+        next: "Run pontoon elect --listen NAME to see the leader, and campaign again.",
     },
     Other {
         code: "backup-failed",
@@ -164,17 +174,18 @@ pub(super) const OTHERS: &[Other] = &[
             "the backup is not complete",
         ],
         grpc: "Internal",
-        meaning: "A member could not write or read the file that it makes a backup from. The member itself goes on.",
-        cause: "Its disk is full.",
-        next: "Make room on the disk of its --data-dir, or take the backup from another member.",
+        meaning: "The member could not write or read its temporary backup file. The member keeps running.",
+        cause: "The member's disk is full.",
+        next: "Free up space on the disk that holds its --data-dir, or take the backup from another member.",
     },
     Other {
         code: "no-room-to-defragment",
         texts: &["defragmenting needs"],
         grpc: "ResourceExhausted",
-        meaning: "The disk has no room for the copy that defragmenting writes. Nothing was changed.",
-        cause: "A small disk, or something else that fills it.",
-        next: "Make room, or compact first: the copy holds only what is kept.",
+        meaning: "There is not enough disk space for the copy that defragmentation writes. \
+             Nothing was changed.",
+        cause: "The disk is small, or other files are filling it.",
+        next: "Free up space, or compact first: the copy contains only the retained data.",
     },
     Other {
         code: "downgrade",
@@ -184,9 +195,10 @@ pub(super) const OTHERS: &[Other] = &[
             "no inflight downgrade job",
         ],
         grpc: "InvalidArgument",
-        meaning: "The question about a downgrade can't be answered so.",
-        cause: "A version that is not the one before the cluster's, or nothing to cancel.",
-        next: "docs/operating/upgrades.md says how to go back to an older build.",
+        meaning: "The downgrade request is invalid.",
+        cause: "The target is not the version immediately before the cluster's, or there is no \
+             downgrade to cancel.",
+        next: "See docs/operating/upgrades.md for how to roll back to an older build.",
     },
     Other {
         code: "internal",
@@ -196,8 +208,8 @@ pub(super) const OTHERS: &[Other] = &[
             "this member is not ready",
         ],
         grpc: "Internal",
-        meaning: "A member does not understand another one, or itself.",
-        cause: "Members of versions that are too far apart.",
-        next: "pontoon doctor compares the versions; if they are the same, please report it.",
+        meaning: "A member received a message that it cannot interpret, or is in an unexpected state.",
+        cause: "The members' versions are too far apart.",
+        next: "Run pontoon doctor to compare the versions. If they are the same, please report a bug.",
     },
 ];
