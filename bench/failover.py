@@ -1,0 +1,229 @@
+#!/usr/bin/env python3
+"""Measures how long clients cannot write when the leader fails, on Pontoon and etcd, and prints one Markdown table.
+
+Clients use only the healthy members. For each fault the table gives the longest gap between acknowledged writes on the
+worst of these members (the median, if there are several trials), the failed requests of all trials, and the throughput
+while the fault lasts as a share of that before it. Each trial is also reported on standard error.
+
+  bench/failover.py                        all faults, on both stores
+  bench/failover.py --rows kill,loss --stores pontoon --trials 5
+  bench/failover.py compose                `docker compose kill` of the leader
+  bench/failover.py stability              leader changes under heavy load, with no fault
+
+Needs Python 3.11. `compose` needs Docker. The other modes need root, Linux 5.19, iproute2, nftables, nsenter and a C
+compiler, and run the members in network namespaces of their own. The exit status is 1 if something could not be
+measured; a store that does not recover is a result.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import os
+import resource
+import shutil
+import sys
+from collections import Counter
+from pathlib import Path
+from time import monotonic
+
+from clusters import (
+    Client,
+    Cluster,
+    Failed,
+    data_directory,
+    end_with_signals,
+    find_etcd,
+    find_pontoon,
+    output,
+    pontoon_version,
+    say,
+)
+from failover_analysis import Claim, Trial, cells, elections, plural, table
+from failover_clusters import ComposeCluster, NamespaceCluster, Store
+from failover_faults import ROWS, Outage, Sickness, compose_kill, healthy_leader, warm_up
+from failover_load import leader_claims
+
+COMPOSE_TRIALS = 10
+# The stability run compacts between rounds of load, to stay within the quota.
+ROUND_S = 30.0
+HEAVY_LOAD = ["put", "--clients", "512", "--key-space", "100000", "--value-size", "1024", "--warmup", "0s"]
+BUSY_LOOPS_PER_CORE = 2
+
+
+def report(name: str, trial: Trial) -> Trial:
+    gap, _, share, remarks = cells([trial])
+    errors = ", ".join(f"{count} × {kind}" for kind, count in trial.errors.items()) or "none"
+    say(f"{name}: gap {gap}; throughput {share}; errors: {errors}{remarks and '; '}{remarks}")
+    return trial
+
+
+class Benchmark:
+    def __init__(self, options: argparse.Namespace, directory: Path) -> None:
+        self.options = options
+        self.directory = directory
+        self.logs: Path = options.logs or directory / "logs"
+        self.has_failed = False
+
+    def cluster(
+        self, stack: contextlib.ExitStack, name: str, store: Store, members: int = 3, slow_disks: bool = False
+    ) -> NamespaceCluster:
+        return NamespaceCluster(stack, store, members, self.logs / f"{name}-{store.name}", self.directory, slow_disks)
+
+    def outage_trials(self, name: str, row: Outage, store: Store) -> list[Trial]:
+        if store.name == "etcd":
+            count = self.options.etcd_trials or min(row.etcd_trials, self.options.trials or row.etcd_trials)
+        else:
+            count = self.options.trials or row.trials
+        trials = []
+        with contextlib.ExitStack() as stack:
+            cluster = self.cluster(stack, name, store, row.members)
+            asyncio.run(warm_up(cluster.addresses))
+            for _ in range(count):
+                trials.append(report(f"{name}, {store.name}", asyncio.run(row.measure(cluster))))
+        return trials
+
+    def sickness_trials(self, name: str, row: Sickness, store: Store) -> list[Trial]:
+        trials = []
+        for _ in range(self.options.repeat):
+            with contextlib.ExitStack() as stack:
+                cluster = self.cluster(stack, name, store, slow_disks=row.slow_disks)
+                trials.append(report(f"{name}, {store.name}", asyncio.run(row.measure(cluster))))
+        return trials
+
+    def trials(self, name: str, store: Store) -> list[Trial]:
+        row = ROWS[name]
+        try:
+            if isinstance(row, Outage):
+                return self.outage_trials(name, row, store)
+            return self.sickness_trials(name, row, store)
+        except Failed as error:
+            say(f"{name}, {store.name}: not measured: {error}")
+            self.has_failed = True
+            return []
+
+    def faults(self, stores: list[Store]) -> None:
+        rows = [(ROWS[name].title, [self.trials(name, store) for store in stores]) for name in self.options.rows]
+        print(table([store.name for store in stores], rows))
+
+    def compose(self, pontoon: str) -> None:
+        with contextlib.ExitStack() as stack:
+            cluster = ComposeCluster(stack, pontoon, self.logs / "compose", self.directory)
+            asyncio.run(warm_up(cluster.addresses))
+            count = self.options.trials or COMPOSE_TRIALS
+            trials = [report("compose", asyncio.run(compose_kill(cluster))) for _ in range(count)]
+        print(table(["Pontoon"], [("`docker compose kill`", [trials])]))
+
+    def stability(self, pontoon: str, store: Store) -> None:
+        client = Client(pontoon)
+        claims: list[Claim] = []
+        errors: Counter[str] = Counter()
+        writes = 0
+        busy_loops = BUSY_LOOPS_PER_CORE * len(os.sched_getaffinity(0))
+        with contextlib.ExitStack() as stack:
+            cluster = self.cluster(stack, "stability", store)
+            first = asyncio.run(healthy_leader(cluster.addresses))
+            for _ in range(busy_loops):
+                # Each has a session of its own, like a member, because Linux shares the cores among sessions first.
+                process = Cluster.started([sys.executable, "-c", "while True: pass"], self.directory / "busy.log")
+                stack.callback(process.wait)
+                stack.callback(process.kill)
+
+            def sample() -> None:
+                claims.extend(asyncio.run(leader_claims(cluster.addresses)))
+
+            started = monotonic()
+            while (left_s := started + 60 * self.options.minutes - monotonic()) > 1:
+                length = f"{min(left_s, ROUND_S):.0f}s"
+                command = client.command(cluster, "bench", *HEAVY_LOAD, "--duration", length, "-w", "json")
+                out, err, _ = output(command, sample, 1.0)
+                if not out:
+                    raise Failed(f"pontoon bench failed: {err.decode().strip()}")
+                result = json.loads(out)
+                writes += result["operations"]
+                errors.update(result["errors"])
+                try:
+                    client.compact(cluster)
+                except Failed as error:
+                    say(f"skipped a compaction: {error}")
+                changes = plural(len(elections(claims, first.term)), "leader change")
+                say(f"{store.name}, {monotonic() - started:.0f} s: {writes:,} writes, {changes}")
+            elapsed_s = monotonic() - started
+            last = asyncio.run(healthy_leader(cluster.addresses))
+        # Sampling can miss a short-lived leader, but the term cannot hide it.
+        print(
+            f"{store.name}: {plural(len(elections([*claims, last], first.term)), 'leader change')} and "
+            f"{plural(last.term - first.term, 'new term')} in {elapsed_s / 60:.1f} minutes, "
+            f"with {writes / elapsed_s:,.0f} writes/s, {plural(errors.total(), 'error')} and {busy_loops} busy loops"
+        )
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return int(text)
+
+
+def parse_options() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    add = parser.add_argument
+    add("mode", nargs="?", default="faults", choices=["faults", "compose", "stability"], help="[faults]")
+    add("--pontoon", metavar="FILE", help="the binary [built with the profile dist]")
+    add("--etcd", metavar="FILE", help="the binary [3.5 on the path, or 3.5.1 from PyPI]")
+    add("--stores", metavar="LIST", help="pontoon, etcd or both, separated by a comma [faults: both; else pontoon]")
+    add("--rows", metavar="LIST", default=",".join(ROWS), help=f"separated by commas: {', '.join(ROWS)} [all]")
+    add("--trials", type=positive, metavar="N", help="of kill, kill-five [50], stop, pause, partition [3], compose [10]")
+    add("--etcd-trials", type=positive, metavar="N", help="the same for etcd [at most 5 kills, and 3 of the others]")
+    add("--repeat", type=positive, default=1, metavar="N", help="trials of each other row [1]")
+    add("--minutes", type=float, default=20, metavar="N", help="length of the stability run [20]")
+    add("--logs", type=Path, metavar="DIRECTORY", help="keep the members' logs here")
+    options = parser.parse_args()
+    options.rows = options.rows.split(",")
+    options.stores = (options.stores or ("pontoon,etcd" if options.mode == "faults" else "pontoon")).split(",")
+    known_stores = ["pontoon"] if options.mode == "compose" else ["pontoon", "etcd"]
+    for flag, given, known in (("--rows", options.rows, list(ROWS)), ("--stores", options.stores, known_stores)):
+        if unknown := [name for name in given if name not in known]:
+            parser.error(f"{flag}: cannot use {unknown[0]!r}; choose from {', '.join(known)}")
+    for flag, binary in (("--pontoon", options.pontoon), ("--etcd", options.etcd)):
+        if binary and not shutil.which(binary):
+            parser.error(f"{flag}: {binary} is not an executable file")
+    if options.mode != "compose" and os.geteuid() != 0:
+        parser.error("network namespaces need root")
+    return options
+
+
+def main() -> None:
+    options = parse_options()
+    end_with_signals()
+    # Probes hold a connection each while they hang.
+    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    needs_pontoon = "pontoon" in options.stores or options.mode == "stability"
+    pontoon = (shutil.which(find_pontoon(options.pontoon)) or "") if needs_pontoon else ""
+    stores = []
+    if "pontoon" in options.stores:
+        stores.append(Store("Pontoon", pontoon_version(pontoon), [pontoon, "serve"]))
+    if "etcd" in options.stores:
+        etcd, version = find_etcd(options.etcd)
+        stores.append(Store("etcd", version, [etcd]))
+    started = monotonic()
+    directory = data_directory("failover-")
+    benchmark = Benchmark(options, directory)
+    try:
+        if options.mode == "faults":
+            benchmark.faults(stores)
+        elif options.mode == "compose":
+            benchmark.compose(pontoon)
+        else:
+            for store in stores:
+                benchmark.stability(pontoon, store)
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+    say(f"measured {' and '.join(f'{store.name} {store.version}' for store in stores)} in {monotonic() - started:.0f} s")
+    sys.exit(benchmark.has_failed)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,324 @@
+"""The rows of `failover.py`: each fault, and the two kinds of trial that measure them.
+
+An outage removes the leader, ends as soon as the others have recovered, and is repeated on the same cluster. A
+sickness leaves the leader running and lasts for a fixed time, because its effect may come late. Each of its trials
+gets a new cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from time import monotonic
+
+from clusters import Failed
+from failover_analysis import Claim, Timeline, Trial, analyze, describe_new_leader, elections, plural
+from failover_clusters import PEER_PORT, ComposeCluster, NamespaceCluster, add_rules, host, remove_rules
+from failover_load import PROBE, Address, MemberLoad, Watch, Workload, call_once, leader_claims, put
+from processes import status
+
+HEALTH_LIMIT_S = 30.0
+# An outage counts as "no recovery" after this time.
+OUTAGE_LIMIT_S = 8.0
+OUTAGE_WINDOW_S = 0.3
+LEADER_POLL_S = 0.1
+WARMUP_S = 0.5
+
+LARGE_VALUES = Workload(value_size=512 << 10, min_probe_interval_s=0.02)
+
+
+async def wait_until(condition: Callable[[], bool], deadline: float) -> bool:
+    while not condition():
+        if monotonic() > deadline:
+            return False
+        await asyncio.sleep(0.005)
+    return True
+
+
+async def healthy_leader(addresses: Sequence[Address]) -> Claim:
+    """Waits until every member acknowledges a write, which it does only after catching up, and one is the leader."""
+    deadline = monotonic() + HEALTH_LIMIT_S
+    timeout_s = 0.25
+    while monotonic() < deadline:
+        started = monotonic()
+        if all(await asyncio.gather(*(call_once(address, PROBE, timeout_s) for address in addresses))):
+            claims = await leader_claims(addresses)
+            if len(claims) == 1:
+                return claims[0]
+        if monotonic() - started >= timeout_s:
+            timeout_s *= 2
+        await asyncio.sleep(0.02)
+    raise Failed(f"the cluster is not healthy after {HEALTH_LIMIT_S:.0f} s")
+
+
+@contextlib.asynccontextmanager
+async def load_followers(
+    addresses: Sequence[Address], leader: int, workload: Workload
+) -> AsyncIterator[list[MemberLoad]]:
+    loads = [MemberLoad(address, workload) for member, address in enumerate(addresses) if member != leader]
+    try:
+        if not await wait_until(lambda: all(load.record.completed for load in loads), monotonic() + HEALTH_LIMIT_S):
+            raise Failed("the load fails without a fault")
+        yield loads
+    finally:
+        await asyncio.gather(*(load.stop() for load in loads))
+
+
+async def window(seconds: float) -> tuple[float, float]:
+    start = monotonic()
+    await asyncio.sleep(seconds)
+    return start, monotonic()
+
+
+async def measure_outage(addresses: Sequence[Address], remove: Callable[[int], None]) -> tuple[int, Trial]:
+    """Returns the removed leader and the result. `remove` returns once the fault is in effect."""
+    leader = await healthy_leader(addresses)
+    async with load_followers(addresses, leader.member, Workload()) as loads:
+        before = await window(OUTAGE_WINDOW_S)
+        # A trial that removes a follower would flatter the result, so it is marked.
+        claims = await leader_claims(addresses)
+        remarks = [] if [claim.member for claim in claims] == [leader.member] else ["leader changed before the fault"]
+        before = before[0], monotonic()
+        await asyncio.to_thread(remove, leader.member)
+        removed = monotonic()
+        deadline = removed + OUTAGE_LIMIT_S
+        await wait_until(lambda: all(load.latest_success_sent > removed for load in loads), deadline)
+        # Requests that hung in the outage must succeed or count as errors, and release their writers.
+        resumed = monotonic()
+        await wait_until(lambda: all(sent > resumed for load in loads for sent in load.pending), deadline)
+        during = await window(OUTAGE_WINDOW_S)
+    return leader.member, analyze([load.record for load in loads], Timeline(before, during, during[1]), remarks)
+
+
+async def warm_up(addresses: Sequence[Address]) -> None:
+    """The first writes to a new cluster are slow, and would understate the throughput before the first outage."""
+    leader = await healthy_leader(addresses)
+    async with load_followers(addresses, leader.member, Workload()):
+        await asyncio.sleep(WARMUP_S)
+
+
+async def compose_kill(cluster: ComposeCluster) -> Trial:
+    leader, trial = await measure_outage(cluster.addresses, cluster.kill)
+    cluster.start(leader)
+    return trial
+
+
+@dataclass(frozen=True)
+class Outage:
+    title: str
+    remove: Callable[[NamespaceCluster, int], None]
+    restore: Callable[[NamespaceCluster, int], None]
+    members: int = 3
+    trials: int = 3
+    etcd_trials: int = 3
+
+    async def measure(self, cluster: NamespaceCluster) -> Trial:
+        leader, trial = await measure_outage(cluster.addresses, lambda member: self.remove(cluster, member))
+        self.restore(cluster, leader)
+        return trial
+
+
+def stop(cluster: NamespaceCluster, member: int) -> None:
+    process = cluster.processes[member]
+    process.terminate()
+    try:
+        process.wait(HEALTH_LIMIT_S)
+    except subprocess.TimeoutExpired:
+        raise Failed(f"the leader is still running {HEALTH_LIMIT_S:.0f} s after SIGTERM") from None
+
+
+def pause(cluster: NamespaceCluster, member: int) -> None:
+    process = cluster.processes[member]
+    process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+
+def resume(cluster: NamespaceCluster, member: int) -> None:
+    cluster.processes[member].send_signal(signal.SIGCONT)
+
+
+def partition(_: NamespaceCluster, member: int) -> None:
+    add_rules(f"ip saddr {host(member)} drop", f"ip daddr {host(member)} drop")
+
+
+@dataclass
+class Scene:
+    """One trial of a sickness, as its fault sees it."""
+
+    cluster: NamespaceCluster
+    leader: Claim
+    claims: list[Claim] = field(default_factory=list)
+    remarks: list[str] = field(default_factory=list)
+
+    @property
+    def followers(self) -> list[int]:
+        return [member for member in self.cluster.processes if member != self.leader.member]
+
+    @property
+    def elected(self) -> list[Claim]:
+        return elections(self.claims, self.leader.term)
+
+    async def track_leaders(self) -> None:
+        while True:
+            self.claims += await leader_claims(self.cluster.addresses)
+            await asyncio.sleep(LEADER_POLL_S)
+
+
+# Entering injects the fault. Leaving adds the fault's own remarks.
+Fault = Callable[[Scene], contextlib.AbstractAsyncContextManager[None]]
+
+
+@dataclass(frozen=True)
+class Sickness:
+    title: str
+    fault: Fault
+    workload: Workload = Workload()
+    length_s: float = 7.0
+    # Throughput is measured for this long before the fault, and again at its end.
+    window_s: float = 1.5
+    slow_disks: bool = False
+    # The delay of every member's syncs, before and during the fault.
+    sync_delay_s: float = 0.0
+
+    async def measure(self, cluster: NamespaceCluster) -> Trial:
+        leader = await healthy_leader(cluster.addresses)
+        if self.sync_delay_s:
+            for member in cluster.processes:
+                cluster.delay_syncs(member, self.sync_delay_s)
+        scene = Scene(cluster, leader)
+        tracker = asyncio.create_task(scene.track_leaders())
+        try:
+            async with load_followers(cluster.addresses, leader.member, self.workload) as loads:
+                await asyncio.sleep(WARMUP_S)
+                before = await window(self.window_s)
+                if scene.elected:
+                    raise Failed("the leader changed before the fault")
+                async with self.fault(scene):
+                    await asyncio.sleep(self.length_s - self.window_s)
+                    during = await window(self.window_s)
+                timeline = Timeline(before, during, monotonic())
+        finally:
+            tracker.cancel()
+        if len(scene.elected) != 1 and not self.sync_delay_s:
+            scene.remarks.append(plural(len(scene.elected), "leader change"))
+        return analyze([load.record for load in loads], timeline, scene.remarks)
+
+
+@contextlib.asynccontextmanager
+async def drop_inbound(scene: Scene) -> AsyncIterator[None]:
+    await asyncio.to_thread(add_rules, f"ip daddr {host(scene.leader.member)} tcp dport {PEER_PORT} drop")
+    yield
+
+
+@contextlib.asynccontextmanager
+async def refuse_outbound(scene: Scene) -> AsyncIterator[None]:
+    """One follower after the other, so that the first lacks committed entries while it serves reads."""
+    for follower in scene.followers:
+        link = f"ip saddr {host(scene.leader.member)} ip daddr {host(follower)}"
+        await asyncio.to_thread(add_rules, f"{link} tcp dport {PEER_PORT} reject with tcp reset")
+        await asyncio.sleep(0.05)
+    yield
+
+
+@contextlib.asynccontextmanager
+async def cut_one_link(scene: Scene) -> AsyncIterator[None]:
+    ends = f"{{ {host(scene.leader.member)}, {host(scene.followers[0])} }}"
+    await asyncio.to_thread(add_rules, f"ip saddr {ends} ip daddr {ends} drop")
+    yield
+
+
+@contextlib.asynccontextmanager
+async def lose_packets(scene: Scene) -> AsyncIterator[None]:
+    rules = [f"ip {end} {host(scene.leader.member)} numgen random mod 5 0 drop" for end in ("saddr", "daddr")]
+    await asyncio.to_thread(add_rules, *rules)
+    yield
+
+
+def delay_leader_syncs(seconds: float, path_pattern: str) -> Fault:
+    @contextlib.asynccontextmanager
+    async def fault(scene: Scene) -> AsyncIterator[None]:
+        process = scene.cluster.processes[scene.leader.member]
+
+        def peak_mib() -> int:
+            return int(status(process.pid)["VmHWM"].split()[0]) >> 10
+
+        # Resets the peak to the current resident size.
+        Path(f"/proc/{process.pid}/clear_refs").write_text("5")
+        before = peak_mib()
+        scene.cluster.delay_syncs(scene.leader.member, seconds, path_pattern)
+        yield
+        if process.poll() is None:
+            scene.remarks.append(f"peak memory {peak_mib():,} MiB, from {before:,} MiB")
+        else:
+            scene.remarks.append("the leader exited")
+
+    return fault
+
+
+@contextlib.asynccontextmanager
+async def kill_and_await_leader(scene: Scene) -> AsyncIterator[None]:
+    killed = monotonic()
+    await asyncio.to_thread(scene.cluster.kill, scene.leader.member)
+    yield
+    leads_at_end = bool(await leader_claims(scene.cluster.addresses))
+    scene.remarks.append(describe_new_leader(scene.elected, killed, leads_at_end))
+
+
+@contextlib.asynccontextmanager
+async def pause_with_watches(scene: Scene) -> AsyncIterator[None]:
+    """A watch has survived if it delivers a write that is made two seconds after the pause."""
+    cluster, leader = scene.cluster, scene.leader.member
+    watches = [await Watch.open(address) for address in cluster.addresses]
+    try:
+        pause(cluster, leader)
+        yield
+        resume(cluster, leader)
+        await asyncio.sleep(2)
+        if not await call_once(cluster.addresses[scene.followers[0]], put(Watch.KEY), 5):
+            scene.remarks.append("no write after the pause")
+            return
+        survived = await asyncio.gather(*(watch.receives(b'"events"') for watch in watches))
+    finally:
+        for watch in watches:
+            watch.close()
+    ended = [
+        f"the watch on {'the paused member' if member == leader else 'a follower'} ended"
+        for member in cluster.processes
+        if not survived[member]
+    ]
+    scene.remarks += ended or ["all watches survived"]
+
+
+ROWS: dict[str, Outage | Sickness] = {
+    "kill": Outage("`kill -9`, three members", NamespaceCluster.kill, NamespaceCluster.start, 3, 50, 5),
+    "kill-five": Outage("`kill -9`, five members", NamespaceCluster.kill, NamespaceCluster.start, 5, 50, 5),
+    "stop": Outage("Graceful stop", stop, NamespaceCluster.start),
+    "pause": Outage("Pause", pause, resume),
+    "partition": Outage("Full partition", partition, lambda _cluster, _member: remove_rules()),
+    "inbound": Sickness("Traffic to the leader's peer port is dropped", drop_inbound),
+    "outbound": Sickness("The leader cannot dial out", refuse_outbound, Workload(reads=True)),
+    "hung-disk": Sickness(
+        "The leader's fsync hangs", delay_leader_syncs(3600, "/"), LARGE_VALUES, length_s=10, slow_disks=True
+    ),
+    "slow-log": Sickness(
+        "The leader's log takes 1 s per fsync", delay_leader_syncs(1, "/wal/"), LARGE_VALUES, length_s=10, slow_disks=True
+    ),
+    "slow-disks": Sickness(
+        "Every disk takes 400 ms per fsync, and the leader is killed",
+        kill_and_await_leader,
+        Workload(timeout_s=4, min_probe_interval_s=0.1),
+        length_s=13,
+        window_s=4,
+        slow_disks=True,
+        sync_delay_s=0.4,
+    ),
+    "link": Sickness("The link between the leader and one follower is cut", cut_one_link),
+    "loss": Sickness("The leader loses 20% of its packets", lose_packets),
+    "watch": Sickness("The leader is paused for 5 s", pause_with_watches, length_s=5),
+}

@@ -1,0 +1,132 @@
+"""The analysis and the clients of `failover.py`. `python3 -m unittest discover bench` runs these."""
+
+import asyncio
+import unittest
+from collections import Counter
+from time import monotonic
+
+from failover_analysis import (
+    Claim,
+    Record,
+    Timeline,
+    Trial,
+    analyze,
+    cells,
+    describe_new_leader,
+    elections,
+    longest_gap,
+    table,
+)
+from failover_load import WRITERS, MemberLoad, Workload, read_response
+
+TIMELINE = Timeline(before=(0, 10), during=(20, 25), end=25)
+
+
+def writes(*ranges):
+    times = [float(at) for one in ranges for at in one]
+    return Record(acknowledged=times, completed=list(times))
+
+
+def trial(gap_s, recovered=True, errors=0, share=1.0, remarks=()):
+    return Trial(gap_s, recovered, Counter(timeout=errors), share, remarks)
+
+
+class Gaps(unittest.TestCase):
+    def test_gap_starts_at_the_last_write_before_the_fault(self):
+        self.assertEqual(longest_gap([8, 9, 14, 15], 10, 16), 5)
+
+    def test_earlier_gaps_are_ignored(self):
+        self.assertEqual(longest_gap([1, 9, 11, 12], 10, 13), 2)
+
+    def test_late_stall_counts(self):
+        self.assertEqual(longest_gap([10, 11, 12, 19], 10, 20), 7)
+
+    def test_open_gap_lasts_until_the_end(self):
+        self.assertEqual(longest_gap([9, 11, 30], 10, 20), 9)
+        self.assertEqual(longest_gap([], 10, 20), 10)
+
+
+class Trials(unittest.TestCase):
+    def test_worse_member_gives_the_gap(self):
+        result = analyze([writes(range(25)), writes(range(10), range(13, 25))], TIMELINE)
+        self.assertEqual((result.gap_s, result.recovered, result.throughput_share), (4, True, 1))
+
+    def test_one_stalled_member_means_no_recovery(self):
+        result = analyze([writes(range(25)), writes(range(15))], TIMELINE)
+        self.assertEqual((result.recovered, result.throughput_share), (False, 0.5))
+
+    def test_probes_end_a_gap_but_add_no_throughput(self):
+        record = Record(acknowledged=list(range(25)), completed=list(range(10)))
+        result = analyze([record], TIMELINE)
+        self.assertEqual((result.gap_s, result.throughput_share), (1, 0))
+
+    def test_no_baseline_gives_no_share(self):
+        self.assertEqual(cells([analyze([writes(range(11, 25))], TIMELINE)])[2], "n/a")
+
+    def test_errors_count_from_the_fault(self):
+        records = [Record(errors=[(9, "timeout"), (11, "timeout")]), Record(errors=[(12, "HTTP 503")])]
+        self.assertEqual(analyze(records, TIMELINE).errors, {"timeout": 1, "HTTP 503": 1})
+
+
+class Leaders(unittest.TestCase):
+    def test_deposed_leader_is_no_election(self):
+        claims = [Claim(1, 0, 2), Claim(2, 1, 3), Claim(3, 0, 2), Claim(4, 1, 3), Claim(5, 1, 5)]
+        self.assertEqual(elections(claims, 2), [Claim(2, 1, 3), Claim(5, 1, 5)])
+
+    def test_new_leader_stays_only_if_it_is_the_last_and_still_leads(self):
+        first, second = Claim(13, 1, 3), Claim(15, 2, 4)
+        self.assertEqual(describe_new_leader([], 10, False), "no leader")
+        self.assertEqual(describe_new_leader([first], 10, True), "leader after 3.0 s, stayed")
+        self.assertEqual(describe_new_leader([first], 10, False), "leader after 3.0 s, then lost")
+        self.assertEqual(describe_new_leader([first, second], 10, True), "leader after 3.0 s, then 1 more election")
+
+
+class Table(unittest.TestCase):
+    def test_several_trials_give_median_worst_and_all_errors(self):
+        trials = [trial(0.02, errors=1, share=0.5), trial(1.5, errors=2, share=2), trial(0.03, share=0.9)]
+        self.assertEqual(cells(trials), ["30 ms, worst 1.50 s of 3", "3", "90%", ""])
+
+    def test_median_does_not_hide_a_trial_without_recovery(self):
+        trials = [trial(0.02), trial(0.02), trial(8, recovered=False)]
+        self.assertEqual(cells(trials)[0], "**no recovery** in 1 of 3 trials")
+
+    def test_stores_share_a_row(self):
+        rows = [
+            ("Pause", [[trial(0.05)], [trial(7, False, 4, 0, ("no leader",))]]),
+            ("Loss", [[], [trial(1)]]),
+        ]
+        self.assertEqual(
+            table(["A", "B"], rows).splitlines()[2:],
+            [
+                "| Pause | 50 ms | 0 | 100% | **no recovery** | 4 | 0% | B: no leader. |",
+                "| Loss | not measured |  |  | 1.00 s | 0 | 100% |  |",
+            ],
+        )
+
+
+class Clients(unittest.IsolatedAsyncioTestCase):
+    async def test_chunked_response_is_read_to_its_end(self):
+        reader = asyncio.StreamReader()
+        reader.feed_data(b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\nA: b\r\n\r\n")
+        reader.feed_data(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]")
+        reader.feed_eof()
+        self.assertEqual([await read_response(reader) for _ in range(2)], [(503, b"{}"), (200, b"[]")])
+
+    async def test_hung_requests_do_not_hide_a_recovery(self):
+        connections = []
+
+        async def serve(reader, writer):
+            connections.append(writer)
+            if len(connections) > WRITERS + 3:
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+
+        async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+            load = MemberLoad(server.sockets[0].getsockname(), Workload(timeout_s=600))
+            deadline = monotonic() + 30
+            while not load.record.acknowledged and monotonic() < deadline:
+                await asyncio.sleep(0.005)
+            await load.stop()
+            for writer in connections:
+                writer.close()
+        self.assertTrue(load.record.acknowledged)
+        self.assertEqual((load.record.completed, load.record.errors), ([], []))
