@@ -2,11 +2,12 @@
 //
 //     delay_syncs CONTROL_FILE COMMAND [ARGUMENT...]
 //
-// While CONTROL_FILE holds "400 /wal/", each sync of a file with "/wal/" in its path starts 400 ms late. Without the
-// file, syncs start at once. The command keeps the id of this process.
+// While CONTROL_FILE holds "400 /wal/", each sync of a file with "/wal/" in its path starts 400 ms late.
+// Without the file, syncs start at once. The command keeps the id of this process.
 //
-// A seccomp filter reports only these two calls to a supervisor process, so all others run at full speed. LD_PRELOAD
-// would miss etcd, because Go does not call libc, and strace cannot change its delay later. Needs Linux 5.19.
+// A seccomp filter reports only these two calls to a supervisor process, so all others run at full speed.
+// LD_PRELOAD would miss etcd, because Go does not call libc, and strace cannot change its delay later. Needs
+// Linux 5.19.
 
 #define _GNU_SOURCE
 #include <errno.h>

@@ -1,18 +1,20 @@
 #!/usr/bin/env python3
-"""Measures how long clients cannot write when the leader fails, on Pontoon and etcd, and prints one Markdown table.
+"""Measures how long clients cannot write when the leader fails, on Pontoon and etcd, and prints one Markdown
+table.
 
-Clients use only the healthy members. For each fault the table gives the longest gap between acknowledged writes on the
-worst of these members (the median, if there are several trials), the failed requests of all trials, and the throughput
-while the fault lasts as a share of that before it. Each trial is also reported on standard error.
+Clients use only the healthy members. For each fault the table gives the longest gap between acknowledged
+writes on the worst of these members (the median, if there are several trials), the failed requests of all
+trials, and the throughput while the fault lasts as a share of that before it. Each trial is also reported on
+standard error.
 
   bench/failover.py                        all faults, on both stores
   bench/failover.py --rows kill,loss --stores pontoon --trials 5
   bench/failover.py compose                `docker compose kill` of the leader
   bench/failover.py stability              leader changes under heavy load, with no fault
 
-Needs Python 3.11. `compose` needs Docker. The other modes need root, Linux 5.19, iproute2, nftables, nsenter and a C
-compiler, and run the members in network namespaces of their own. The exit status is 1 if something could not be
-measured; a store that does not recover is a result.
+Needs Python 3.11. `compose` needs Docker. The other modes need root, Linux 5.19, iproute2, nftables, nsenter
+and a C compiler, and run the members in network namespaces of their own. The exit status is 1 if something
+could not be measured; a store that does not recover is a result.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import dataclasses
 import json
 import os
 import resource
@@ -43,10 +46,12 @@ from clusters import (
 )
 from failover_analysis import Claim, Trial, cells, elections, plural, table
 from failover_clusters import ComposeCluster, NamespaceCluster, Store
-from failover_faults import ROWS, Outage, Sickness, compose_kill, healthy_leader, warm_up
+from failover_faults import LARGE_VALUES, ROWS, Outage, Sickness, compose_kill, healthy_leader, warm_up
 from failover_load import leader_claims
 
 COMPOSE_TRIALS = 10
+# Without --trials, no trial starts after this time. Compose itself is slow on a busy machine.
+COMPOSE_LIMIT_S = 90.0
 # The stability run compacts between rounds of load, to stay within the quota.
 ROUND_S = 30.0
 HEAVY_LOAD = ["put", "--clients", "512", "--key-space", "100000", "--value-size", "1024", "--warmup", "0s"]
@@ -70,7 +75,9 @@ class Benchmark:
     def cluster(
         self, stack: contextlib.ExitStack, name: str, store: Store, members: int = 3, slow_disks: bool = False
     ) -> NamespaceCluster:
-        return NamespaceCluster(stack, store, members, self.logs / f"{name}-{store.name}", self.directory, slow_disks)
+        return NamespaceCluster(
+            stack, store, members, self.logs / f"{name}-{store.name}", self.directory, slow_disks
+        )
 
     def outage_trials(self, name: str, row: Outage, store: Store) -> list[Trial]:
         if store.name == "etcd":
@@ -86,6 +93,8 @@ class Benchmark:
         return trials
 
     def sickness_trials(self, name: str, row: Sickness, store: Store) -> list[Trial]:
+        if self.options.disk_seconds and row.workload is LARGE_VALUES:
+            row = dataclasses.replace(row, length_s=max(row.window_s, self.options.disk_seconds))
         trials = []
         for _ in range(self.options.repeat):
             with contextlib.ExitStack() as stack:
@@ -105,15 +114,21 @@ class Benchmark:
             return []
 
     def faults(self, stores: list[Store]) -> None:
-        rows = [(ROWS[name].title, [self.trials(name, store) for store in stores]) for name in self.options.rows]
+        rows = [
+            (ROWS[name].title, [self.trials(name, store) for store in stores]) for name in self.options.rows
+        ]
         print(table([store.name for store in stores], rows))
 
     def compose(self, pontoon: str) -> None:
+        started = monotonic()
+        trials = []
         with contextlib.ExitStack() as stack:
             cluster = ComposeCluster(stack, pontoon, self.logs / "compose", self.directory)
             asyncio.run(warm_up(cluster.addresses))
-            count = self.options.trials or COMPOSE_TRIALS
-            trials = [report("compose", asyncio.run(compose_kill(cluster))) for _ in range(count)]
+            for _ in range(self.options.trials or COMPOSE_TRIALS):
+                trials.append(report("compose", asyncio.run(compose_kill(cluster))))
+                if not self.options.trials and monotonic() - started > COMPOSE_LIMIT_S:
+                    break
         print(table(["Pontoon"], [("`docker compose kill`", [trials])]))
 
     def stability(self, pontoon: str, store: Store) -> None:
@@ -126,8 +141,11 @@ class Benchmark:
             cluster = self.cluster(stack, "stability", store)
             first = asyncio.run(healthy_leader(cluster.addresses))
             for _ in range(busy_loops):
-                # Each has a session of its own, like a member, because Linux shares the cores among sessions first.
-                process = Cluster.started([sys.executable, "-c", "while True: pass"], self.directory / "busy.log")
+                # Each has a session of its own, like a member, because Linux shares the cores among sessions
+                # first.
+                process = Cluster.started(
+                    [sys.executable, "-c", "while True: pass"], self.directory / "busy.log"
+                )
                 stack.callback(process.wait)
                 stack.callback(process.kill)
 
@@ -167,23 +185,47 @@ def positive(text: str) -> int:
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     add = parser.add_argument
     add("mode", nargs="?", default="faults", choices=["faults", "compose", "stability"], help="[faults]")
     add("--pontoon", metavar="FILE", help="the binary [built with the profile dist]")
     add("--etcd", metavar="FILE", help="the binary [3.5 on the path, or 3.5.1 from PyPI]")
-    add("--stores", metavar="LIST", help="pontoon, etcd or both, separated by a comma [faults: both; else pontoon]")
-    add("--rows", metavar="LIST", default=",".join(ROWS), help=f"separated by commas: {', '.join(ROWS)} [all]")
-    add("--trials", type=positive, metavar="N", help="of kill, kill-five [50], stop, pause, partition [3], compose [10]")
-    add("--etcd-trials", type=positive, metavar="N", help="the same for etcd [at most 5 kills, and 3 of the others]")
+    add(
+        "--stores",
+        metavar="LIST",
+        help="pontoon, etcd or both, separated by a comma [faults: both; else pontoon]",
+    )
+    add(
+        "--rows", metavar="LIST", default=",".join(ROWS), help=f"separated by commas: {', '.join(ROWS)} [all]"
+    )
+    add(
+        "--trials",
+        type=positive,
+        metavar="N",
+        help="of kill, kill-five [50], stop, pause, partition [3], compose [10]",
+    )
+    add(
+        "--etcd-trials",
+        type=positive,
+        metavar="N",
+        help="the same for etcd [at most 5 kills, and 3 of the others]",
+    )
     add("--repeat", type=positive, default=1, metavar="N", help="trials of each other row [1]")
+    add("--disk-seconds", type=positive, metavar="N", help="length of hung-disk and slow-log [10]")
     add("--minutes", type=float, default=20, metavar="N", help="length of the stability run [20]")
     add("--logs", type=Path, metavar="DIRECTORY", help="keep the members' logs here")
     options = parser.parse_args()
     options.rows = options.rows.split(",")
-    options.stores = (options.stores or ("pontoon,etcd" if options.mode == "faults" else "pontoon")).split(",")
+    options.stores = (options.stores or ("pontoon,etcd" if options.mode == "faults" else "pontoon")).split(
+        ","
+    )
     known_stores = ["pontoon"] if options.mode == "compose" else ["pontoon", "etcd"]
-    for flag, given, known in (("--rows", options.rows, list(ROWS)), ("--stores", options.stores, known_stores)):
+    for flag, given, known in (
+        ("--rows", options.rows, list(ROWS)),
+        ("--stores", options.stores, known_stores),
+    ):
         if unknown := [name for name in given if name not in known]:
             parser.error(f"{flag}: cannot use {unknown[0]!r}; choose from {', '.join(known)}")
     for flag, binary in (("--pontoon", options.pontoon), ("--etcd", options.etcd)):
@@ -221,9 +263,14 @@ def main() -> None:
                 benchmark.stability(pontoon, store)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
-    say(f"measured {' and '.join(f'{store.name} {store.version}' for store in stores)} in {monotonic() - started:.0f} s")
+    say(
+        f"measured {' and '.join(f'{store.name} {store.version}' for store in stores)} in {monotonic() - started:.0f} s"
+    )
     sys.exit(benchmark.has_failed)
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit(130)

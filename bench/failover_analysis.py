@@ -61,7 +61,8 @@ class Claim:
 
 
 def longest_gap(acknowledged: Sequence[float], start: float, end: float) -> float:
-    """The longest time without an acknowledgement that overlaps the interval. A gap still open at `end` counts."""
+    """The longest time without an acknowledgement that overlaps the interval. A gap still open at `end`
+    counts."""
     first = max((at for at in acknowledged if at <= start), default=start)
     times = [first, *(at for at in acknowledged if start < at < end), end]
     return max(later - earlier for earlier, later in pairwise(times))

@@ -1,15 +1,17 @@
-"""The clusters that `failover.py` breaks: processes in network namespaces, or the containers of docker-compose.yml.
+"""The clusters that `failover.py` breaks: processes in network namespaces, or the containers of
+docker-compose.yml.
 
-The script moves into a new network namespace, which routes between one namespace per member and has no other link.
-Peer traffic is forwarded there and client traffic is not, so a rule in the forward chain affects only the peers, and
-drops packets as a network would, unnoticed by the sender. The namespaces have no names: the kernel removes them with
-their last process, however the script exits.
+The script moves into a new network namespace, which routes between one namespace per member and has no other
+link. Peer traffic is forwarded there and client traffic is not, so a rule in the forward chain affects only
+the peers, and drops packets as a network would, unnoticed by the sender. The namespaces have no names: the
+kernel removes them with their last process, however the script exits.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
+import json
 import os
 import re
 import shutil
@@ -43,7 +45,8 @@ def run(*command: str, stdin: str = "") -> str:
 
 
 def enter_new_namespace(stack: contextlib.ExitStack) -> str:
-    """Moves this thread into a new network namespace, and returns a path to it that is valid until `stack` closes."""
+    """Moves this thread into a new network namespace, and returns a path to it that is valid until `stack`
+    closes."""
     if LIBC.unshare(CLONE_NEWNET) != 0:
         raise Failed(f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}; run as root")
     handle = stack.enter_context(open("/proc/thread-self/ns/net", "rb"))
@@ -80,10 +83,17 @@ def remove_rules() -> None:
 
 
 class NamespaceCluster:
-    """Members with default settings, except for the quota. Closing `stack` kills them and deletes their data."""
+    """Members with default settings, except for the quota. Closing `stack` kills them and deletes their
+    data."""
 
     def __init__(
-        self, stack: contextlib.ExitStack, store: Store, members: int, logs: Path, directory: Path, slow_disks: bool
+        self,
+        stack: contextlib.ExitStack,
+        store: Store,
+        members: int,
+        logs: Path,
+        directory: Path,
+        slow_disks: bool,
     ) -> None:
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
         self.addresses: list[Address] = [(host(member), CLIENT_PORT) for member in range(members)]
@@ -153,7 +163,8 @@ def image_of(binary: str, name: str) -> Iterator[str]:
 
 
 class ComposeCluster:
-    """The members of docker-compose.yml, published on free loopback ports. Closing `stack` removes everything."""
+    """The members of docker-compose.yml, published on free loopback ports. Closing `stack` removes
+    everything."""
 
     def __init__(self, stack: contextlib.ExitStack, binary: str, logs: Path, directory: Path) -> None:
         project = f"pontoon-failover-{os.getpid()}"
@@ -166,16 +177,32 @@ class ComposeCluster:
             raise Failed(f"docker-compose.yml publishes {replaced} client ports instead of 3")
         file = directory / "docker-compose.yml"
         file.write_text(text)
-        has_plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
-        self.compose = ["env", f"PONTOON_IMAGE={image}", *(["docker", "compose"] if has_plugin else ["docker-compose"])]
-        self.compose += ["-p", project, "-f", str(file)]
+        # Docker would otherwise forward look-ups of the killed member's name to the machine's name server.
+        local_dns = directory / "local-dns.json"
+        local_dns.write_text(
+            json.dumps({"services": {f"node{number}": {"dns": "127.0.0.1"} for number in (1, 2, 3)}})
+        )
+        has_plugin = (
+            subprocess.run(["docker", "compose", "version"], capture_output=True, check=False).returncode == 0
+        )
+        self.compose = [
+            "env",
+            f"PONTOON_IMAGE={image}",
+            *(["docker", "compose"] if has_plugin else ["docker-compose"]),
+        ]
+        self.compose += ["-p", project, "-f", str(file), "-f", str(local_dns)]
         stack.callback(run, *self.compose, "down", "--volumes", "--timeout", "0")
         logs.mkdir(parents=True, exist_ok=True)
         stack.callback(lambda: (logs / "members.log").write_text(run(*self.compose, "logs", "--no-color")))
         run(*self.compose, "up", "--detach", "--no-build")
+        self.containers = {}
+        for container in run(*self.compose, "ps", "--quiet").split():
+            self.containers[run("docker", "inspect", "-f", "{{.Config.Hostname}}", container).strip()] = (
+                container
+            )
 
     def start(self, member: int) -> None:
-        run(*self.compose, "start", f"node{member + 1}")
+        run("docker", "start", self.containers[f"node{member + 1}"])
 
     def kill(self, member: int) -> None:
         run(*self.compose, "kill", f"node{member + 1}")

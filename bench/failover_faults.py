@@ -1,8 +1,8 @@
 """The rows of `failover.py`: each fault, and the two kinds of trial that measure them.
 
-An outage removes the leader, ends as soon as the others have recovered, and is repeated on the same cluster. A
-sickness leaves the leader running and lasts for a fixed time, because its effect may come late. Each of its trials
-gets a new cluster.
+An outage removes the leader, ends as soon as the others have recovered, and is repeated on the same cluster.
+A sickness leaves the leader running and lasts for a fixed time, because its effect may come late. Each of its
+trials gets a new cluster.
 """
 
 from __future__ import annotations
@@ -42,7 +42,8 @@ async def wait_until(condition: Callable[[], bool], deadline: float) -> bool:
 
 
 async def healthy_leader(addresses: Sequence[Address]) -> Claim:
-    """Waits until every member acknowledges a write, which it does only after catching up, and one is the leader."""
+    """Waits until every member acknowledges a write, which it does only after catching up, and one is the
+    leader."""
     deadline = monotonic() + HEALTH_LIMIT_S
     timeout_s = 0.25
     while monotonic() < deadline:
@@ -63,7 +64,9 @@ async def load_followers(
 ) -> AsyncIterator[list[MemberLoad]]:
     loads = [MemberLoad(address, workload) for member, address in enumerate(addresses) if member != leader]
     try:
-        if not await wait_until(lambda: all(load.record.completed for load in loads), monotonic() + HEALTH_LIMIT_S):
+        if not await wait_until(
+            lambda: all(load.record.completed for load in loads), monotonic() + HEALTH_LIMIT_S
+        ):
             raise Failed("the load fails without a fault")
         yield loads
     finally:
@@ -83,7 +86,11 @@ async def measure_outage(addresses: Sequence[Address], remove: Callable[[int], N
         before = await window(OUTAGE_WINDOW_S)
         # A trial that removes a follower would flatter the result, so it is marked.
         claims = await leader_claims(addresses)
-        remarks = [] if [claim.member for claim in claims] == [leader.member] else ["leader changed before the fault"]
+        remarks = (
+            []
+            if [claim.member for claim in claims] == [leader.member]
+            else ["leader changed before the fault"]
+        )
         before = before[0], monotonic()
         await asyncio.to_thread(remove, leader.member)
         removed = monotonic()
@@ -93,11 +100,14 @@ async def measure_outage(addresses: Sequence[Address], remove: Callable[[int], N
         resumed = monotonic()
         await wait_until(lambda: all(sent > resumed for load in loads for sent in load.pending), deadline)
         during = await window(OUTAGE_WINDOW_S)
-    return leader.member, analyze([load.record for load in loads], Timeline(before, during, during[1]), remarks)
+    return leader.member, analyze(
+        [load.record for load in loads], Timeline(before, during, during[1]), remarks
+    )
 
 
 async def warm_up(addresses: Sequence[Address]) -> None:
-    """The first writes to a new cluster are slow, and would understate the throughput before the first outage."""
+    """The first writes to a new cluster are slow, and would understate the throughput before the first
+    outage."""
     leader = await healthy_leader(addresses)
     async with load_followers(addresses, leader.member, Workload()):
         await asyncio.sleep(WARMUP_S)
@@ -205,6 +215,10 @@ class Sickness:
                 timeline = Timeline(before, during, monotonic())
         finally:
             tracker.cancel()
+        if self.workload is LARGE_VALUES:
+            # A member that buffers writes fails only after a certain volume, which a slow run may not reach.
+            writes = sum(at >= timeline.fault for load in loads for at in load.record.completed)
+            scene.remarks.append(f"{writes * self.workload.value_size >> 20:,} MiB written")
         if len(scene.elected) != 1 and not self.sync_delay_s:
             scene.remarks.append(plural(len(scene.elected), "leader change"))
         return analyze([load.record for load in loads], timeline, scene.remarks)
@@ -307,7 +321,11 @@ ROWS: dict[str, Outage | Sickness] = {
         "The leader's fsync hangs", delay_leader_syncs(3600, "/"), LARGE_VALUES, length_s=10, slow_disks=True
     ),
     "slow-log": Sickness(
-        "The leader's log takes 1 s per fsync", delay_leader_syncs(1, "/wal/"), LARGE_VALUES, length_s=10, slow_disks=True
+        "The leader's log takes 1 s per fsync",
+        delay_leader_syncs(1, "/wal/"),
+        LARGE_VALUES,
+        length_s=10,
+        slow_disks=True,
     ),
     "slow-disks": Sickness(
         "Every disk takes 400 ms per fsync, and the leader is killed",

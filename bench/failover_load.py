@@ -1,8 +1,8 @@
 """The clients of `failover.py`. They use the JSON gateway, so both stores receive the same bytes.
 
-Each healthy member has two closed-loop writers, which measure throughput. They hang during an outage and would hide
-its end until their timeout. So while a member acknowledges nothing, it also receives probes: small writes on other
-connections, which do not wait for each other.
+Each healthy member has two closed-loop writers, which measure throughput. They hang during an outage and
+would hide its end until their timeout. So while a member acknowledges nothing, it also receives probes: small
+writes on other connections, which do not wait for each other.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ Address = tuple[str, int]
 
 WRITERS = 2
 RETRY_PAUSE_S = 0.01
-# Probes are this share of the outage apart, within limits, so that a long outage does not pile up thousands.
+# Probes are this share of the outage or of the queueing delay apart, within limits. At a fixed rate they
+# would pile up in a long outage, and keep a slow member overloaded.
 PROBE_SHARE = 0.02
 MAX_PROBE_INTERVAL_S = 0.1
 
@@ -31,7 +32,7 @@ MAX_PROBE_INTERVAL_S = 0.1
 class Workload:
     value_size: int = 256
     timeout_s: float = 2.0
-    min_probe_interval_s: float = 0.003
+    min_probe_interval_s: float = 0.005
     # Whether each member also serves linearizable reads.
     reads: bool = False
 
@@ -60,7 +61,9 @@ STATUS = request("maintenance/status", {})
 
 async def read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]:
     first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().lower().strip().split("\r\n")
-    return int(first.split()[1]), {name: value.strip() for name, value in (line.split(":", 1) for line in lines)}
+    return int(first.split()[1]), {
+        name: value.strip() for name, value in (line.split(":", 1) for line in lines)
+    }
 
 
 async def read_chunk(reader: asyncio.StreamReader) -> bytes:
@@ -150,7 +153,7 @@ class MemberLoad:
         self.workload = workload
         self.record = Record()
         self.started = monotonic()
-        # When the pending requests were sent, and the latest write that was acknowledged.
+        # Send times: of the pending requests, in ascending order, and of the newest acknowledged write.
         self.pending: list[float] = []
         self.latest_success_sent = 0.0
         self.tasks: set[asyncio.Task[Any]] = set()
@@ -191,10 +194,13 @@ class MemberLoad:
     async def probe(self) -> None:
         shortest = self.workload.min_probe_interval_s
         while not self.is_stopped:
-            silence = monotonic() - (self.record.acknowledged or [self.started])[-1]
+            now = monotonic()
+            silence = now - (self.record.acknowledged or [self.started])[-1]
             if silence >= shortest:
                 self.spawn(self.send(PROBE))
-            await asyncio.sleep(max(shortest, min(silence * PROBE_SHARE, MAX_PROBE_INTERVAL_S)))
+            # Requests that a later one has overtaken are lost, not queued.
+            queued = now - next((sent for sent in self.pending if sent > self.latest_success_sent), now)
+            await asyncio.sleep(max(shortest, min(max(silence, queued) * PROBE_SHARE, MAX_PROBE_INTERVAL_S)))
 
     async def read(self) -> None:
         while not self.is_stopped:

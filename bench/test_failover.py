@@ -1,6 +1,7 @@
 """The analysis and the clients of `failover.py`. `python3 -m unittest discover bench` runs these."""
 
 import asyncio
+import contextlib
 import unittest
 from collections import Counter
 from time import monotonic
@@ -78,7 +79,9 @@ class Leaders(unittest.TestCase):
         self.assertEqual(describe_new_leader([], 10, False), "no leader")
         self.assertEqual(describe_new_leader([first], 10, True), "leader after 3.0 s, stayed")
         self.assertEqual(describe_new_leader([first], 10, False), "leader after 3.0 s, then lost")
-        self.assertEqual(describe_new_leader([first, second], 10, True), "leader after 3.0 s, then 1 more election")
+        self.assertEqual(
+            describe_new_leader([first, second], 10, True), "leader after 3.0 s, then 1 more election"
+        )
 
 
 class Table(unittest.TestCase):
@@ -107,7 +110,9 @@ class Table(unittest.TestCase):
 class Clients(unittest.IsolatedAsyncioTestCase):
     async def test_chunked_response_is_read_to_its_end(self):
         reader = asyncio.StreamReader()
-        reader.feed_data(b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\nA: b\r\n\r\n")
+        reader.feed_data(
+            b"HTTP/1.1 503 No\r\nTransfer-Encoding: chunked\r\n\r\n1\r\n{\r\n1\r\n}\r\n0\r\nA: b\r\n\r\n"
+        )
         reader.feed_data(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]")
         reader.feed_eof()
         self.assertEqual([await read_response(reader) for _ in range(2)], [(503, b"{}"), (200, b"[]")])
@@ -119,6 +124,8 @@ class Clients(unittest.IsolatedAsyncioTestCase):
             connections.append(writer)
             if len(connections) > WRITERS + 3:
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+            with contextlib.closing(writer), contextlib.suppress(ConnectionError, asyncio.CancelledError):
+                await reader.read()
 
         async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
             load = MemberLoad(server.sockets[0].getsockname(), Workload(timeout_s=600))
@@ -126,7 +133,5 @@ class Clients(unittest.IsolatedAsyncioTestCase):
             while not load.record.acknowledged and monotonic() < deadline:
                 await asyncio.sleep(0.005)
             await load.stop()
-            for writer in connections:
-                writer.close()
         self.assertTrue(load.record.acknowledged)
         self.assertEqual((load.record.completed, load.record.errors), ([], []))
