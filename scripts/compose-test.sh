@@ -105,6 +105,14 @@ caught_up() {
     read -r key value <<<"$(tail -n 1 "$work/acknowledged")"
     within "$1 to catch up" has "$1" "$key" "$value"
 }
+# A survivor recognized the crash of this node instead of waiting for the election timeout. One is enough: the
+# other may receive its vote request first, and then gives that as its reason.
+crash_recognized() {
+    local node
+    for node in $nodes; do
+        [ "$node" = "$1" ] || pontoon "$node" events -w json
+    done | grep '"kind":"leader-lost"' | grep '"why":"crashed"'
+}
 
 for node in $nodes; do within "$node to be healthy" healthy "$node"; done
 pontoon node1 put /first "by node1" >/dev/null
@@ -123,7 +131,7 @@ for fault in kill stop pause cut; do
     before=$(address "$target")
     within "writes" more_than "$(($(acknowledged) + 5))"
     case $fault in
-        kill) docker kill "$target" >/dev/null ;;
+        kill) compose kill "$victim" >/dev/null 2>&1 ;;
         stop) docker stop "$target" >/dev/null ;;
         pause) docker pause "$target" >/dev/null ;;
         cut) docker network disconnect "$network" "$target" ;;
@@ -133,6 +141,7 @@ for fault in kill stop pause cut; do
     within "writes after a $fault" more_than "$(($(acknowledged) + 1))"
     gap=$((($(date +%s%N) - started) / 1000000))
     within "writes after a $fault" more_than "$(($(acknowledged) + 20))"
+    [ "$fault" != kill ] || within 'a leader-lost event with the reason "crashed"' crash_recognized "$victim"
     case $fault in
         kill | stop) docker start "$target" >/dev/null ;;
         pause) docker unpause "$target" >/dev/null ;;
