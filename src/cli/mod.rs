@@ -161,19 +161,24 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         return print(values.to_string());
     }
+    let mut faulty_fs = None;
     if let Ok(text) = std::env::var(playground::VARIABLE) {
         let playground = Playground::parse(&text, &config)?;
         config.http.control = Some(playground.control);
         config.dial_overrides = playground.dial_overrides;
         if playground.stops_with_stdin {
-            crate::tools::cluster::member::stop_with_stdin();
+            faulty_fs = Some(crate::tools::cluster::disk_fault::follow_supervisor());
         }
     }
     logging::init(&log_settings)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let ended = crate::server::run(config, Environment::of_process()?).await;
+    let mut environment = Environment::of_process()?;
+    if let Some(fs) = faulty_fs {
+        environment.fs = fs;
+    }
+    let ended = crate::server::run(config, environment).await;
     ended.map_err(crate::server::restart_if_requested)
 }
 

@@ -1,8 +1,8 @@
 //! Extra settings for the members of `pontoon cluster`: the address of its control API, and the proxies to its peers.
 //!
-//! They come in the variable [`VARIABLE`], and not as a setting, because they are never set by hand. Faults are injected by the process that
-//! started the members: the peer connections go through its proxies, and it sends the signals. A member refuses to start with these settings
-//! if it could be reached from another machine.
+//! They come in the variable [`VARIABLE`], not as flags, because they are never set by hand. The process that
+//! started the members injects the faults: it proxies the peer connections, sends the signals, and sets disk
+//! faults through stdin. A member refuses to start with these settings if other machines could reach it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -23,7 +23,8 @@ pub struct Playground {
     /// Peer URLs, each with the URL to dial instead.
     #[serde(rename = "detours")]
     pub dial_overrides: BTreeMap<String, String>,
-    /// Whether the member stops when its stdin ends, which the process that started it holds open.
+    /// Whether the supervisor holds the member's stdin open. The member then reads disk faults from it, and
+    /// stops when it ends.
     #[serde(default)]
     pub stops_with_stdin: bool,
 }
@@ -44,8 +45,8 @@ impl Playground {
         for url in urls {
             if !is_loopback_url(url) {
                 bail!(
-                    "{VARIABLE} is for members that `pontoon cluster` starts to be broken, on this machine alone; {url} is \
-                     not"
+                    "{VARIABLE} is only for members of `pontoon cluster`, which must use loopback addresses; \
+                     {url} is not one"
                 );
             }
         }

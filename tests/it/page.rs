@@ -182,7 +182,7 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     browser
         .wait(
             "the disk to be gone",
-            "return document.getElementById('announce').textContent.includes('lost its disk')",
+            "return document.getElementById('announce').textContent.includes('wiped the data directory')",
         )
         .await;
     browser.click(&button("node1", "start")).await;
@@ -545,7 +545,7 @@ async fn a_member_that_others_reach_refuses_to_be_a_playground() {
         let ended = child.wait().expect("it ends");
         assert!(!ended.success());
         assert!(
-            tail(&log).contains("to be broken, on this machine alone"),
+            tail(&log).contains("must use loopback addresses"),
             "{}",
             tail(&log)
         );

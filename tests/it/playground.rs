@@ -1,9 +1,12 @@
-//! `pontoon cluster` leaves no member behind, however it ends.
+//! `pontoon cluster` injects firewall and disk faults, and leaves no member behind, however it exits.
 
 use std::fs::File;
 use std::process::{Command, Stdio};
 
+use serde_json::json;
+
 use crate::support::cluster::{BINARY, PATIENCE, machine};
+use crate::support::http::get;
 use crate::support::playground::Playground;
 use crate::support::process::{signal, wait_for};
 
@@ -16,25 +19,118 @@ fn runs(process: &str) -> bool {
         .is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_end_with_the_process_that_started_them() {
-    let _machine = machine().await;
-    let playground = tokio::task::block_in_place(Playground::start);
-    let processes: Vec<String> = (1..=3)
-        .map(|member| {
-            let file = playground.data_dir().join(format!("node{member}.pid"));
-            std::fs::read_to_string(file)
-                .expect("a process id")
-                .trim()
-                .to_string()
-        })
-        .collect();
-    assert!(processes.iter().all(|process| runs(process)));
-    signal(playground.process(), "KILL");
-    wait_for(PATIENCE, "the members to end", || async {
-        (!processes.iter().any(|process| runs(process))).then_some(())
+/// Whether a put through any member is acknowledged within the timeout.
+fn put_succeeds(playground: &Playground, timeout: &str) -> bool {
+    let put = ["put", "key", "value", "--command-timeout", timeout];
+    tokio::task::block_in_place(|| playground.pontoon(&put)) == "OK\n"
+}
+
+async fn set_all_disks(playground: &Playground, mode: &str) {
+    for member in 1..=3 {
+        playground.set(member, "disk", mode).await;
+    }
+}
+
+/// Hangs all disks, and returns once a write is stuck on them.
+async fn hang_all_disks(playground: &Playground) {
+    set_all_disks(playground, "hung").await;
+    wait_for(PATIENCE, "writes to block", || async {
+        (!put_succeeds(playground, "500ms")).then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_with_hung_disks_exit_with_their_supervisor() {
+    let _machine = machine().await;
+    for supervisor_signal in ["KILL", "TERM"] {
+        let playground = tokio::task::block_in_place(Playground::start);
+        let processes: Vec<String> = (1..=3)
+            .map(|member| {
+                let file = playground.data_dir().join(format!("node{member}.pid"));
+                let id = std::fs::read_to_string(file).expect("a process id");
+                id.trim().to_string()
+            })
+            .collect();
+        hang_all_disks(&playground).await;
+        assert!(processes.iter().all(|process| runs(process)));
+        signal(playground.process(), supervisor_signal);
+        wait_for(PATIENCE, "the members to exit", || async {
+            (!processes.iter().any(|process| runs(process))).then_some(())
+        })
+        .await;
+        let log = std::fs::read_to_string(playground.data_dir().join("node1.log")).expect("a log");
+        let last = log.lines().last().unwrap_or_default();
+        assert!(last.contains("stopped"), "not a graceful shutdown: {log}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disk_faults_last_across_restarts_until_healed() {
+    let _machine = machine().await;
+    let playground = tokio::task::block_in_place(Playground::start);
+    hang_all_disks(&playground).await;
+    playground.act(json!({"act": "kill", "member": "node1"})).await;
+    wait_for(PATIENCE, "the hung member to exit", || async {
+        (playground.member_state(1).await["state"] == "stopped").then_some(())
+    })
+    .await;
+    assert_eq!(playground.member_state(1).await["disk"], "hung");
+
+    set_all_disks(&playground, "ok").await;
+    playground
+        .act(json!({"act": "disk", "member": "node1", "mode": "slow", "ms": 150}))
+        .await;
+    assert_eq!(playground.member_state(1).await["disk_ms"], 150);
+    playground.act(json!({"act": "start", "member": "node1"})).await;
+    wait_for(PATIENCE, "a slow sync on the restarted member", || async {
+        put_succeeds(&playground, "5s").then_some(())?;
+        let journal = get(&playground.url(2), "/ui/journal").await.json();
+        let mut journals = journal
+            .as_object()?
+            .values()
+            .filter_map(|records| records.as_array());
+        let restarted = journals.find(|records| records.iter().any(|record| record["left"] == "killed"))?;
+        let mut this_run = restarted.iter().skip_while(|record| record["left"] != "killed");
+        let slow = this_run.find(|record| record["kind"] == "slow-sync")?;
+        (slow["took_ms"].as_u64()? >= 150).then_some(())
+    })
+    .await;
+    for invalid in [
+        json!({"act": "disk", "member": "node9", "mode": "hung"}),
+        json!({"act": "disk", "member": "node1", "mode": "melted"}),
+        json!({"act": "firewall", "member": "node9", "mode": "inbound"}),
+    ] {
+        let (status, body) = playground.control("POST /do", &invalid.to_string()).await;
+        assert!([400, 409].contains(&status), "{invalid}: {status} {body}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_firewall_blocks_peer_requests_in_one_direction() {
+    let _machine = machine().await;
+    let playground = tokio::task::block_in_place(Playground::start);
+    // A member gets the status of a peer over a connection that it dials.
+    let reaches = async |from: u16, to: u16| {
+        let state = get(&playground.url(from), "/ui/state").await.json();
+        let mut members = state["members"].as_array().expect("members").iter();
+        let peer = members.find(|member| member["name"] == format!("node{to}"));
+        peer.expect("a peer")["age_ms"]
+            .as_u64()
+            .is_some_and(|age| age < 1600)
+    };
+    for (mode, expected) in [
+        ("outbound", (false, true)),
+        ("inbound", (true, false)),
+        ("open", (true, true)),
+    ] {
+        playground.set(1, "firewall", mode).await;
+        assert_eq!(playground.member_state(1).await["firewall"], mode);
+        wait_for(PATIENCE, mode, || async {
+            ((reaches(1, 2).await, reaches(2, 1).await) == expected).then_some(())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,9 +6,13 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
 use super::cluster::{BINARY, PATIENCE};
+use super::http::get;
 use super::memory::memory_dir;
-use super::process::{signal, tail};
+use super::process::{signal, tail, wait_for};
 
 /// A running one, ended as by Ctrl-C.
 pub struct Playground {
@@ -86,7 +90,67 @@ impl Playground {
         format!("http://127.0.0.1:{}", self.base + 10 * (member - 1))
     }
 
-    /// What a verb prints, asked of all members.
+    /// Sends a request to the control API, such as `{"act": "kill", "member": "node1"}`.
+    pub async fn act(&self, request: Value) {
+        let (status, body) = self.control("POST /do", &request.to_string()).await;
+        assert_eq!(status, 200, "{request}: {body}");
+    }
+
+    /// Sets the mode of a member's `firewall` or `disk`. Members are counted from 1.
+    pub async fn set(&self, member: u16, device: &str, mode: &str) {
+        self.act(json!({"act": device, "member": format!("node{member}"), "mode": mode}))
+            .await;
+    }
+
+    /// A member's entry in the control API's `/state`. Members are counted from 1.
+    pub async fn member_state(&self, member: u16) -> Value {
+        let (_, body) = self.control("GET /state", "").await;
+        let mut state: Value = serde_json::from_str(&body).expect("JSON");
+        state["members"][usize::from(member - 1)].take()
+    }
+
+    /// The status code and body of a request to the control API. It is written by hand, because the API checks
+    /// the `Host` header.
+    pub async fn control(&self, method_and_path: &str, body: &str) -> (u16, String) {
+        let file = std::fs::read_to_string(self.data_dir().join("control")).expect("the address file");
+        let (url, token) = file.trim().split_once(' ').expect("an address and a token");
+        let host = url.trim_start_matches("http://");
+        let request = format!(
+            "{method_and_path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
+             Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut stream = tokio::net::TcpStream::connect(host).await.expect("connected");
+        stream.write_all(request.as_bytes()).await.expect("sent");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("a response");
+        let (head, body) = response.split_once("\r\n\r\n").expect("a body");
+        let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
+        (status.expect("a status code"), body.to_string())
+    }
+
+    /// A member's own status. Members are counted from 1.
+    pub async fn status(&self, member: u16) -> Value {
+        let state = get(&self.url(member), "/ui/state").await.json();
+        let mut members = state["members"].as_array().expect("members").iter();
+        members.find(|member| member["here"] == true).expect("itself")["figures"].clone()
+    }
+
+    /// Waits for a leader, counted from 1. All members must be running.
+    pub async fn leader(&self) -> u16 {
+        wait_for(PATIENCE, "a leader", || async {
+            for member in 1..=3 {
+                let status = self.status(member).await;
+                if status["role"] == "leader" && !status["leader"].is_null() {
+                    return Some(member);
+                }
+            }
+            None
+        })
+        .await
+    }
+
+    /// The output of a subcommand, with all members as its endpoints.
     pub fn pontoon(&self, args: &[&str]) -> String {
         let endpoints: Vec<String> = (1..=3).map(|member| self.url(member)).collect();
         let output = Command::new(BINARY)

@@ -63,7 +63,7 @@ impl ControlClient {
     /// The response to `GET /state`.
     pub async fn state(&self) -> anyhow::Result<Value> {
         let body = self.request("GET", "/state", Bytes::new()).await?;
-        serde_json::from_str(&body).context("pontoon cluster's answer")
+        serde_json::from_str(&body).context("invalid response from pontoon cluster")
     }
 
     /// Sends a `POST /do`. Returns its message for the user.
@@ -73,13 +73,22 @@ impl ControlClient {
 
     /// `running`, `paused` or `stopped`.
     pub async fn process_state(&self, name: &str) -> anyhow::Result<String> {
+        self.member_field(name, "state").await
+    }
+
+    /// A text field of a member in `GET /state`, such as `firewall` or `disk`.
+    pub async fn member_field(&self, name: &str, field: &str) -> anyhow::Result<String> {
         let state = self.state().await?;
-        let members = state["members"].as_array().into_iter().flatten();
-        let mut states = members.filter(|member| member["name"] == name);
-        let state = states.next().and_then(|member| member["state"].as_str());
-        state
-            .map(str::to_string)
-            .with_context(|| format!("there is no member {name:?}"))
+        let mut members = state["members"].as_array().into_iter().flatten();
+        let member = members.find(|member| member["name"] == name);
+        let member = member.with_context(|| format!("there is no member {name:?}"))?;
+        Ok(member[field].as_str().unwrap_or_default().to_string())
+    }
+
+    /// Sets the mode of a member's `firewall` or `disk`. Returns the message for the user.
+    pub async fn set_mode(&self, name: &str, device: &str, mode: &str) -> anyhow::Result<String> {
+        self.send(&json!({"act": device, "member": name, "mode": mode}))
+            .await
     }
 
     /// Sets all links of a member, in both directions, to `up` or `cut`.

@@ -1,11 +1,16 @@
 //! The HTTP interface through which the status page injects faults into `pontoon cluster`.
 //!
 //! ```text
-//! GET  /state   {"members":[{"name":"node1","state":"running","pid":4711,"url":"http://127.0.0.1:2379"},…],
+//! GET  /state   {"members":[{"name":"node1","state":"running","pid":4711,"url":"http://127.0.0.1:2379",
+//!                            "firewall":"open","disk":"slow","disk_ms":400},…],
 //!                "links":[{"from":"node1","to":"node2","mode":"up"},…]}
 //! POST /do      {"act":"kill","member":"node1"}        kill, stop, pause, resume, start, wipe, lead
-//! POST /do      {"act":"link","from":"node1","to":"node2","mode":"slow","ms":150}
+//! POST /do      {"act":"link","from":"node1","to":"node2","mode":"slow","ms":150}      up, cut, slow
+//! POST /do      {"act":"firewall","member":"node1","mode":"inbound"}                 open, inbound, outbound
+//! POST /do      {"act":"disk","member":"node1","mode":"slow","ms":400}               ok, slow, hung
 //! ```
+//!
+//! Link, firewall and disk faults last until they are healed, even if the member restarts.
 //!
 //! Requests can kill processes, so access is narrow:
 //!
@@ -31,14 +36,15 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use super::link_proxy::{LinkMode, LinkState};
+use super::disk_fault::{DEFAULT_DELAY_MS, DiskMode, DiskState};
+use super::link_proxy::{Firewall, LinkMode, LinkState};
 use super::local_cluster::LocalCluster;
 use super::member::MemberAction;
 
 const MAX_REQUEST_BYTES: usize = 4096;
 /// Pause after a failed accept.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
-const MAX_DELAY_MS: u64 = 10_000;
+pub const MAX_DELAY_MS: u64 = 10_000;
 
 /// The body of `POST /do`.
 #[derive(Debug, Deserialize)]
@@ -71,6 +77,15 @@ enum ControlRequest {
         mode: LinkMode,
         #[serde(default)]
         ms: u64,
+    },
+    Firewall {
+        member: String,
+        mode: Firewall,
+    },
+    Disk {
+        member: String,
+        mode: DiskMode,
+        ms: Option<u64>,
     },
 }
 
@@ -174,11 +189,20 @@ async fn route(cluster: &LocalCluster, request: Request<Incoming>) -> Response<F
 
 fn state(cluster: &LocalCluster) -> serde_json::Value {
     let name = |at: usize| cluster.members.get(at).map(|member| member.name.as_str());
-    let members = cluster.members.iter().map(|member| {
+    let members = cluster.members.iter().enumerate().map(|(index, member)| {
         let (state, pid) = member.state();
-        json!({"name": member.name, "state": state, "pid": pid, "url": member.client_url()})
+        let disk = member.disk();
+        json!({
+            "name": member.name,
+            "state": state,
+            "pid": pid,
+            "url": member.client_url(),
+            "firewall": cluster.links.firewall(index),
+            "disk": disk.mode,
+            "disk_ms": disk.ms,
+        })
     });
-    let links = cluster.links.all().map(|((from, to), link)| {
+    let links = cluster.links.all().into_iter().map(|((from, to), link)| {
         json!({"from": name(from), "to": name(to), "mode": link.mode, "ms": link.delay.as_millis() as u64})
     });
     json!({"members": members.collect::<Vec<_>>(), "links": links.collect::<Vec<_>>()})
@@ -195,6 +219,8 @@ async fn execute(cluster: &LocalCluster, command: ControlRequest) -> anyhow::Res
             anyhow::ensure!(cluster.links.set(from, to, link), "there is no such link");
             return Ok("done".to_string());
         }
+        ControlRequest::Firewall { member, mode } => return set_firewall(cluster, &member, mode),
+        ControlRequest::Disk { member, mode, ms } => return set_disk(cluster, &member, mode, ms),
         ControlRequest::Lead { member } => return cluster.transfer_leadership(&member).await,
         ControlRequest::Start { member } => return cluster.request_start(&member),
         ControlRequest::Kill { member } => (MemberAction::Kill, member),
@@ -204,6 +230,28 @@ async fn execute(cluster: &LocalCluster, command: ControlRequest) -> anyhow::Res
         ControlRequest::Wipe { member } => (MemberAction::Wipe, member),
     };
     cluster.members[cluster.index_of(&member)?].perform(action)
+}
+
+fn set_firewall(cluster: &LocalCluster, name: &str, mode: Firewall) -> anyhow::Result<String> {
+    cluster.links.set_firewall(cluster.index_of(name)?, mode);
+    Ok(match mode {
+        Firewall::Open => format!("the firewall of {name} is open"),
+        Firewall::Inbound => format!("peer connections to {name} are blocked"),
+        Firewall::Outbound => format!("peer connections from {name} are blocked"),
+    })
+}
+
+fn set_disk(cluster: &LocalCluster, name: &str, mode: DiskMode, ms: Option<u64>) -> anyhow::Result<String> {
+    let ms = match mode {
+        DiskMode::Slow => ms.unwrap_or(DEFAULT_DELAY_MS).min(MAX_DELAY_MS),
+        DiskMode::Ok | DiskMode::Hung => 0,
+    };
+    cluster.members[cluster.index_of(name)?].set_disk(DiskState { mode, ms })?;
+    Ok(match mode {
+        DiskMode::Ok => format!("the disk of {name} is healthy"),
+        DiskMode::Slow => format!("the disk of {name} takes {ms} ms per sync"),
+        DiskMode::Hung => format!("the disk of {name} is hung"),
+    })
 }
 
 fn text_response(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {

@@ -5,11 +5,16 @@
 //! connections, and responses on the receiver's. A cut link holds bytes back, as a network that loses packets does:
 //! connections stay open, no end gets an error, and the bytes arrive once the link is up again.
 //!
+//! A *firewall* acts on connections instead: it blocks those that a member dials (outbound) or those that are
+//! dialled to it (inbound). A blocked connection passes no bytes in either direction, while connections dialled
+//! the other way work fully. Unlike a real firewall, the proxy still accepts a connection and passes on its close.
+//!
 //! While a member is down, its proxies do not listen either. Dialling it is refused, as it would be without a proxy.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,11 +49,37 @@ pub struct LinkState {
     pub delay: Duration,
 }
 
-type LinkStates = BTreeMap<(usize, usize), watch::Sender<LinkState>>;
+/// Which of a member's peer connections are blocked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Firewall {
+    #[default]
+    Open,
+    /// Those that other members dial to it.
+    Inbound,
+    /// Those that it dials.
+    Outbound,
+}
+
+/// The injected faults.
+struct Faults {
+    /// By sender and receiver.
+    links: BTreeMap<(usize, usize), LinkState>,
+    firewalls: Vec<Firewall>,
+}
+
+/// The combined effect of all faults on the connections that one member dials to another.
+#[derive(Default)]
+struct Route {
+    requests: watch::Sender<LinkState>,
+    responses: watch::Sender<LinkState>,
+}
 
 /// The proxies between all members of a cluster.
 pub struct LinkProxies {
-    states: LinkStates,
+    faults: Mutex<Faults>,
+    /// By dialling and dialled member.
+    routes: BTreeMap<(usize, usize), Route>,
     /// Whether each member runs.
     running: Vec<watch::Sender<bool>>,
     /// Where each member (first) dials each other one (second).
@@ -61,10 +92,11 @@ impl LinkProxies {
         let count = peer_ports.len();
         let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
         let pairs: Vec<(usize, usize)> = pairs.filter(|(from, to)| from != to).collect();
-        let states: LinkStates = pairs
-            .iter()
-            .map(|pair| (*pair, watch::channel(LinkState::default()).0))
-            .collect();
+        let routes: BTreeMap<_, _> = pairs.iter().map(|pair| (*pair, Route::default())).collect();
+        let faults = Mutex::new(Faults {
+            links: pairs.iter().map(|pair| (*pair, LinkState::default())).collect(),
+            firewalls: vec![Firewall::Open; count],
+        });
         let running: Vec<_> = peer_ports.iter().map(|_| watch::channel(false).0).collect();
         // Binding all of them before any is closed gives each link a port of its own.
         let free = |_| std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
@@ -73,8 +105,8 @@ impl LinkProxies {
         for ((from, to), listener) in pairs.into_iter().zip(&listeners) {
             let address = listener.local_addr()?;
             addresses.insert((from, to), address);
-            let outbound = states[&(from, to)].subscribe();
-            let inbound = states[&(to, from)].subscribe();
+            let outbound = routes[&(from, to)].requests.subscribe();
+            let inbound = routes[&(from, to)].responses.subscribe();
             tokio::spawn(serve(
                 address,
                 peer_ports[to],
@@ -84,7 +116,8 @@ impl LinkProxies {
             ));
         }
         Ok(LinkProxies {
-            states,
+            faults,
+            routes,
             running,
             addresses,
         })
@@ -103,12 +136,45 @@ impl LinkProxies {
 
     /// False if there is no such link.
     pub fn set(&self, from: usize, to: usize, state: LinkState) -> bool {
-        let known = self.states.get(&(from, to));
-        known.map(|known| known.send_replace(state)).is_some()
+        let mut faults = self.faults();
+        let Some(link) = faults.links.get_mut(&(from, to)) else {
+            return false;
+        };
+        *link = state;
+        self.update_routes(&faults);
+        true
     }
 
-    pub fn all(&self) -> impl Iterator<Item = ((usize, usize), LinkState)> + '_ {
-        self.states.iter().map(|(pair, state)| (*pair, *state.borrow()))
+    pub fn all(&self) -> BTreeMap<(usize, usize), LinkState> {
+        self.faults().links.clone()
+    }
+
+    pub fn set_firewall(&self, member: usize, firewall: Firewall) {
+        let mut faults = self.faults();
+        faults.firewalls[member] = firewall;
+        self.update_routes(&faults);
+    }
+
+    pub fn firewall(&self, member: usize) -> Firewall {
+        self.faults().firewalls[member]
+    }
+
+    fn faults(&self) -> MutexGuard<'_, Faults> {
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn update_routes(&self, faults: &Faults) {
+        for (&(from, to), route) in &self.routes {
+            let is_blocked =
+                faults.firewalls[from] == Firewall::Outbound || faults.firewalls[to] == Firewall::Inbound;
+            for (direction, link) in [(&route.requests, (from, to)), (&route.responses, (to, from))] {
+                let mut state = faults.links[&link];
+                if is_blocked {
+                    state.mode = LinkMode::Cut;
+                }
+                direction.send_replace(state);
+            }
+        }
     }
 }
 
@@ -298,6 +364,24 @@ mod tests {
             ],
             [11, 21, 31]
         );
+    }
+
+    #[tokio::test]
+    async fn a_firewall_blocks_only_connections_dialled_in_one_direction() {
+        let links = LinkProxies::open(&[member().await, member().await]).expect("open");
+        links.set_running(0, true);
+        links.set_running(1, true);
+        for (firewall, from, to) in [(Firewall::Outbound, 0, 1), (Firewall::Inbound, 1, 0)] {
+            let (mut blocked, mut open) = (dial(&links, from, to).await, dial(&links, to, from).await);
+            links.set_firewall(0, firewall);
+            blocked.write_u8(1).await.expect("sent");
+            open.write_u8(10).await.expect("sent");
+            assert_eq!(answer(&mut open).await, 11);
+            let response = tokio::time::timeout(Duration::from_millis(50), blocked.read_u8());
+            assert!(response.await.is_err(), "{firewall:?}");
+            links.set_firewall(0, Firewall::Open);
+            assert_eq!(answer(&mut blocked).await, 2);
+        }
     }
 
     #[tokio::test]

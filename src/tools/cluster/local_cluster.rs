@@ -41,10 +41,10 @@ impl LocalCluster {
     pub fn request_start(&self, name: &str) -> anyhow::Result<String> {
         let index = self.index_of(name)?;
         if self.members[index].state().0 != ProcessState::Stopped {
-            bail!("{name} runs already");
+            bail!("{name} is already running");
         }
         self.restarts.send(index).context("the cluster is stopping")?;
-        Ok(format!("{name} starts"))
+        Ok(format!("{name} is starting"))
     }
 
     /// Asks the current leader to transfer the leadership to this member.
@@ -62,10 +62,10 @@ impl LocalCluster {
             };
             if status.leader != 0 && status.leader == id(status.header) {
                 peer.move_leader(MoveLeaderRequest { target_id }).await?;
-                return Ok(format!("{name} leads"));
+                return Ok(format!("{name} is now the leader"));
             }
         }
-        bail!("nobody leads")
+        bail!("there is no leader")
     }
 
     /// Sets each member's arguments, and the proxies through which it dials the others.

@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tokio::process::{Child, ChildStdin, Command as Process};
 
+use super::disk_fault::DiskState;
 use crate::config::playground::{self, Playground};
 
 /// After this time a member that is being stopped is killed.
@@ -53,8 +54,31 @@ pub struct Member {
     /// What the member learns about the local cluster through its environment.
     pub playground: Playground,
     info: Mutex<ProcessInfo>,
-    /// The process stops when this is closed, and so with this process, however that ends.
-    stdin: Mutex<Option<ChildStdin>>,
+    disk: Mutex<DiskControl>,
+}
+
+/// A disk fault belongs to the member, not to its process: it lasts across restarts.
+#[derive(Default)]
+struct DiskControl {
+    state: DiskState,
+    /// The stdin of the running process. The process stops when this is closed, and therefore whenever the
+    /// supervisor exits.
+    stdin: Option<ChildStdin>,
+}
+
+impl DiskControl {
+    /// Sends a state to the process, if there is one.
+    fn send(&self, state: DiskState) -> anyhow::Result<()> {
+        let Some(stdin) = &self.stdin else { return Ok(()) };
+        let line = serde_json::to_string(&state)? + "\n";
+        // The pipe is non-blocking, and such a short write is atomic. It can only fill up while the process is
+        // paused.
+        match rustix::io::write(stdin, line.as_bytes()) {
+            // A process that has just exited gets the state when it restarts.
+            Ok(_) | Err(rustix::io::Errno::PIPE) => Ok(()),
+            Err(error) => Err(error).context("cannot send the disk state to the member"),
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -92,7 +116,7 @@ impl Member {
                 state: ProcessState::Stopped,
                 stop_requested: false,
             }),
-            stdin: Mutex::default(),
+            disk: Mutex::default(),
             name,
         })
     }
@@ -107,6 +131,21 @@ impl Member {
 
     fn info(&self) -> std::sync::MutexGuard<'_, ProcessInfo> {
         self.info.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn disk_control(&self) -> std::sync::MutexGuard<'_, DiskControl> {
+        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn disk(&self) -> DiskState {
+        self.disk_control().state
+    }
+
+    pub fn set_disk(&self, state: DiskState) -> anyhow::Result<()> {
+        let mut disk = self.disk_control();
+        disk.send(state)?;
+        disk.state = state;
+        Ok(())
     }
 
     pub fn state(&self) -> (ProcessState, Option<u32>) {
@@ -129,9 +168,13 @@ impl Member {
             // order.
             .process_group(0);
         let mut child = process.spawn().context("cannot start a member")?;
-        // Waiting for the process would close it.
-        *self.stdin.lock().unwrap_or_else(PoisonError::into_inner) = child.stdin.take();
-        let id = child.id().context("a member was gone at once")?;
+        {
+            let mut disk = self.disk_control();
+            // Taken out of `child`, because waiting for the process would close it.
+            disk.stdin = child.stdin.take();
+            disk.send(disk.state)?;
+        }
+        let id = child.id().context("a member exited immediately")?;
         std::fs::write(&self.pid, format!("{id}\n"))
             .with_context(|| format!("cannot write {}", self.pid.display()))?;
         *self.info() = ProcessInfo {
@@ -156,7 +199,7 @@ impl Member {
     /// The process has not been waited for yet, so its id cannot belong to another one.
     fn signal(&self, info: &ProcessInfo, signal: Signal) -> anyhow::Result<()> {
         let id = info.process.and_then(|id| Pid::from_raw(id.cast_signed()));
-        let id = id.with_context(|| format!("{} does not run", self.name))?;
+        let id = id.with_context(|| format!("{} is not running", self.name))?;
         kill_process(id, signal).with_context(|| format!("cannot signal {}", self.name))
     }
 
@@ -167,10 +210,10 @@ impl Member {
         match (action, info.state) {
             (MemberAction::Wipe, ProcessState::Stopped) => {
                 remove_dir(&self.data_dir)?;
-                Ok(format!("{name} lost its disk"))
+                Ok(format!("wiped the data directory of {name}"))
             }
-            (MemberAction::Wipe, _) => bail!("{name} still runs: kill it first"),
-            (_, ProcessState::Stopped) => bail!("{name} does not run"),
+            (MemberAction::Wipe, _) => bail!("{name} is still running: kill it first"),
+            (_, ProcessState::Stopped) => bail!("{name} is not running"),
             (MemberAction::Kill, _) => {
                 info.stop_requested = true;
                 self.signal(&info, Signal::KILL)?;
@@ -188,19 +231,21 @@ impl Member {
             (MemberAction::Pause, _) => {
                 self.signal(&info, Signal::STOP)?;
                 info.state = ProcessState::Paused;
-                Ok(format!("{name} stands still"))
+                Ok(format!("{name} is paused"))
             }
             (MemberAction::Resume, _) => {
                 self.signal(&info, Signal::CONT)?;
                 info.state = ProcessState::Running;
-                Ok(format!("{name} goes on"))
+                Ok(format!("{name} was resumed"))
             }
         }
     }
 
     /// Stops the process, and kills it if it does not stop in time.
     pub async fn shut_down(&self, child: &mut Child) {
-        // An error means that it does not run.
+        // A graceful shutdown would block on a hung disk. If this fails, the timeout below applies.
+        let _ = self.set_disk(DiskState::default());
+        // An error means that it is not running.
         let _ = self.perform(MemberAction::Stop);
         if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
             eprintln!("{} did not stop in time and is killed", self.name);
@@ -209,16 +254,6 @@ impl Member {
         }
         self.mark_exited();
     }
-}
-
-/// Stops this process, which is a member, when its stdin ends.
-pub fn stop_with_stdin() {
-    std::thread::spawn(|| {
-        // An error is the end as well.
-        let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
-        // The same way as by hand: its data is saved.
-        let _ = kill_process(rustix::process::getpid(), Signal::TERM);
-    });
 }
 
 fn remove_dir(dir: &Path) -> anyhow::Result<()> {

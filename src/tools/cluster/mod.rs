@@ -2,10 +2,11 @@
 //!
 //! The members are separate processes, started with ordinary arguments. This process supervises them ([`member`]),
 //! proxies the connections between them ([`link_proxy`]), and injects faults on behalf of the status page and of other
-//! commands ([`control_server`], [`control_client`]).
+//! commands ([`control_server`], [`control_client`]). Only disk faults need the member's help ([`disk_fault`]).
 
 pub mod control_client;
 pub mod control_server;
+pub mod disk_fault;
 pub mod link_proxy;
 mod local_cluster;
 pub mod member;
@@ -134,7 +135,7 @@ async fn supervise(
     }
     if let Err(failed) = output::write(welcome(cluster, dir).as_bytes()) {
         anyhow::ensure!(failed.code == 0, failed.message);
-        // Whoever read this has gone.
+        // The reader has closed the pipe.
         return Ok(());
     }
     let mut any_stop_requested = false;
