@@ -98,6 +98,48 @@ async fn a_cluster_survives_each_fault_and_loses_nothing() {
     assert_eq!(left, "", "the keys are removed");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sick_leader_is_replaced_and_no_write_is_lost() {
+    let _machine = machine().await;
+    let playground = Playground::start();
+    let dir = playground.data_dir().to_string_lossy().into_owned();
+    for fault in [
+        "block-inbound-leader",
+        "block-outbound-leader",
+        "slow-disk-leader",
+        "hang-disk-leader",
+    ] {
+        let result = run(&[fault, "--cluster", &dir]);
+        is_good(&result, 1);
+        fails_over(&result.0);
+        for member in 1..=3 {
+            let state = playground.member_state(member).await;
+            assert!(
+                state["firewall"] == "open" && state["disk"] == "ok",
+                "{fault}: {state}"
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_kill_command_does_not_inflate_the_failover_time() {
+    let cluster = Cluster::start(3).await;
+    let scripts = Scripts::of(&cluster);
+    let kill = format!("sleep 2; {}; sleep 2", scripts.kill());
+    let (endpoints, restart) = (endpoints_of(&cluster), scripts.restart());
+    let args = [
+        &["kill-leader", "--endpoints", &endpoints][..],
+        &["--kill-with", &kill, "--restart-with", &restart],
+    ];
+    let result = run(&args.concat());
+    is_good(&result, 1);
+    for measure in ["elect_ms", "first_write_ms"] {
+        let ms = result.0["rounds"][0][measure].as_f64();
+        assert!(ms.is_some_and(|ms| ms < 1900.0), "{:#}", result.0);
+    }
+}
+
 /// Members that scripts kill and start, and the last of each is ended with the test.
 struct Scripts {
     dir: PathBuf,
@@ -298,7 +340,7 @@ fn stands_still(dir: &Path, member: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_leaves_puts_right_what_is_broken() {
+async fn interrupted_run_heals_its_faults() {
     let _machine = machine().await;
     let playground = Playground::start();
     let dir = playground.data_dir();
@@ -356,7 +398,7 @@ async fn what_cannot_begin_says_why_and_what_next() {
         &["kill-leader", "--endpoints", "127.0.0.1:1"],
         128,
         &[
-            "take no faults from a client",
+            "do not accept faults from clients",
             "--kill-with CMD --restart-with CMD",
         ],
     );
@@ -376,6 +418,21 @@ async fn what_cannot_begin_says_why_and_what_next() {
         128,
         &["--kill-with", "{name}"],
     );
+    says(
+        &["hang-disk-leader", "--hang-disk-with", "hang {name}"],
+        128,
+        &["needs --heal-disk-with"],
+    );
+    says(
+        &["block-inbound-leader", "--heal-with", "heal {name}"],
+        128,
+        &["needs --block-inbound-with"],
+    );
+    says(
+        &["slow-disk-leader", "--disk-delay", "1m"],
+        128,
+        &["the maximum is 10s"],
+    );
     let free = format!("127.0.0.1:{}", free_port());
     let asked = [&["kill-leader", "--endpoints", &free][..], &kill].concat();
     says(
@@ -388,7 +445,7 @@ async fn what_cannot_begin_says_why_and_what_next() {
     let mut cluster = Cluster::start(1).await;
     let alone = cluster.members[0].client_url.clone();
     let asked = [&["kill-leader", "--endpoints", &alone][..], &kill].concat();
-    says(&asked, 2, &["with 1 voters none may be lost"]);
+    says(&asked, 2, &["1 voters cannot tolerate a failure"]);
     cluster.kill(0);
     drop(cluster);
     let mut cluster = Cluster::start(3).await;

@@ -1,7 +1,7 @@
 //! When a failover was detected and when it was over, from the journals of the surviving members.
 //!
-//! Their clocks may differ from ours. Each member's offset is estimated from the time in its response, so a result may
-//! be wrong by the response's latency, and by the journal's resolution of a millisecond.
+//! Their clocks may differ from ours. Each member's offset is estimated from the time in the fastest of several
+//! responses. A result may be late by that response's latency, and the journal's resolution is a millisecond.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,6 +9,9 @@ use serde_json::Value;
 
 use super::members::Member;
 use crate::client::{Client, Options};
+
+/// Under load, a single response can be delayed for longer than a whole failover takes.
+const CLOCK_SAMPLES: usize = 8;
 
 /// Milliseconds since the fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -62,8 +65,12 @@ impl FailoverTimes {
 
 async fn read_journal(member: &Member, fault_ms: f64, options: &Options) -> Option<FailoverTimes> {
     let client = Client::with(std::slice::from_ref(&member.url), options.clone()).ok()?;
-    let state = get_json(&client, "/ui/state").await?;
-    let ahead_ms = state["now"].as_f64()? - milliseconds(SystemTime::now());
+    let mut ahead_ms = f64::NEG_INFINITY;
+    for _ in 0..CLOCK_SAMPLES {
+        let state = get_json(&client, "/ui/state").await?;
+        // Latency only ever lowers the estimate.
+        ahead_ms = ahead_ms.max(state["now"].as_f64()? - milliseconds(SystemTime::now()));
+    }
     let journal = get_json(&client, "/ui/journal").await?;
     let own = journal[format!("{:x}", member.id)].as_array()?;
     Some(FailoverTimes::from_records(own, fault_ms, ahead_ms))

@@ -10,6 +10,14 @@ pub enum FaultKind {
     Pause,
     /// A network partition between the member and all others.
     Cut,
+    /// A one-way partition: the others cannot connect to the member.
+    BlockInbound,
+    /// A one-way partition: the member cannot connect to the others.
+    BlockOutbound,
+    /// Each sync to disk is delayed.
+    SlowDisk,
+    /// Syncs to disk do not return.
+    HangDisk,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +35,7 @@ pub struct Fault {
     target: Target,
 }
 
-pub const FAULTS: [Fault; 7] = [
+pub const FAULTS: [Fault; 11] = [
     fault("kill-leader", "Kill the leader", FaultKind::Kill, Target::Leader),
     fault("kill-random", "Kill a member", FaultKind::Kill, Target::Random),
     fault(
@@ -44,15 +52,39 @@ pub const FAULTS: [Fault; 7] = [
     ),
     fault(
         "partition-leader",
-        "Cut the leader off from the others",
+        "Partition the leader from the others",
         FaultKind::Cut,
         Target::Leader,
     ),
     fault(
         "partition-random",
-        "Cut a member off from the others",
+        "Partition a member from the others",
         FaultKind::Cut,
         Target::Random,
+    ),
+    fault(
+        "block-inbound-leader",
+        "Block peer connections to the leader",
+        FaultKind::BlockInbound,
+        Target::Leader,
+    ),
+    fault(
+        "block-outbound-leader",
+        "Block peer connections from the leader",
+        FaultKind::BlockOutbound,
+        Target::Leader,
+    ),
+    fault(
+        "slow-disk-leader",
+        "Delay every sync of the leader's disk",
+        FaultKind::SlowDisk,
+        Target::Leader,
+    ),
+    fault(
+        "hang-disk-leader",
+        "Block every sync of the leader's disk",
+        FaultKind::HangDisk,
+        Target::Leader,
     ),
     fault(
         "rolling-restart",
@@ -101,7 +133,11 @@ impl FaultKind {
             FaultKind::Kill => "killed",
             FaultKind::Stop => "stopped",
             FaultKind::Pause => "paused",
-            FaultKind::Cut => "cut off",
+            FaultKind::Cut => "partitioned",
+            FaultKind::BlockInbound => "inbound blocked",
+            FaultKind::BlockOutbound => "outbound blocked",
+            FaultKind::SlowDisk => "disk slowed",
+            FaultKind::HangDisk => "disk hung",
         }
     }
 
@@ -109,6 +145,37 @@ impl FaultKind {
     pub fn options(self) -> [(&'static str, &'static str); 2] {
         let restart = ("restart-with", "docker compose start {name}");
         match self {
+            FaultKind::BlockInbound => [
+                (
+                    "block-inbound-with",
+                    "ssh {name} iptables -A INPUT -p tcp --dport 2380 -j DROP",
+                ),
+                (
+                    "heal-with",
+                    "ssh {name} iptables -D INPUT -p tcp --dport 2380 -j DROP",
+                ),
+            ],
+            FaultKind::BlockOutbound => [
+                (
+                    "block-outbound-with",
+                    "ssh {name} iptables -A OUTPUT -p tcp --dport 2380 -j DROP",
+                ),
+                (
+                    "heal-with",
+                    "ssh {name} iptables -D OUTPUT -p tcp --dport 2380 -j DROP",
+                ),
+            ],
+            FaultKind::SlowDisk => [
+                ("slow-disk-with", "./throttle-disk {name} on"),
+                ("heal-disk-with", "./throttle-disk {name} off"),
+            ],
+            FaultKind::HangDisk => [
+                ("hang-disk-with", "ssh {name} fsfreeze --freeze /var/lib/pontoon"),
+                (
+                    "heal-disk-with",
+                    "ssh {name} fsfreeze --unfreeze /var/lib/pontoon",
+                ),
+            ],
             FaultKind::Kill => [("kill-with", "docker compose kill -s KILL {name}"), restart],
             FaultKind::Stop => [("stop-with", "docker compose stop {name}"), restart],
             FaultKind::Pause => [

@@ -21,13 +21,15 @@ use crate::client::{Client, ClientError, Options};
 
 pub const WRITERS: usize = 8;
 const READERS: usize = 4;
-/// The interval between two requests of a client. Together the writers send about one write a millisecond. That is the
-/// resolution of the first write's time, and it leaves most of the machine to the members.
+/// The interval between two requests of a client. The writers are staggered, so together they send about one
+/// write a millisecond. That is the resolution of the measurements, and it leaves most of the CPU to the members.
 const CALL_INTERVAL: Duration = Duration::from_millis(10);
 /// Longer than a failover. It limits the time that a client spends on a hanging member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// A client does not wait longer than this before its next request. So at most thirty of its requests are pending.
 const NEXT_CALL_AFTER: Duration = Duration::from_millis(100);
+/// Acknowledged writes at the start of a round that are not measured.
+const WARM_UP_WRITES: usize = 4 * WRITERS;
 /// Stale reads that the report lists individually.
 const MAX_EXAMPLES: usize = 10;
 
@@ -68,6 +70,8 @@ struct WriteGap {
     last: Option<Instant>,
     /// The longest time between two acknowledgements.
     longest: Duration,
+    /// How many more acknowledgements belong to the warm-up.
+    warm_up: usize,
 }
 
 impl WriteGap {
@@ -83,6 +87,10 @@ impl WriteGap {
         }
         if let Some(last) = self.last.replace(now) {
             self.longest = self.longest.max(now.saturating_duration_since(last));
+        }
+        if self.warm_up > 0 {
+            self.warm_up -= 1;
+            self.longest = Duration::ZERO;
         }
     }
 }
@@ -137,9 +145,15 @@ impl Load {
         *lock(&self.shared.write_gap) = WriteGap {
             term,
             last: Some(Instant::now()),
+            warm_up: WARM_UP_WRITES,
             ..WriteGap::default()
         };
         self.phase.send_modify(|phase| phase.round += 1);
+    }
+
+    /// Whether writes are flowing steadily since `begin_round`.
+    pub fn is_warmed_up(&self) -> bool {
+        lock(&self.shared.write_gap).warm_up == 0
     }
 
     /// The first write must start after this call. Recording an acknowledgement takes the same lock, so none that
@@ -212,7 +226,7 @@ impl Shared {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut schedule = CallSchedule::of(phase);
+        let mut schedule = CallSchedule::of(phase, first_member);
         let mut client = self.client(first_member);
         let mut pending = JoinSet::new();
         while let Some(new_round) = schedule.next().await {
@@ -278,9 +292,11 @@ struct CallSchedule {
 }
 
 impl CallSchedule {
-    fn of(phase: watch::Receiver<Phase>) -> CallSchedule {
-        let mut interval = tokio::time::interval(CALL_INTERVAL);
-        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    fn of(phase: watch::Receiver<Phase>, client: usize) -> CallSchedule {
+        let offset = CALL_INTERVAL.mul_f64(client as f64 / WRITERS as f64);
+        let mut interval = tokio::time::interval_at(tokio::time::Instant::now() + offset, CALL_INTERVAL);
+        // Skipping keeps the clients staggered after a pause.
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         let round = phase.borrow().round;
         CallSchedule {
             phase,

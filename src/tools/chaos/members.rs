@@ -6,7 +6,7 @@ use crate::client::{Client, ClientError, Options};
 use crate::pb::etcdserverpb::{MemberListRequest, StatusResponse};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-const PROBE_INTERVAL: Duration = Duration::from_millis(2);
+const PROBE_INTERVAL: Duration = Duration::from_millis(1);
 
 pub struct Member {
     pub name: String,
@@ -25,6 +25,15 @@ pub struct Leader {
     /// Its index among the members.
     pub index: usize,
     pub term: u64,
+}
+
+/// The result of probing a member.
+pub struct Liveness {
+    /// When the last successful probe was sent. The time of its response would prove nothing, as the response
+    /// may have been delayed.
+    pub last_seen: Instant,
+    /// Whether the last completed probe succeeded.
+    pub is_alive: bool,
 }
 
 impl Members {
@@ -121,41 +130,37 @@ impl Members {
 }
 
 impl Member {
-    /// Runs `during` and probes the member meanwhile. Returns when the last successful probe was sent: at that time the
-    /// member was alive. The time of the response would prove nothing, as it may have been delayed. `before_probe` is
-    /// called before each probe that may turn out to be the last successful one.
-    pub async fn last_seen_alive<T>(
+    /// Runs `during` and probes the member meanwhile. `before_probe` is called before each probe that may turn
+    /// out to be the first unsuccessful one.
+    pub async fn probe_during<T>(
         &self,
         during: impl Future<Output = T>,
         before_probe: impl Fn(),
-    ) -> (T, Instant) {
-        let (mut last, mut is_alive) = (Instant::now(), true);
-        let mut during = std::pin::pin!(during);
-        loop {
-            let asked_at = Instant::now();
-            if is_alive {
-                before_probe();
-            }
-            let probe = async {
-                let answer = self.client.status().await;
+    ) -> (T, Liveness) {
+        let mut liveness = Liveness {
+            last_seen: Instant::now(),
+            is_alive: true,
+        };
+        let probing = async {
+            loop {
+                let sent_at = Instant::now();
+                if liveness.is_alive {
+                    before_probe();
+                }
+                liveness.is_alive = self.client.status().await.is_ok();
+                if liveness.is_alive {
+                    liveness.last_seen = sent_at;
+                }
                 tokio::time::sleep(PROBE_INTERVAL).await;
-                answer.is_ok()
-            };
-            tokio::select! {
-                done = &mut during => {
-                    if is_alive {
-                        before_probe();
-                    }
-                    return (done, last);
-                }
-                answered = probe => {
-                    is_alive = answered;
-                    if is_alive {
-                        last = asked_at;
-                    }
-                }
             }
-        }
+        };
+        let done = tokio::select! {
+            // The first probe must start even if `during` is ready at once.
+            biased;
+            done = probing => done,
+            done = during => done,
+        };
+        (done, liveness)
     }
 }
 

@@ -46,6 +46,7 @@ use self::round::{Round, RoundContext};
 use self::write_history::WriteHistory;
 use super::cluster::DATA_DIR;
 use super::cluster::control_client::ControlClient;
+use super::cluster::control_server::MAX_DELAY_MS;
 use crate::client::Client;
 use crate::terminal::args::{flag, parse_duration, text, value};
 use crate::terminal::context::Context;
@@ -59,37 +60,49 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_VOTERS: usize = 3;
 
 /// Options that take a command, with their help.
-const COMMANDS: [(&str, &str); 7] = [
+const COMMANDS: [(&str, &str); 12] = [
     ("kill-with", "Command that kills the member {name}"),
     ("stop-with", "Command that stops it gracefully"),
     ("restart-with", "Command that starts it again"),
     ("pause-with", "Command that pauses it"),
     ("resume-with", "Command that resumes it"),
-    ("cut-with", "Command that cuts it off from the others"),
-    ("heal-with", "Command that connects it again"),
+    ("cut-with", "Command that partitions it from the others"),
+    ("block-inbound-with", "Command that blocks peer connections to it"),
+    (
+        "block-outbound-with",
+        "Command that blocks peer connections from it",
+    ),
+    ("heal-with", "Command that heals a full or one-way partition"),
+    ("slow-disk-with", "Command that slows down its disk"),
+    ("hang-disk-with", "Command that hangs its disk"),
+    ("heal-disk-with", "Command that heals a slow or hung disk"),
 ];
 
 const HELP: &str = "\
-Each round breaks one member, waits until writes are acknowledged again, puts it right and waits until it has caught up. \
-Meanwhile 8 writers and 4 readers work through all members; at the end every acknowledged write is looked for on every \
-member. Times are milliseconds from the fault: until a member missed the leader (detect), knew a new one (elect) and \
-until the first write that began after it was acknowledged; from asking the member back until it had all of the \
-leader's log applied (catch-up); and the longest time without an acknowledged write (pause). detect and elect are from \
-the members' events, which etcd does not have.
+Each round injects a fault into one member, waits until writes are acknowledged again, heals the fault, and \
+waits until the member has caught up. If the member was the leader, a new leader must acknowledge the write. \
+Meanwhile 8 writers and 4 readers use all members. At the end, every member is checked for every acknowledged \
+write.
+
+Times are in milliseconds. Three count from the fault: until a member detected the loss of the leader (detect), \
+until a new leader was elected (elect), and until the first write that started after the fault was acknowledged. \
+catch-up counts from healing until the member has applied the leader's log. pause is the longest gap between \
+acknowledged writes. detect and elect come from the members' events, which etcd does not have.
 
 A cluster that `pontoon cluster` runs is found by its directory:
   pontoon chaos kill-leader --times 20
+  pontoon chaos slow-disk-leader --disk-delay 800ms
   pontoon chaos rolling-restart --cluster /tmp/pontoon-cluster -w json
 
-Members take no faults from clients. For any other cluster give commands that break a member and repair it; {name} in them \
-is the member's name:
+Members do not accept faults from clients. For any other cluster, give commands that inject and heal the fault. \
+{name} stands for the member's name:
   pontoon chaos kill-leader --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 \\
     --kill-with 'docker compose kill -s KILL {name}' --restart-with 'docker compose start {name}'
-What such a command leaves running should have its output elsewhere.
+If a command leaves a process running, redirect that process's output.
 
-Exits with 0 if nothing was lost and no read was stale; with 1 if something was, or the cluster did not come back; \
-with 2 if it could not begin; with 5 after Ctrl-C, which puts right what is broken, looks for what was acknowledged \
-until then and removes the keys (a second one does not wait for that).";
+Exits with 0 if no write was lost and no read was stale; with 1 if one was, or if the cluster did not recover; \
+with 2 if the run could not start; and with 5 after Ctrl-C. The first Ctrl-C heals the fault, checks the writes \
+acknowledged so far and removes the keys. A second one exits without waiting for that.";
 
 pub fn command() -> Command {
     let faults = FAULTS.map(|fault| PossibleValue::new(fault.name).help(fault.about));
@@ -101,12 +114,12 @@ pub fn command() -> Command {
     let times = Arg::new("times")
         .long("times")
         .value_name("N")
-        .help("How often; a rolling restart is one of all voters")
+        .help("Number of repetitions; one rolling restart covers all voters")
         .default_value("1")
         .value_parser(clap::value_parser!(u16).range(1..));
     let commands = COMMANDS.map(|(name, help)| value(name, help).value_name("CMD").conflicts_with("cluster"));
     Command::new("chaos")
-        .about("Break members on purpose, measure how the cluster goes on, and look for lost writes")
+        .about("Inject faults, measure the failover, and check for lost writes")
         .arg(fault)
         .arg(times)
         .arg(
@@ -115,6 +128,14 @@ pub fn command() -> Command {
                 .default_value(DATA_DIR),
         )
         .args(commands)
+        .arg(
+            value(
+                "disk-delay",
+                "Delay of each sync for slow-disk-leader in `pontoon cluster`, up to 10s",
+            )
+            .default_value("400ms")
+            .conflicts_with("slow-disk-with"),
+        )
         .arg(value("limit", "How long a failover, or a member's return, may take").default_value("60s"))
         .arg(
             value("prefix", "Prefix of the keys to write; a random part follows it")
@@ -204,8 +225,12 @@ async fn choose_injector(
     let others = format!("for another cluster, give commands: --{inject} CMD --{undo} CMD (see --help)");
     if given("endpoints") && !given("cluster") {
         return Err(CommandError::bad_arguments(format!(
-            "the members behind --endpoints take no faults from a client; {others}"
+            "the members at --endpoints do not accept faults from clients; {others}"
         )));
+    }
+    let disk_delay = parse_duration("disk-delay", text(matches, "disk-delay"))?;
+    if disk_delay > Duration::from_millis(MAX_DELAY_MS) {
+        return Err(CommandError::bad_arguments("--disk-delay: the maximum is 10s"));
     }
     let dir = text(matches, "cluster");
     let unreachable = |error: anyhow::Error| {
@@ -218,7 +243,7 @@ async fn choose_injector(
     })?;
     let members = state["members"].as_array().into_iter().flatten();
     let urls = members.filter_map(|member| member["url"].as_str().map(str::to_string));
-    Ok((FaultInjector::Cluster(control), urls.collect()))
+    Ok((FaultInjector::Cluster { control, disk_delay }, urls.collect()))
 }
 
 /// The cluster must be healthy: a fault in a broken cluster would measure nothing.
@@ -240,7 +265,7 @@ async fn find_members(
         return Err(CommandError::new(
             exit::BAD_CONNECTION,
             format!(
-                "with {} voters none may be lost: chaos needs a cluster of {MIN_VOTERS}, such as: pontoon cluster",
+                "{} voters cannot tolerate a failure: chaos needs a cluster of {MIN_VOTERS}, such as: pontoon cluster",
                 members.voters().len()
             ),
         ));

@@ -49,14 +49,14 @@ pub struct ConsistencyResult {
 
 pub fn header() -> String {
     let measures = MEASURES.map(|(name, ..)| format!("{name:>12}")).concat();
-    format!("round  {:<24}{measures}   (ms)", "fault")
+    format!("round  {:<36}{measures}   (ms)", "fault")
 }
 
 pub fn round_line(number: usize, fault: Fault, round: &Round) -> String {
     let led = if round.led { ", the leader" } else { "" };
     let what = format!("{} {}{led}", round.member, fault.kind.past_tense());
     let values = MEASURES.map(|(_, _, of)| format!("{:>12}", format_ms(of(round))));
-    format!("{:>5}  {what:<24}{}", number + 1, values.concat())
+    format!("{:>5}  {what:<36}{}", number + 1, values.concat())
 }
 
 fn format_ms(ms: Option<f64>) -> String {
@@ -152,8 +152,12 @@ impl Report {
         let completed = self.rounds.len();
         match &self.aborted {
             None => consistency.to_string(),
-            Some(Aborted::Interrupted) => format!("Interrupted, rounds played: {completed}. {consistency}"),
-            Some(Aborted::Failed(why)) => format!("FAILED, rounds played: {completed}: {why}. {consistency}"),
+            Some(Aborted::Interrupted) => {
+                format!("Interrupted, rounds completed: {completed}. {consistency}")
+            }
+            Some(Aborted::Failed(why)) => {
+                format!("FAILED, rounds completed: {completed}: {why}. {consistency}")
+            }
         }
     }
 }
@@ -250,7 +254,7 @@ mod tests {
         let lines = [0, 1].map(|at| round_line(at, report.fault, &report.rounds[at]));
         assert_eq!(
             lines[0],
-            "    1  n1 killed, the leader           1000        1000        1043         300        1043"
+            "    1  n1 killed, the leader                       1000        1000        1043         300        1043"
         );
         assert!(lines[1].contains("n2 killed ") && lines[1].contains(" - "));
         assert!(header().find("elect").is_some());
@@ -303,7 +307,7 @@ mod tests {
         assert!(
             report
                 .verdict()
-                .starts_with("FAILED, rounds played: 2: n1 is gone.")
+                .starts_with("FAILED, rounds completed: 2: n1 is gone.")
         );
     }
 

@@ -67,7 +67,10 @@ impl RoundContext<'_> {
         let led = index == leader.index;
 
         self.load.begin_round(if led { leader.term } else { 0 });
-        let failover = self.fail_over(index).await;
+        // The clients reconnect now, which takes about as long as a failover and must not be measured.
+        let warmed_up = || self.load.is_warmed_up().then_some(());
+        self.wait_for_write("the clients to reconnect", warmed_up).await?;
+        let failover = self.fail_over(index, led).await;
         let repaired_at = Instant::now();
         let undone = self.injector.undo(self.fault.kind, &victim.name).await;
         let (fault_time, first) = failover?;
@@ -91,7 +94,7 @@ impl RoundContext<'_> {
     }
 
     /// Breaks a member and waits for the first write after that. Returns both times.
-    async fn fail_over(&self, index: usize) -> Result<(Instant, Instant), Aborted> {
+    async fn fail_over(&self, index: usize, led: bool) -> Result<(Instant, Instant), Aborted> {
         let victim = &self.members.voters()[index];
         let kind = self.fault.kind;
         // A graceful stop transfers the leadership before the process exits. That is part of the fault, so the time
@@ -103,11 +106,21 @@ impl RoundContext<'_> {
             }
         };
         let inject = self.injector.inject(kind, &victim.name);
-        let (injected, last_seen) = victim.last_seen_alive(inject, before_probe).await;
+        let (injected, liveness) = victim.probe_during(inject, before_probe).await;
+        // The fault may have taken effect only now. After a leader's fault, the later term proves that a write
+        // came after it, and the failover may be over long before a slow command returns.
+        if liveness.is_alive && !led {
+            before_probe();
+        }
         injected.map_err(|error| Aborted::Failed(format!("{error:#}")))?;
-        let first = self.wait_for_write("a write to be acknowledged", || self.load.first_write());
+        let what = if led {
+            "a new leader to acknowledge a write"
+        } else {
+            "a write to be acknowledged"
+        };
+        let first = self.wait_for_write(what, || self.load.first_write());
         let first = first.await?;
-        Ok((fault_start.unwrap_or(last_seen), first))
+        Ok((fault_start.unwrap_or(liveness.last_seen), first))
     }
 
     /// Adds the load's last error if the wait fails, as it may explain why.

@@ -5,7 +5,7 @@
 
 const MAX_BARS: f64 = 12.0;
 /// In milliseconds. Writes are not spaced more evenly than this.
-const MIN_BAR_WIDTH: f64 = 10.0;
+const MIN_BAR_WIDTH: f64 = 1.0;
 const MAX_COLUMNS: usize = 40;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -69,7 +69,7 @@ pub fn histogram(figures: &[f64]) -> Vec<Bar> {
     (0..bars).map(bar).collect()
 }
 
-/// Rounds up to 10, 20, 50, 100 and so on.
+/// Rounds up to 1, 2, 5, 10 and so on.
 fn round_width(least: f64) -> f64 {
     let mut decade = MIN_BAR_WIDTH;
     loop {
@@ -136,6 +136,11 @@ mod tests {
         );
         assert_eq!(bars[1].count, 2);
         assert_eq!(bars.len(), 11);
+        assert_eq!(
+            histogram(&[21.0, 24.5, 29.0]).len(),
+            9,
+            "fast failovers get narrow bars"
+        );
         assert!(histogram(&[]).is_empty());
         assert_eq!(histogram(&[5.0, 5.0]).len(), 1);
     }

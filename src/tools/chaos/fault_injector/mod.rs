@@ -18,16 +18,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 pub enum FaultInjector {
     /// Members of a `pontoon cluster`.
-    Cluster(ControlClient),
+    Cluster {
+        control: ControlClient,
+        /// The delay of each sync on a slow disk.
+        disk_delay: Duration,
+    },
     /// Members of any other cluster.
     Commands { inject: Template, undo: Template },
 }
 
 impl FaultInjector {
-    /// When this returns, the member does not serve clients any more.
+    /// The fault is in effect when this returns.
     pub async fn inject(&self, kind: FaultKind, name: &str) -> anyhow::Result<()> {
-        let control = match self {
-            FaultInjector::Cluster(control) => control,
+        let (control, disk_delay) = match self {
+            FaultInjector::Cluster { control, disk_delay } => (control, disk_delay),
             FaultInjector::Commands { inject, .. } => return run_command(inject, name).await,
         };
         match kind {
@@ -38,13 +42,21 @@ impl FaultInjector {
             }
             FaultKind::Pause => send(control, "pause", name).await,
             FaultKind::Cut => control.set_links(name, "cut").await,
+            FaultKind::BlockInbound => control.set_mode(name, "firewall", "inbound").await.map(drop),
+            FaultKind::BlockOutbound => control.set_mode(name, "firewall", "outbound").await.map(drop),
+            FaultKind::SlowDisk => {
+                let ms = disk_delay.as_millis() as u64;
+                let request = json!({"act": "disk", "member": name, "mode": "slow", "ms": ms});
+                control.send(&request).await.map(drop)
+            }
+            FaultKind::HangDisk => control.set_mode(name, "disk", "hung").await.map(drop),
         }
     }
 
     /// Works also if `inject` failed halfway.
     pub async fn undo(&self, kind: FaultKind, name: &str) -> anyhow::Result<()> {
         let control = match self {
-            FaultInjector::Cluster(control) => control,
+            FaultInjector::Cluster { control, .. } => control,
             FaultInjector::Commands { undo, .. } => return run_command(undo, name).await,
         };
         match kind {
@@ -54,6 +66,10 @@ impl FaultInjector {
             }
             FaultKind::Pause => send(control, "resume", name).await,
             FaultKind::Cut => control.set_links(name, "up").await,
+            FaultKind::BlockInbound | FaultKind::BlockOutbound => {
+                control.set_mode(name, "firewall", "open").await.map(drop)
+            }
+            FaultKind::SlowDisk | FaultKind::HangDisk => control.set_mode(name, "disk", "ok").await.map(drop),
         }
     }
 }
