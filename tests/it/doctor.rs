@@ -6,8 +6,9 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 
-use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::etcd::Etcd;
+use crate::support::playground::Playground;
 use crate::support::process::{free_port, wait_for};
 
 fn pontoon(endpoints: &str, args: &[&str]) -> Output {
@@ -44,7 +45,8 @@ async fn a_cluster_that_is_well_is_told_from_one_that_loses_members() {
     let dir = cluster.dir().join("new");
     let (findings, code) = doctor(&endpoint, &[]);
     for check in [
-        "quorum", "reach", "leader", "lag", "alarms", "versions", "clocks", "open",
+        "quorum", "reach", "leader", "election", "serving", "health", "lag", "alarms", "versions", "clocks",
+        "open",
     ] {
         assert_eq!(findings[check].0, "ok", "{findings:#?}");
     }
@@ -71,7 +73,7 @@ async fn a_cluster_that_is_well_is_told_from_one_that_loses_members() {
     let (findings, code) = doctor(&endpoint, &[]);
     assert_eq!(findings["quorum"].0, "warn", "{findings:#?}");
     assert!(
-        findings["quorum"].1.contains("none of them may be lost"),
+        findings["quorum"].1.contains("one more failure loses quorum"),
         "{findings:#?}"
     );
     assert!(findings["reach"].1.contains("n3"), "{findings:#?}");
@@ -80,6 +82,47 @@ async fn a_cluster_that_is_well_is_told_from_one_that_loses_members() {
     let (findings, code) = doctor(&endpoint, &["--command-timeout", "2s"]);
     assert_eq!(findings["quorum"].0, "fail", "{findings:#?}");
     assert_eq!(code, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sick_leader_is_diagnosed_with_advice() {
+    let _machine = machine().await;
+    let playground = Playground::start();
+    for (device, mode, healed, advice) in [
+        ("firewall", "inbound", "open", "allow incoming connections"),
+        ("firewall", "outbound", "open", "allow outgoing connections"),
+        ("disk", "hung", "ok", "check the disk"),
+    ] {
+        let sick = playground.leader().await;
+        let (name, healthy) = (format!("node{sick}"), playground.url(sick % 3 + 1));
+        playground.set(sick, device, mode).await;
+        let (findings, code) = wait_for(PATIENCE, mode, || async {
+            // A hung disk only shows once there is something to sync.
+            tokio::task::block_in_place(|| pontoon(&healthy, &["put", "k", "v", "--command-timeout", "1s"]));
+            let (findings, code) = doctor(&healthy, &["--command-timeout", "2s"]);
+            println!("{mode}: {findings:#?}");
+            let is_diagnosed = findings.get("health")?.2.contains(advice)
+                && findings["serving"].0 == "fail"
+                && findings.get("election")?.1.starts_with(&format!("{name} "))
+                && findings["election"].1.contains("was elected after");
+            is_diagnosed.then_some((findings, code))
+        })
+        .await;
+        assert_eq!(code, Some(1), "{findings:#?}");
+        assert!(findings["health"].1.contains(&name), "{findings:#?}");
+        assert!(
+            findings["serving"].1.starts_with(&format!("{name} cannot serve")),
+            "{findings:#?}"
+        );
+        assert!(findings["election"].1.contains('('), "no cause: {findings:#?}");
+
+        playground.set(sick, device, healed).await;
+        wait_for(PATIENCE, "a healthy cluster", || async {
+            let (findings, code) = doctor(&healthy, &[]);
+            (findings.get("health")?.0 == "ok" && code == Some(0)).then_some(())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

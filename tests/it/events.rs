@@ -172,7 +172,7 @@ async fn one_that_follows_goes_on_through_another_member_and_saves() {
     };
     let name = cluster.members[leader].name.clone();
     // The story so far, then each event; the first of a kind with its explanation.
-    line(&format!("{name} leads since"));
+    line(&format!("{name} has been the leader since"));
     line("A majority voted for it");
     line("serves clients");
     cluster.kill(leader);

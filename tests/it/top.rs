@@ -75,14 +75,14 @@ async fn a_member_is_killed_and_started_by_keys() {
     let at = terminal.shows(at, "✕ no answer").await;
     let at = terminal.shows(at, "seen through node").await;
     terminal.press(b"es");
-    let at = terminal.shows(at, "node1 starts").await;
+    let at = terminal.shows(at, "node1 is starting").await;
     // With a sentence below.
     terminal.shows(at, "node1 answers").await;
     terminal.shows(at, "Requests to it succeed").await;
     terminal.press(b"\x1b[Bp");
-    let at = terminal.shows(at, "node2 stands still").await;
+    let at = terminal.shows(at, "node2 is paused").await;
     terminal.press(b"p");
-    terminal.shows(at, "node2 goes on").await;
+    terminal.shows(at, "node2 was resumed").await;
     terminal.press(b"q");
     let ended = wait_for(PATIENCE, "the end", || {
         let ended = terminal.child.try_wait().expect("a child");
@@ -90,6 +90,42 @@ async fn a_member_is_killed_and_started_by_keys() {
     })
     .await;
     assert!(ended.success());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_blocked_leader_is_named_with_the_direction_and_the_failover() {
+    let _machine = machine().await;
+    let playground = Playground::start();
+    playground
+        .act(serde_json::json!({"act": "lead", "member": "node1"}))
+        .await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let command = format!(
+        "{BINARY} top --cluster {} --endpoints {}",
+        playground.data_dir().display(),
+        playground.url(2)
+    );
+    let Some(mut terminal) = Terminal::start(&command, dir.path().join("seen")) else {
+        return;
+    };
+    let at = terminal.shows(0, "★ leader").await;
+    terminal.press(b"o");
+    terminal
+        .shows(at, "peer connections from node1 are blocked")
+        .await;
+    terminal.shows(at, "(outbound-blocked)").await;
+    terminal.shows(at, "node1 cannot connect to").await;
+    // The cause is in parentheses.
+    terminal.shows(at, "); node").await;
+    for (key, message) in [
+        (b"o", "the firewall of node1 is open"),
+        (b"d", "the disk of node1 takes 400 ms per sync"),
+        (b"h", "the disk of node1 is hung"),
+        (b"h", "the disk of node1 is healthy"),
+    ] {
+        terminal.press(key);
+        terminal.shows(at, message).await;
+    }
 }
 
 #[test]

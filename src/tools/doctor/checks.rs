@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
+use super::health;
 use super::machine::SYNC_FAILS_ABOVE;
 use crate::error::Error;
 use crate::pb::etcdserverpb::StatusResponse;
@@ -17,13 +18,13 @@ const MAX_CLOCK_DIFFERENCE_S: i64 = 2;
 const MAX_LAG_ENTRIES: u64 = 5000;
 const MAX_OPEN_FILES_PERCENT: u64 = 80;
 
-/// `read` is the outcome of a linearizable read.
-pub fn run_all(cluster: &ClusterView, read: &Result<(), String>) -> Vec<Finding> {
-    let checks = [
-        reach, leader, lag, alarms, repairs, resources, versions, clocks, disks, files,
-    ];
-    let mut findings = vec![quorum(cluster, read)];
-    findings.extend(checks.iter().filter_map(|check| check(cluster)));
+pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
+    let availability = [reach, leader, health::last_election, health::serving];
+    let others = [lag, alarms, repairs, resources, versions, clocks, disks, files];
+    let mut findings = vec![quorum(cluster)];
+    findings.extend(availability.iter().filter_map(|check| check(cluster)));
+    findings.extend(health::problems(cluster));
+    findings.extend(others.iter().filter_map(|check| check(cluster)));
     findings
 }
 
@@ -40,34 +41,37 @@ fn per_member<'a>(members: impl Iterator<Item = (&'a MemberView, String)>) -> St
     values.join(", ")
 }
 
-fn quorum(cluster: &ClusterView, read: &Result<(), String>) -> Finding {
+fn quorum(cluster: &ClusterView) -> Finding {
     let voters = cluster.members.iter().filter(|member| member.is_voter).count();
     let answering = || answering(cluster).filter(|(member, _)| member.is_voter);
-    // One that is cut off answers, and is no help to the others.
+    // A partitioned member responds to clients, but does not count for the quorum.
     let newest = answering().max_by_key(|(_, status)| (status.leader != 0, status.raft_term));
     let leader = newest.map_or(0, |(_, status)| status.leader);
-    let cut_off: Vec<&str> = answering()
+    let partitioned: Vec<&str> = answering()
         .filter(|(_, status)| leader != 0 && status.leader != leader)
         .map(|(member, _)| member.name.as_str())
         .collect();
-    let answer = answering().count() - cut_off.len();
+    let answer = answering().count() - partitioned.len();
     let majority = voters / 2 + 1;
-    let found = match cut_off.is_empty() {
-        true => format!("{answer} of {voters} voters answer"),
+    let found = match partitioned.is_empty() {
+        true => format!("{answer} of {voters} voters are reachable"),
         false => format!(
-            "{answer} of {voters} voters answer and follow the leader, not {}",
-            cut_off.join(", ")
+            "{answer} of {voters} voters are reachable and follow the leader, not {}",
+            partitioned.join(", ")
         ),
     };
-    if let Err(error) = read {
+    let reads = || cluster.members.iter().filter_map(|member| member.read.as_ref());
+    if !reads().any(Result::is_ok) {
+        let error = reads().find_map(|read| read.as_ref().err());
+        let error = error.map_or("no voter is reachable", String::as_str);
         let next = match answer < majority {
             true => format!("start {} more: {majority} are needed; if their disks are lost for good: pontoon recover --help", majority - answer),
-            false => "see the members' logs: they answer, but can't agree; they may not reach each other's peer URLs".to_string(),
+            false => "check the members' logs: they are running but have no quorum, so they may be unable to reach each other's peer URLs".to_string(),
         };
         return Finding::fail("quorum", format!("{found}, and none can read: {error}"), next);
     }
     if !cluster.is_listed {
-        let next = "log in with --user as somebody who may read it";
+        let next = "pass a --user that is allowed to read it";
         return Finding::warn(
             "quorum",
             format!("{found}; the member list is not available"),
@@ -77,16 +81,16 @@ fn quorum(cluster: &ClusterView, read: &Result<(), String>) -> Finding {
     match answer.saturating_sub(majority) {
         0 if voters == 1 => Finding::ok(
             "quorum",
-            format!("{found}; a cluster of one has nobody to carry on without it"),
+            format!("{found}; a single member cannot tolerate a failure"),
         ),
         0 => Finding::warn(
             "quorum",
-            format!("{found}: none of them may be lost"),
+            format!("{found}; one more failure loses quorum"),
             "bring the others back, or add members, to an odd number of at least three",
         ),
         spare => Finding::ok(
             "quorum",
-            format!("{found}, reads are served; {spare} may be lost"),
+            format!("{found}, reads are served; fault tolerance: {spare}"),
         ),
     }
 }
@@ -100,7 +104,7 @@ fn reach(cluster: &ClusterView) -> Option<Finding> {
     if unreachable.is_empty() {
         return Some(Finding::ok(
             "reach",
-            format!("all {} members answer", cluster.members.len()),
+            format!("all {} members are reachable", cluster.members.len()),
         ));
     }
     let error = |member: &&MemberView| {
@@ -135,7 +139,7 @@ fn leader(cluster: &ClusterView) -> Option<Finding> {
     match leaders.first() {
         Some(0) => Some(Finding::fail(
             "leader",
-            format!("some members know no leader: {}", leaders_seen()),
+            format!("some members have no leader: {}", leaders_seen()),
             "see whether a majority runs, and whether they reach each other's peer URLs (pontoon member list)",
         )),
         Some(only) if leaders.len() == 1 => {
@@ -145,7 +149,7 @@ fn leader(cluster: &ClusterView) -> Option<Finding> {
                 .unwrap_or(0);
             Some(Finding::ok(
                 "leader",
-                format!("{} leads in term {term}", name(*only)),
+                format!("{} is the leader in term {term}", name(*only)),
             ))
         }
         _ => Some(Finding::warn(
@@ -305,7 +309,7 @@ fn disks(cluster: &ClusterView) -> Option<Finding> {
         })?;
     let times =
         per_member(syncs().map(|(member, fsync_p99_s)| (member, format!("up to {} ms", fsync_p99_s * 1e3))));
-    let found = format!("99 of 100 syncs of the log took, {times}");
+    let found = format!("WAL fsync p99, {times}");
     Some(match slowest > SYNC_FAILS_ABOVE.as_secs_f64() {
         false => Finding::ok("syncs", found),
         true => Finding::warn(
@@ -368,6 +372,9 @@ mod tests {
                 open_files: Some((100, 1000)),
                 fsync_p99_s: Some(0.002),
             },
+            read: Some(Ok(())),
+            state: None,
+            journal: None,
         }
     }
 
@@ -375,12 +382,13 @@ mod tests {
         ClusterView {
             members: vec![member("a", 1), member("b", 2), member("c", 3)],
             is_listed: true,
+            last_election: None,
             state: None,
         }
     }
 
-    fn problems(cluster: &ClusterView, read: Result<(), &str>) -> Vec<(&'static str, Verdict, String)> {
-        let findings = run_all(cluster, &read.map_err(str::to_string));
+    fn problems(cluster: &ClusterView) -> Vec<(&'static str, Verdict, String)> {
+        let findings = run_all(cluster);
         let problems = findings
             .into_iter()
             .filter(|finding| finding.verdict != Verdict::Ok);
@@ -398,7 +406,7 @@ mod tests {
 
     #[test]
     fn a_healthy_cluster_has_no_problems() {
-        assert_eq!(problems(&healthy_cluster(), Ok(())), []);
+        assert_eq!(problems(&healthy_cluster()), []);
     }
 
     #[test]
@@ -430,7 +438,7 @@ mod tests {
         for (check, verdict, expected, inject_problem) in cases {
             let mut cluster = healthy_cluster();
             inject_problem(&mut cluster);
-            let found = problems(&cluster, Ok(()));
+            let found = problems(&cluster);
             assert_eq!(found.len(), 1, "{check}: {found:?}");
             assert_eq!((found[0].0, found[0].1), (check, verdict), "{found:?}");
             assert!(found[0].2.contains(expected), "{found:?}");
@@ -438,30 +446,64 @@ mod tests {
     }
 
     #[test]
-    fn who_is_cut_off_does_not_count_as_one_that_may_be_lost() {
+    fn a_partitioned_member_does_not_count_for_the_quorum() {
         for (leader, said) in [(0, "c: none"), (2, "c: b")] {
             let mut cluster = healthy_cluster();
             status(&mut cluster, 2).leader = leader;
             status(&mut cluster, 2).raft_term = 3;
-            let found = problems(&cluster, Ok(()));
+            let found = problems(&cluster);
             assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Warn), "{found:?}");
             assert!(found[0].2.contains("follow the leader, not c"), "{found:?}");
-            assert!(found[0].2.ends_with("none of them may be lost"), "{found:?}");
+            assert!(found[0].2.ends_with("one more failure loses quorum"), "{found:?}");
             assert!(found[1].0 == "leader" && found[1].2.contains(said), "{found:?}");
         }
+    }
+
+    fn set_figures(cluster: &mut ClusterView, member: usize, figures: Value) {
+        let state = serde_json::json!({"members": [{"here": true, "figures": figures}]});
+        cluster.members[member].state = Some(state);
+    }
+
+    #[test]
+    fn a_voter_that_cannot_serve_fails_with_the_reason() {
+        let mut cluster = healthy_cluster();
+        set_figures(
+            &mut cluster,
+            0,
+            serde_json::json!({"unavailable": "its log is stalled"}),
+        );
+        // An older member reports no reason.
+        cluster.members[1].read = Some(Err("timed out".to_string()));
+        let expected = "a cannot serve: its log is stalled; b cannot serve: timed out";
+        assert_eq!(
+            problems(&cluster),
+            [("serving", Verdict::Fail, expected.to_string())]
+        );
+    }
+
+    #[test]
+    fn a_problem_that_several_members_report_is_one_finding() {
+        let mut cluster = healthy_cluster();
+        let problem = |kind: &str| serde_json::json!({"member": "1", "problem": kind, "says": kind});
+        let (blocked, slow) = (problem("inbound-blocked"), problem("slow-log"));
+        set_figures(&mut cluster, 1, serde_json::json!({"problems": [blocked, slow]}));
+        set_figures(&mut cluster, 2, serde_json::json!({"problems": [blocked]}));
+        let expected =
+            ["inbound-blocked", "slow-log"].map(|says| ("health", Verdict::Warn, says.to_string()));
+        assert_eq!(problems(&cluster), expected);
     }
 
     #[test]
     fn unreachable_members_are_named_and_counted() {
         let mut cluster = healthy_cluster();
         cluster.members[2].status = Err("refused".to_string());
-        let found = problems(&cluster, Ok(()));
+        let found = problems(&cluster);
         assert_eq!(
             found[0],
             (
                 "quorum",
                 Verdict::Warn,
-                "2 of 3 voters answer: none of them may be lost".to_string()
+                "2 of 3 voters are reachable; one more failure loses quorum".to_string()
             )
         );
         assert_eq!(
@@ -469,16 +511,14 @@ mod tests {
             ("reach", Verdict::Warn, "c (http://c:2379): refused".to_string())
         );
         cluster.members[1].status = Err("refused".to_string());
-        let found = problems(&cluster, Err("no leader"));
+        cluster.members[0].read = Some(Err("no leader".to_string()));
+        (cluster.members[1].read, cluster.members[2].read) = (None, None);
+        let found = problems(&cluster);
         assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Fail));
         // A learner does not count for the quorum.
         let mut cluster = healthy_cluster();
         cluster.members[2].is_voter = false;
         cluster.members[2].status = Err("refused".to_string());
-        assert!(
-            problems(&cluster, Ok(()))
-                .iter()
-                .any(|(check, ..)| *check == "reach")
-        );
+        assert!(problems(&cluster).iter().any(|(check, ..)| *check == "reach"));
     }
 }

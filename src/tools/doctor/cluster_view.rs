@@ -1,4 +1,5 @@
-//! The state of all members as seen from here: the member list, then each member's status and metrics.
+//! The state of all members as seen from here: the member list, then each member's status, metrics and
+//! journal. Every member is queried directly, because its peers may be unable to reach it.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,9 +9,14 @@ use serde_json::Value;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
+use crate::client::ClientError;
 use crate::error::Error;
 use crate::pb::etcdserverpb::{Member, MemberListRequest, StatusResponse};
 use crate::terminal::context::Context;
+use crate::terminal::health::check_read;
+use crate::tools::events::headline::headline;
+use crate::tools::events::journal::Journal;
+use crate::tools::top::member_table::is_alive;
 
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_METRICS_BYTES: usize = 16 << 20;
@@ -20,8 +26,10 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
     /// Whether `members` comes from the cluster's member list.
     pub is_listed: bool,
-    /// What a member of Pontoon says of all of them, as its page shows it.
+    /// The `/ui/state` of the member that reaches the most others. None for etcd.
     pub state: Option<Value>,
+    /// The last change of leader and its cause.
+    pub last_election: Option<String>,
 }
 
 pub struct MemberView {
@@ -33,6 +41,20 @@ pub struct MemberView {
     /// The status, or the error of the request.
     pub status: Result<StatusResponse, String>,
     pub metrics: MemberMetrics,
+    /// The outcome of a linearizable read. None for learners and unreachable members.
+    pub read: Option<Result<(), String>>,
+    /// Its `/ui/state`.
+    pub state: Option<Value>,
+    /// Its `/ui/journal`.
+    pub journal: Option<Value>,
+}
+
+impl MemberView {
+    /// The member's own status from its `/ui/state`.
+    pub fn figures(&self) -> Option<&Value> {
+        let mut members = self.state.as_ref()?["members"].as_array()?.iter();
+        Some(&members.find(|member| member["here"] == true)?["figures"])
+    }
 }
 
 /// Values from `/metrics`, as far as the member exports them.
@@ -49,7 +71,7 @@ pub struct MemberMetrics {
 }
 
 impl ClusterView {
-    /// Whether members refuse to tell their status, as the caller has not logged in.
+    /// Whether members refuse the status request because no user was given.
     pub fn needs_login(&self) -> bool {
         let refused = |member: &MemberView| match &member.status {
             Ok(_) => false,
@@ -58,7 +80,7 @@ impl ClusterView {
         self.members.iter().any(refused)
     }
 
-    /// What the members say that have no cluster yet.
+    /// The errors of members that have not joined a cluster yet.
     pub fn starting(&self) -> Vec<&str> {
         let errors = self
             .members
@@ -92,24 +114,33 @@ pub async fn collect(context: &Context) -> ClusterView {
     };
     let probes = members.into_iter().map(|member| probe(context, member));
     let members = futures::future::join_all(probes).await;
-    let answering = members.iter().filter(|member| member.status.is_ok());
-    let mut state = None;
-    for url in answering.filter_map(|member| member.urls.first()) {
-        state = fetch_state(context, url).await;
-        if state.is_some() {
-            break;
-        }
-    }
+    let reached = |state: &&Value| {
+        let members = state["members"].as_array().into_iter().flatten();
+        members.filter(|member| is_alive(member)).count()
+    };
+    let states = members.iter().filter_map(|member| member.state.as_ref());
     ClusterView {
+        state: states.max_by_key(reached).cloned(),
+        last_election: last_election(&members),
         members,
         is_listed,
-        state,
     }
 }
 
-async fn fetch_state(context: &Context, url: &str) -> Option<Value> {
+fn last_election(members: &[MemberView]) -> Option<String> {
+    let mut journal = Journal::default();
+    for state in members.iter().filter_map(|member| member.state.as_ref()) {
+        journal.set_member_names(state);
+    }
+    let journals = members.iter().filter_map(|member| member.journal.as_ref());
+    let mut events: Vec<_> = journals.flat_map(|records| journal.new_events(records)).collect();
+    events.sort_by_key(|event| event.at);
+    headline(&events, journal.names())
+}
+
+async fn fetch_json(context: &Context, url: &str, path: &str) -> Option<Value> {
     let channel = context.options.connect(url, Some(METRICS_TIMEOUT)).await.ok()?;
-    let (_, text) = fetch(channel, "/ui/state").await?;
+    let (_, text) = fetch(channel, path).await?;
     serde_json::from_str(&text).ok()
 }
 
@@ -132,24 +163,40 @@ fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
         urls,
         status: Err("it has not started yet".to_string()),
         metrics: MemberMetrics::default(),
+        read: None,
+        state: None,
+        journal: None,
     }
 }
 
 /// Uses the first URL that answers.
 async fn probe(context: &Context, mut member: MemberView) -> MemberView {
     for url in member.urls.clone() {
-        let status = match context.client.of(&url) {
-            Ok(client) => client.status().await,
-            Err(error) => Err(error),
+        let status = async {
+            let client = context.client.of(&url)?;
+            let status = client.status().await?;
+            Ok::<_, ClientError>((client, status))
         };
-        match status {
-            Ok(status) => {
-                member.status = Ok(status);
-                member.metrics = fetch_metrics(context, &url).await.unwrap_or_default();
-                break;
+        let (client, mut status) = match status.await {
+            Ok(found) => found,
+            Err(error) => {
+                member.status = Err(error.to_string());
+                continue;
             }
-            Err(error) => member.status = Err(error.to_string()),
+        };
+        if member.is_voter && !status.is_learner {
+            member.read = Some(check_read(&client).await);
+            // The read waits for an election that is under way, which leaves the first status out of date.
+            status = client.status().await.unwrap_or(status);
         }
+        member.status = Ok(status);
+        let (metrics, state, journal) = tokio::join!(
+            fetch_metrics(context, &url),
+            fetch_json(context, &url, "/ui/state"),
+            fetch_json(context, &url, "/ui/journal"),
+        );
+        (member.metrics, member.state, member.journal) = (metrics.unwrap_or_default(), state, journal);
+        break;
     }
     member
 }

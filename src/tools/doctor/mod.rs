@@ -1,13 +1,14 @@
 //! `pontoon doctor`: finds what is wrong with a cluster, or soon will be, and says what to do about it.
 //!
 //! It checks this machine ([`machine`]: disk, limits) and the members that the endpoints lead to ([`cluster_view`]
-//! collects their state, [`checks`] evaluates it). It changes nothing, except for a small temporary file in
+//! collects their state, [`checks`] and [`health`] evaluate it). It changes nothing, except for a small temporary file in
 //! `--data-dir`. Each check gives a [`finding`]: ok, warn (it works, but something is not as it should be) or fail (it
 //! does not work). A check without data is left out rather than guessed.
 
 pub mod checks;
 pub mod cluster_view;
 pub mod finding;
+pub mod health;
 pub mod machine;
 
 use std::path::Path;
@@ -19,14 +20,14 @@ use self::finding::{Finding, Findings, Verdict};
 use crate::terminal::args::{text, value};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
-use crate::terminal::health::check_read;
 
 pub fn command() -> Command {
     Command::new("doctor")
         .about("Check this machine and the cluster for problems, and say what to do: disk, limits, clocks, quorum, versions")
         .long_about(
             "Check this machine and the cluster for problems, and say what to do.\n\nEach check prints ok, warn or \
-             fail, what was found, and what to do next. Exits with 1 if one fails. The members are found by \
+             fail, what was found, and what to do next. Exits with 1 if a check fails, which includes any running \
+             voter that cannot serve writes. The members are found by \
              --endpoints; run it on a member's machine, with its --data-dir, to see its disk too.",
         )
         .arg(value(
@@ -51,7 +52,7 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
     if cluster.needs_login() {
         findings.push(Finding::fail(
             "login",
-            "the members answer, but access control is on, and nobody has logged in",
+            "the members are reachable, but authentication is enabled and no user was given",
             "log in with --user NAME, as a user with the role root for all checks",
         ));
     } else if cluster.is_unreachable() && !cluster.starting().is_empty() {
@@ -59,8 +60,7 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
     } else if cluster.is_unreachable() {
         findings.push(machine::unreachable(context.client.endpoints()).await);
     } else {
-        let read = check_read(&context.client).await;
-        findings.extend(checks::run_all(&cluster, &read));
+        findings.extend(checks::run_all(&cluster));
     }
     let findings = Findings(findings);
     context.print(findings.lines().into_bytes(), &findings)?;

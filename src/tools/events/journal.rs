@@ -64,7 +64,7 @@ impl Journal {
                         at: number("at"),
                         name: name.unwrap_or(member).clone(),
                         member: member.clone(),
-                        record: record.clone(),
+                        record: with_subject(record.clone()),
                     });
                 }
             }
@@ -72,6 +72,18 @@ impl Journal {
         events.sort_by_key(|event| (event.at, event.record["seq"].as_u64()));
         events
     }
+}
+
+/// In a journal, `member` is the member that a problem affects. In an event it is always the member that
+/// recorded it, so the affected one moves to `subject`.
+fn with_subject(mut record: Value) -> Value {
+    if let Some(fields) = record.as_object_mut()
+        && let Some(subject) = fields.get("member").cloned()
+    {
+        fields.retain(|name, _| name != "member");
+        fields.insert("subject".to_string(), subject);
+    }
+    record
 }
 
 /// Only the time of day: the JSON has the date.
@@ -118,6 +130,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_problem_keeps_both_its_reporter_and_its_subject() {
+        let records = json!({"a1": [{"run": 7, "seq": 1, "at": 5, "kind": "problem", "member": "b2"}]});
+        let event = &Journal::default().new_events(&records)[0];
+        let json: Value = serde_json::from_str(&event.json()).expect("JSON");
+        assert_eq!((&json["member"], &json["subject"]), (&json!("a1"), &json!("b2")));
+    }
 
     #[test]
     fn an_event_is_new_only_once() {

@@ -3,7 +3,7 @@
 //! A member streams the journals of all members that it reaches. [`journal`] turns the stream into new events,
 //! [`headline`](mod@headline) summarizes the last change of leaders, and [`incident_file`] saves and reads them.
 
-mod headline;
+pub mod headline;
 pub mod incident_file;
 pub mod journal;
 
@@ -28,9 +28,9 @@ use crate::terminal::shown::shown;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 const HELP: &str = "\
-Prints elections, leaders, members, links, snapshots, slow disks, starts and stops, of all members \
+Prints elections, leaders, members, links, health problems, snapshots, slow disks, starts and stops, of all members \
 that the endpoint can reach, with the times of their own clocks. The first line summarizes the last change of \
-leaders. It shows no keys and no values.
+leader and its cause. It shows no keys and no values.
 
   pontoon events                     what happened so far
   pontoon events --follow --explain  and what happens, with a sentence about each kind of event
@@ -158,10 +158,10 @@ impl EventPrinter {
         Ok(())
     }
 
-    /// The story so far.
+    /// Prints the summary of past events.
     fn begin(&self, events: &[JournalEvent], names: &BTreeMap<String, String>) -> Result<(), CommandError> {
         match headline(events, names).filter(|_| !self.json) {
-            Some(story) => output::line(format!("{}\n", shown(&story))),
+            Some(summary) => output::line(format!("{}\n", shown(&summary))),
             None => Ok(()),
         }
     }

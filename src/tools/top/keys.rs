@@ -83,7 +83,9 @@ fn parse_keys(bytes: &[u8]) -> Vec<Key> {
             // Ctrl-C and Ctrl-D.
             b'q' | 3 | 4 => Some(Key::Quit),
             b'e' => Some(Key::Explain),
-            key @ (b'k' | b'p' | b's' | b'w' | b'l' | b'c') => Some(Key::Action(char::from(*key))),
+            key @ (b'k' | b'p' | b's' | b'w' | b'l' | b'c' | b'i' | b'o' | b'd' | b'h') => {
+                Some(Key::Action(char::from(*key)))
+            }
             _ => None,
         });
     }

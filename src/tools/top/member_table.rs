@@ -29,6 +29,7 @@ pub struct LogProgress {
 
 #[derive(Debug, Default, Clone)]
 pub struct Row {
+    pub id: String,
     pub name: String,
     pub alive: bool,
     role: String,
@@ -42,6 +43,8 @@ pub struct Row {
     down_since: Option<u64>,
     rtt_us: Option<u64>,
     pub leads: bool,
+    /// The kinds of problem that any member reports about this one.
+    pub problems: Vec<String>,
     resources: Resources,
 }
 
@@ -91,7 +94,7 @@ struct Column {
 
 const COLUMNS: [Column; 12] = [
     column("member", false, 0, |row, _| row.name.clone()),
-    column("role", false, 0, |row, _| row.role.clone()),
+    column("role", false, 0, |row, _| row.role_and_problems()),
     column("term", true, 0, |row, _| row.progress(|log| log.term)),
     column("log", true, 2, |row, _| row.progress(|log| log.last)),
     column("committed", true, 5, |row, _| row.progress(|log| log.committed)),
@@ -193,6 +196,8 @@ impl Row {
         let id = member["id"].as_str().unwrap_or_default();
         let role = figures["role"].as_str().unwrap_or_default();
         Row {
+            id: id.to_string(),
+            problems: Vec::new(),
             name: member["name"].as_str().unwrap_or_default().to_string(),
             role: match (alive, role) {
                 (false, _) => UNREACHABLE.to_string(),
@@ -254,6 +259,13 @@ impl Row {
         };
     }
 
+    fn role_and_problems(&self) -> String {
+        match self.problems.is_empty() {
+            true => self.role.clone(),
+            false => format!("{} ({})", self.role, self.problems.join(", ")),
+        }
+    }
+
     fn progress(&self, which: impl Fn(&LogProgress) -> u64) -> String {
         let figure = self.log.as_ref().map(which);
         figure.map_or(UNKNOWN.to_string(), |figure| figure.to_string())
@@ -283,6 +295,9 @@ impl Row {
     fn style(&self, is_role: bool) -> String {
         if !self.alive {
             return if is_role { RED } else { DIM }.to_string();
+        }
+        if is_role && !self.problems.is_empty() {
+            return RED.to_string();
         }
         let term = self.log.map_or(0, |log| log.term) as usize;
         let weight = if self.leads { BOLD } else { "" };

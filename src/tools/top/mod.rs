@@ -8,7 +8,6 @@ pub mod member_table;
 pub mod screen;
 pub mod text;
 
-use std::collections::VecDeque;
 use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -18,9 +17,10 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use self::keys::{Key, RawTerminal};
-use self::screen::{EventLine, View};
+use self::screen::View;
 use super::cluster::control_client::ControlClient;
-use super::events::journal::Journal;
+use super::events::headline::headline;
+use super::events::journal::{Journal, JournalEvent};
 use crate::client::Messages;
 use crate::terminal::args::{text, value};
 use crate::terminal::context::Context;
@@ -29,12 +29,13 @@ use crate::terminal::error::{CommandError, exit};
 /// Switches to another member if the stream is silent for this long.
 const STREAM_TIMEOUT: Duration = Duration::from_millis(2500);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-const MAX_EVENTS: usize = 200;
+const MAX_EVENTS: usize = 1000;
 
 const HELP: &str = "\
-Keys: up and down choose a member, e explains, q ends. With --cluster, the directory of a running \
-`pontoon cluster`: k kill, p pause or resume, s stop or start, w wipe its disk, l make it lead, and \
-c cuts the chosen member off from all others, or puts that right.
+Keys: up and down select a member, e explains events, q quits. With --cluster, the directory of a running \
+`pontoon cluster`, these act on the selected member: k kill, p pause or resume, s stop or start, w wipe its \
+disk, l make it the leader, c partition it, i block its inbound peer connections, o block its outbound ones, \
+d slow down its disk, h hang its disk. Press c, i, o, d or h again to heal the fault.
 
   pontoon top
   pontoon top --cluster pontoon-cluster
@@ -43,11 +44,11 @@ Where there is no terminal: pontoon events --follow";
 
 pub fn command() -> Command {
     Command::new("top")
-        .about("Watch the members in the terminal: who leads, how far each is, what happens")
+        .about("Watch the members in the terminal: roles, log positions, problems and events")
         .arg(
             value(
                 "cluster",
-                "Directory of a running `pontoon cluster`: adds keys that stop its members and cut their links",
+                "Directory of a running `pontoon cluster`: adds keys that inject faults",
             )
             .value_name("DIR"),
         )
@@ -76,7 +77,7 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
         control,
         journal: Journal::default(),
         view: View::default(),
-        events: VecDeque::new(),
+        events: Vec::new(),
     };
     top.run(Messages::of(stream), &mut typed).await?;
     Ok(ExitCode::SUCCESS)
@@ -87,7 +88,7 @@ struct Top<'a> {
     control: Option<ControlClient>,
     journal: Journal,
     view: View,
-    events: VecDeque<EventLine>,
+    events: Vec<JournalEvent>,
 }
 
 impl Top<'_> {
@@ -153,10 +154,13 @@ impl Top<'_> {
                 self.view.update_members(&value);
             }
             "journal" => {
-                for event in self.journal.new_events(&value) {
-                    self.events.push_back(EventLine::of(&event));
-                }
+                self.events.extend(self.journal.new_events(&value));
+                // The journals of different members arrive with different delays.
+                self.events.sort_by_key(|event| event.at);
                 self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
+                if let Some(summary) = headline(&self.events, self.journal.names()) {
+                    self.view.last_election = summary;
+                }
             }
             _ => {}
         }
@@ -203,9 +207,26 @@ async fn perform_action(control: &ControlClient, letter: char, name: &str) -> an
         'p' => "pause",
         's' if control.process_state(name).await? == "stopped" => "start",
         's' => "stop",
+        'i' => return toggle_mode(control, name, "firewall", ["inbound", "open"]).await,
+        'o' => return toggle_mode(control, name, "firewall", ["outbound", "open"]).await,
+        'd' => return toggle_mode(control, name, "disk", ["slow", "ok"]).await,
+        'h' => return toggle_mode(control, name, "disk", ["hung", "ok"]).await,
         _ => return toggle_partition(control, name).await,
     };
     control.send(&json!({"act": action, "member": name})).await
+}
+
+/// Injects a fault into a member's firewall or disk, or heals it if it is already in effect.
+async fn toggle_mode(
+    control: &ControlClient,
+    name: &str,
+    device: &str,
+    [fault, healthy]: [&str; 2],
+) -> anyhow::Result<String> {
+    let is_injected = control.member_field(name, device).await? == fault;
+    control
+        .set_mode(name, device, if is_injected { healthy } else { fault })
+        .await
 }
 
 /// Cuts the links between a member and all others, or restores them if any is cut.
@@ -217,8 +238,8 @@ async fn toggle_partition(control: &ControlClient, name: &str) -> anyhow::Result
         true => control.set_links(name, "up").await?,
         false => {
             control.set_links(name, "cut").await?;
-            return Ok(format!("{name} is cut off"));
+            return Ok(format!("{name} is partitioned"));
         }
     }
-    Ok(format!("{name} reaches the others again"))
+    Ok(format!("the partition of {name} is healed"))
 }

@@ -1,49 +1,31 @@
-//! The screen of `pontoon top`: a headline, the table of members, the latest events, and the keys.
+//! The screen of `pontoon top`: a headline, the table of members, their problems, the latest events, and the keys.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::super::events::journal::{JournalEvent, time_of_day};
+use super::super::doctor::health::reported_problems;
+use super::super::events::journal::JournalEvent;
 use super::member_table::{self, Row, UNKNOWN};
 use super::text::{BOLD, DIM, GREEN, RED, YELLOW, line, span, wrap};
 
 /// Explanations are aligned with the text of the event.
 const INDENT: usize = 24;
-const KEY_LINES: usize = 2;
-
-/// An event from the journal.
-pub struct EventLine {
-    text: String,
-    explain: String,
-    is_failure: bool,
-    is_election: bool,
-}
-
-impl EventLine {
-    pub fn of(event: &JournalEvent) -> EventLine {
-        let text = |field: &str| event.record[field].as_str().unwrap_or_default().to_string();
-        let kind = text("kind");
-        EventLine {
-            text: format!("{}  {:<8}  {}", time_of_day(event.at), event.name, text("says")),
-            explain: text("explain"),
-            is_failure: ["leader-lost", "link-down", "failed", "damaged", "slow-sync"]
-                .contains(&kind.as_str()),
-            is_election: kind == "leader-elected",
-        }
-    }
-}
+const KEY_LINES: usize = 4;
 
 #[derive(Default)]
 pub struct View {
     rows: Vec<Row>,
     source: String,
-    /// How many more voters may be lost: null without a majority, none if the member does not say.
+    /// How many more voters may fail: null without a quorum, none if the member does not report it.
     spare: Option<Value>,
     /// Alarms, and what soon will be a problem.
     alarms: Vec<String>,
     warnings: Vec<String>,
+    /// Health problems, and the reasons why members cannot serve.
+    problems: Vec<String>,
+    /// The last change of leader and its cause.
+    pub last_election: String,
     /// The time of the last update, by the clock of the member that sent it.
     now: u64,
     selected: usize,
@@ -78,6 +60,21 @@ impl View {
                 row.carry_over(before, passed);
             }
         }
+        let alive = || members.iter().filter(|member| member_table::is_alive(member));
+        self.problems.clear();
+        for problem in reported_problems(alive().map(|member| &member["figures"])) {
+            self.problems.push(problem.says.to_string());
+            if let Some(row) = rows.iter_mut().find(|row| row.id == problem.member) {
+                row.problems.push(problem.kind.to_string());
+            }
+        }
+        self.problems.extend(alive().filter_map(|member| {
+            let (name, reason) = (
+                member["name"].as_str()?,
+                member["figures"]["unavailable"].as_str()?,
+            );
+            Some(format!("{name} cannot serve: {reason}"))
+        }));
         let here = members.iter().find(|member| member["here"] == true);
         self.source = here
             .map_or("", |here| here["name"].as_str().unwrap_or_default())
@@ -102,16 +99,11 @@ impl View {
         }
         self.source = "nobody".to_string();
         self.spare = None;
+        self.problems.clear();
     }
 
     /// The screen's content with escape codes.
-    pub fn draw(
-        &self,
-        events: &VecDeque<EventLine>,
-        has_control: bool,
-        width: usize,
-        height: usize,
-    ) -> String {
+    pub fn draw(&self, events: &[JournalEvent], has_control: bool, width: usize, height: usize) -> String {
         let keys = wrap(self.keys(has_control), "  ", width);
         let keys = keys.iter().take(KEY_LINES);
         let mut foot = vec![line(&[span(YELLOW, &self.notice)], width)];
@@ -125,6 +117,11 @@ impl View {
         let mut lines = vec![self.head(width), line(&[alarms, span("", gap), warnings], width)];
         let selected = has_control.then_some(self.selected);
         lines.extend(member_table::draw(&self.rows, selected, width));
+        let problems = self.problems.iter().map(|problem| (RED, problem));
+        for (style, text) in problems.chain([(BOLD, &self.last_election)]) {
+            let parts = wrap(text.split_whitespace(), " ", width);
+            lines.extend(parts.iter().map(|part| line(&[span(style, part)], width)));
+        }
         lines.push(String::new());
         let above = height.saturating_sub(foot.len());
         lines.extend(self.events(events, above.saturating_sub(lines.len()), width));
@@ -138,20 +135,15 @@ impl View {
     /// The keys that apply to the selected member in its present state.
     fn keys(&self, has_control: bool) -> Vec<&'static str> {
         let acts: &[&str] = match self.rows.get(self.selected) {
-            Some(row) if has_control && row.alive => {
-                &["↑↓ choose", "k kill", "p pause", "s stop", "l lead", "c cut off"]
-            }
-            Some(_) if has_control => &[
-                "↑↓ choose",
-                "s start",
-                "p resume",
-                "c reconnect",
-                "w wipe",
-                "k kill",
-            ],
+            Some(row) if has_control && row.alive => &["↑↓ select", "k kill", "p pause", "s stop", "l lead"],
+            Some(_) if has_control => &["↑↓ select", "s start", "p resume", "w wipe", "k kill"],
             _ => &[],
         };
-        [acts, &["e explain", "q quit"]].concat()
+        let faults: &[&str] = match acts.is_empty() {
+            true => &[],
+            false => &["c partition", "i/o block in/out", "d/h slow/hang disk"],
+        };
+        [acts, faults, &["e explain", "q quit"]].concat()
     }
 
     /// The headline. What does not fit is left out, the least important parts first.
@@ -176,8 +168,8 @@ impl View {
                 ),
             ),
             match &self.spare {
-                Some(Value::Null) => span(RED, "  no majority"),
-                Some(spare) => span("", format!("  {spare} may be lost")),
+                Some(Value::Null) => span(RED, "  no quorum"),
+                Some(spare) => span("", format!("  fault tolerance {spare}")),
                 None => span("", ""),
             },
             span(DIM, format!("  seen through {}", self.source)),
@@ -194,18 +186,19 @@ impl View {
     }
 
     /// The latest events that fit, newest first.
-    fn events(&self, events: &VecDeque<EventLine>, room: usize, width: usize) -> Vec<String> {
+    fn events(&self, events: &[JournalEvent], room: usize, width: usize) -> Vec<String> {
         let indent = INDENT.min(width / 4);
         let mut lines = Vec::new();
         for event in events.iter().rev() {
-            let colour = match (event.is_failure, event.is_election) {
-                (true, _) => RED,
-                (_, true) => GREEN,
+            let colour = match event.record["kind"].as_str().unwrap_or_default() {
+                "leader-lost" | "link-down" | "failed" | "damaged" | "slow-sync" | "problem" => RED,
+                "leader-elected" | "problem-cleared" => GREEN,
                 _ => "",
             };
-            lines.push(line(&[span(colour, &event.text)], width));
+            lines.push(line(&[span(colour, event.line())], width));
             if self.explain {
-                let sentence = wrap(event.explain.split(' '), " ", width.saturating_sub(indent));
+                let explain = event.record["explain"].as_str().unwrap_or_default();
+                let sentence = wrap(explain.split(' '), " ", width.saturating_sub(indent));
                 lines.extend(
                     sentence
                         .iter()
@@ -261,7 +254,7 @@ mod tests {
             member: "b".to_string(),
             record: json!({"kind": "leader-elected", "says": "a leads in term 7", "explain": "So it is."}),
         };
-        let events = VecDeque::from([EventLine::of(&event)]);
+        let events = [event];
         view.explain = true;
         let screen = plain(&view.draw(&events, true, 110, 14));
         assert_eq!(screen.len(), 14, "{screen:#?}");
@@ -282,7 +275,7 @@ mod tests {
         );
         assert_eq!(screen[7], "22:13:20.123  b         a leads in term 7");
         assert_eq!(screen[8], format!("{:24}So it is.", ""));
-        assert!(screen[13].starts_with("↑↓ choose  k kill"));
+        assert!(screen[12].starts_with("↑↓ select  k kill"));
         assert_eq!(view.selected().as_deref(), Some("b"));
     }
 
@@ -297,7 +290,7 @@ mod tests {
             member: "b".to_string(),
             record: json!({"kind": "vote", "says": "word ".repeat(40), "explain": "word ".repeat(40)}),
         };
-        let events = VecDeque::from([EventLine::of(&event)]);
+        let events = [event];
         for (width, headings) in [
             (
                 100,
@@ -328,18 +321,18 @@ mod tests {
         let mut view = View::default();
         let silent = json!({"id": "c", "name": "c", "here": false, "age_ms": null, "figures": null});
         view.update_members(&json!({"now": 1000, "members": [silent]}));
-        let screen = plain(&view.draw(&VecDeque::new(), true, 80, 10));
+        let screen = plain(&view.draw(&[], true, 80, 10));
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer – – – – – – never");
         assert!(
-            screen[9].contains("s start") && !screen[9].contains("p pause"),
+            screen[8].contains("s start") && !screen[8].contains("p pause"),
             "{}",
             screen[9]
         );
         // Data from one member is kept when another one has none.
         view.update_members(&json!({"now": 2000, "members": [member("c", "follower", 0)]}));
         view.update_members(&json!({"now": 4500, "members": [silent]}));
-        let screen = plain(&view.draw(&VecDeque::new(), true, 80, 10));
+        let screen = plain(&view.draw(&[], true, 80, 10));
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer 7 12 11 10 0 – 2.5 s ago");
     }
@@ -349,7 +342,7 @@ mod tests {
         let mut view = View::default();
         view.update_members(&json!({"members": [member("a", "leader", 20)]}));
         view.mark_unreachable(Duration::from_millis(1480));
-        let screen = plain(&view.draw(&VecDeque::new(), false, 80, 10));
+        let screen = plain(&view.draw(&[], false, 80, 10));
         assert_eq!(
             screen[0],
             "Pontoon  leader none  term –  seen through nobody  0 req/s  committed 11"
@@ -359,11 +352,40 @@ mod tests {
     }
 
     #[test]
+    fn problems_are_shown_once_and_stale_reports_are_ignored() {
+        let mut members = [
+            member("a", "leader", 0),
+            member("b", "follower", 0),
+            member("c", "follower", 9000),
+        ];
+        let slow = json!([{"member": "b", "problem": "slow-log", "says": "the log of b is slow"}]);
+        members[0]["figures"]["problems"] = slow.clone();
+        members[1]["figures"]["problems"] = slow;
+        members[1]["figures"]["unavailable"] = "it is behind".into();
+        members[2]["figures"]["problems"] =
+            json!([{"member": "a", "problem": "partitioned", "says": "stale"}]);
+        let mut view = View::default();
+        view.update_members(&json!({"members": members}));
+        view.last_election = "b crashed".to_string();
+        let screen = plain(&view.draw(&[], false, 100, 14));
+        assert!(screen[4].contains("follower (slow-log)"), "{screen:#?}");
+        assert_eq!(
+            screen[6..10],
+            [
+                "the log of b is slow",
+                "b cannot serve: it is behind",
+                "b crashed",
+                ""
+            ]
+        );
+    }
+
+    #[test]
     fn a_stale_leader_is_no_leader() {
         let mut view = View::default();
         view.update_members(&json!({"members": [member("a", "leader", 9000)]}));
         view.select(-3);
-        assert!(plain(&view.draw(&VecDeque::new(), false, 80, 10))[0].starts_with("Pontoon  leader none"));
+        assert!(plain(&view.draw(&[], false, 80, 10))[0].starts_with("Pontoon  leader none"));
     }
 
     #[test]
