@@ -2,6 +2,7 @@
 
 mod crash_detection;
 mod sick_leader;
+mod sick_machine;
 
 use std::time::{Duration, Instant};
 
