@@ -1,8 +1,9 @@
-//! Login: a password or a signature is exchanged for a token, which is sent with every request.
+//! Authentication: exchanges a password or a signature for a token, which is sent with every request.
 //!
-//! A token expires when it has not been used for a while, when its member restarts, or when the password changes. Then a
-//! new one is requested, once per call. Errors are recognized by their text: the lock service loses their codes, and a
-//! watch is cancelled with the text as its reason.
+//! A token expires when it is idle for too long, when the member that issued it restarts, or when the
+//! password changes. The client then requests a new token, at most once per call. Errors are matched by their
+//! text, because the lock service drops their codes and a cancelled watch carries only the text as its
+//! reason.
 
 use std::time::{Duration, Instant};
 
@@ -17,21 +18,22 @@ use crate::pb::etcdserverpb::auth_client::AuthClient;
 use crate::pb::pontoon::client::IdentifyRequest;
 use crate::pb::pontoon::client::discovery_client::DiscoveryClient;
 
-/// What a request gets that needs a new token. The last one, if access control was enabled since the first request.
+/// Errors that require a new token. The last one occurs if authentication was enabled after the first
+/// request.
 const TOKEN_ERRORS: [Error; 3] = [Error::InvalidAuthToken, Error::AuthOldRevision, Error::UserEmpty];
-/// Pause before a login is signed again, as another one with the same key came first.
+/// Delay before signing a login again, after a concurrent login with the same key was accepted first.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a client knows of its login.
+/// The client's authentication state.
 #[derive(Debug, Clone, Default)]
 pub(super) enum Login {
-    /// It has not logged in.
+    /// The client has not authenticated yet.
     #[default]
     Unknown,
-    /// Access control is disabled.
+    /// Authentication is disabled.
     NotNeeded,
     Token(String),
-    /// One from elsewhere, which can't be renewed.
+    /// A token supplied by the caller, which cannot be renewed.
     Given(String),
 }
 
@@ -41,7 +43,7 @@ impl Client {
         *lock(&self.login) = Login::Given(token);
     }
 
-    /// The token, for requests that are made without this client. None without a login.
+    /// Returns the token, for requests made outside this client. `None` without credentials.
     pub async fn token_to_lend(&self) -> Result<Option<String>, ClientError> {
         if !self.options.has_login() {
             return Ok(None);
@@ -50,15 +52,16 @@ impl Client {
         self.token(&channel).await
     }
 
-    /// Signs a login with the key in the options. Whoever sends it in place of the password is that user: once, within a
-    /// minute.
+    /// Signs a login with the configured key. The result is a bearer credential that replaces the password.
+    /// It is valid once, within a minute.
     pub async fn login_proof(&self) -> Result<String, ClientError> {
         let (_, channel) = self.connect().await?;
         let (_, proof) = self.name_and_password(&channel).await?;
         Ok(proof)
     }
 
-    /// The current token, requested if necessary. None without a login, or if the server needs none.
+    /// Returns the current token, requesting one if necessary. `None` without credentials, or if the server
+    /// requires none.
     pub(super) async fn token(&self, channel: &Channel) -> Result<Option<String>, ClientError> {
         let held = lock(&self.login).clone();
         match held {
@@ -101,7 +104,7 @@ impl Client {
         }
     }
 
-    /// With a key, the password is a signature that is made now.
+    /// With a key, the password is a fresh signature.
     async fn name_and_password(&self, channel: &Channel) -> Result<(String, String), Status> {
         let Some(identity) = &self.options.identity else {
             return Ok(self.options.login.clone().unwrap_or_default());
@@ -113,7 +116,7 @@ impl Client {
         Ok((identity.user.clone(), proof))
     }
 
-    /// Drops the token if an error with this text asks for a new one. Returns whether it does.
+    /// Discards the token if this error text means that it is stale. Returns whether it is stale.
     pub(super) fn forget_stale_token(&self, text: &str) -> bool {
         let is_stale =
             self.options.has_login() && TOKEN_ERRORS.iter().any(|error| text.ends_with(error.text()));
@@ -124,7 +127,7 @@ impl Client {
     }
 }
 
-/// Whether another endpoint may answer.
+/// Whether the request may succeed at another endpoint.
 fn is_temporary(status: &Status) -> bool {
     matches!(
         status.code(),

@@ -1,4 +1,4 @@
-//! The unary calls, one method each. The head of [`super`] explains which of them are retried.
+//! The unary calls, one method each. See [`super`] for which calls are retried.
 
 use tonic::transport::Channel;
 
@@ -23,8 +23,8 @@ use crate::pb::v3electionpb::{
 use crate::pb::v3lockpb::lock_client::LockClient;
 use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-/// A row is a method of [`Client`]: its name, the service and method it calls, request and response, and whether it may
-/// be retried.
+/// Each row defines a method of [`Client`]: its name, the gRPC service and method, the request and response
+/// types, and the retry policy.
 macro_rules! calls {
     ($($(#[$doc:meta])* $name:ident($stub:expr, $method:ident, $request:ty) -> $response:ty, $retry:expr;)*) => {
         impl Client {
@@ -60,7 +60,7 @@ calls! {
     /// Reads the remaining TTL of a lease.
     lease_time_to_live(LeaseClient::new, lease_time_to_live, LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
         Idempotent;
-    /// All leases.
+    /// Lists all leases.
     lease_leases(LeaseClient::new, lease_leases, LeaseLeasesRequest) -> LeaseLeasesResponse, Idempotent;
 
     /// Adds a member.
@@ -69,73 +69,73 @@ calls! {
     member_remove(ClusterClient::new, member_remove, MemberRemoveRequest) -> MemberRemoveResponse, Never;
     /// Changes a member's peer URLs.
     member_update(ClusterClient::new, member_update, MemberUpdateRequest) -> MemberUpdateResponse, Never;
-    /// Makes a voter of a learner.
+    /// Promotes a learner to a voter.
     member_promote(ClusterClient::new, member_promote, MemberPromoteRequest) -> MemberPromoteResponse,
         Never;
-    /// The members.
+    /// Lists the members.
     member_list_as(ClusterClient::new, member_list, MemberListRequest) -> MemberListResponse, Idempotent;
 
-    /// Checksum of the pairs of this endpoint.
+    /// Computes a checksum of this endpoint's key-value store.
     hash_kv(MaintenanceClient::new, hash_kv, HashKvRequest) -> HashKvResponse, Idempotent;
     /// Defragments this endpoint.
     defragment(MaintenanceClient::new, defragment, DefragmentRequest) -> DefragmentResponse, Never;
-    /// Transfers the leadership. The endpoint must be the leader.
+    /// Transfers leadership. The endpoint must be the leader.
     move_leader(MaintenanceClient::new, move_leader, MoveLeaderRequest) -> MoveLeaderResponse, Never;
-    /// Asks about a downgrade, or prepares one.
+    /// Validates, enables or cancels a downgrade.
     downgrade(MaintenanceClient::new, downgrade, DowngradeRequest) -> DowngradeResponse, Never;
 
-    /// Turns access control on.
+    /// Enables authentication.
     auth_enable(AuthClient::new, auth_enable, AuthEnableRequest) -> AuthEnableResponse, Never;
-    /// Turns access control off.
+    /// Disables authentication.
     auth_disable(AuthClient::new, auth_disable, AuthDisableRequest) -> AuthDisableResponse, Never;
-    /// Whether access control is on.
+    /// Returns whether authentication is enabled.
     auth_status(AuthClient::new, auth_status, AuthStatusRequest) -> AuthStatusResponse, Idempotent;
     /// Adds a user.
     user_add(AuthClient::new, user_add, AuthUserAddRequest) -> AuthUserAddResponse, Never;
-    /// A user's roles.
+    /// Returns a user's roles.
     user_get(AuthClient::new, user_get, AuthUserGetRequest) -> AuthUserGetResponse, Idempotent;
-    /// All users.
+    /// Lists all users.
     user_list(AuthClient::new, user_list, AuthUserListRequest) -> AuthUserListResponse, Idempotent;
     /// Deletes a user.
     user_delete(AuthClient::new, user_delete, AuthUserDeleteRequest) -> AuthUserDeleteResponse, Never;
     /// Sets a password.
     user_change_password(AuthClient::new, user_change_password, AuthUserChangePasswordRequest)
         -> AuthUserChangePasswordResponse, Never;
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     user_grant_role(AuthClient::new, user_grant_role, AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse,
         Never;
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     user_revoke_role(AuthClient::new, user_revoke_role, AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse,
         Never;
     /// Adds a role.
     role_add(AuthClient::new, role_add, AuthRoleAddRequest) -> AuthRoleAddResponse, Never;
-    /// A role's permissions.
+    /// Returns a role's permissions.
     role_get(AuthClient::new, role_get, AuthRoleGetRequest) -> AuthRoleGetResponse, Idempotent;
-    /// All roles.
+    /// Lists all roles.
     role_list(AuthClient::new, role_list, AuthRoleListRequest) -> AuthRoleListResponse, Idempotent;
     /// Deletes a role.
     role_delete(AuthClient::new, role_delete, AuthRoleDeleteRequest) -> AuthRoleDeleteResponse, Never;
-    /// Gives a permission to a role.
+    /// Grants a permission to a role.
     role_grant_permission(AuthClient::new, role_grant_permission, AuthRoleGrantPermissionRequest)
         -> AuthRoleGrantPermissionResponse, Never;
-    /// Takes a permission from a role.
+    /// Revokes a permission from a role.
     role_revoke_permission(AuthClient::new, role_revoke_permission, AuthRoleRevokePermissionRequest)
         -> AuthRoleRevokePermissionResponse, Never;
 
     /// Adds a public key to a user.
     user_add_key(UserKeysClient::new, add, AddKeyRequest) -> AddKeyResponse, Never;
-    /// Takes a public key from a user.
+    /// Revokes a user's public key.
     user_revoke_key(UserKeysClient::new, revoke, RevokeKeyRequest) -> RevokeKeyResponse, Never;
-    /// The public keys of a user.
+    /// Lists a user's public keys.
     user_list_keys(UserKeysClient::new, list, ListKeysRequest) -> ListKeysResponse, Idempotent;
 
     /// Releases a lock.
     unlock(LockClient::new, unlock, UnlockRequest) -> UnlockResponse, Never;
-    /// The leader of an election.
+    /// Returns the leader of an election.
     leader(ElectionClient::new, leader, LeaderRequest) -> LeaderResponse, Idempotent;
-    /// The leader changes its value.
+    /// Updates the value of an election's leader.
     proclaim(ElectionClient::new, proclaim, ProclaimRequest) -> ProclaimResponse, Never;
-    /// Resigns from the leadership.
+    /// Resigns as the leader of an election.
     resign_as(ElectionClient::new, resign, ResignRequest) -> ResignResponse, Never;
 }
 
@@ -162,12 +162,12 @@ impl Client {
         self.call(retry, request, call).await
     }
 
-    /// Lists the members, by a linearizable read.
+    /// Lists the members with a linearizable read.
     pub async fn member_list(&self) -> Result<MemberListResponse, ClientError> {
         self.members(true).await
     }
 
-    /// The members, by default as of now; otherwise as the endpoint knows them.
+    /// Lists the members with a linearizable read, or else from the endpoint's local state.
     pub async fn members(&self, linearizable: bool) -> Result<MemberListResponse, ClientError> {
         self.member_list_as(MemberListRequest { linearizable }).await
     }
@@ -178,7 +178,8 @@ impl Client {
         self.call(Idempotent, StatusRequest {}, call).await
     }
 
-    /// Reads a range in chunks, however large it is, without a timeout. The last one has the header and the count.
+    /// Streams a range of any size in chunks, without a timeout. The last chunk carries the header and the
+    /// count.
     pub async fn range_stream(
         &self,
         request: RangeRequest,
@@ -209,7 +210,7 @@ impl Client {
         self.call_without_timeout(request, call).await
     }
 
-    /// Resigns from the leadership.
+    /// Resigns as the leader of an election.
     pub async fn resign(&self, leader: LeaderKey) -> Result<ResignResponse, ClientError> {
         self.resign_as(ResignRequest { leader: Some(leader) }).await
     }
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_transaction_may_be_retried() {
+    fn read_only_transaction_is_retryable() {
         let read = || Op::RequestRange(RangeRequest::default());
         assert!(reads_only(&txn(vec![])));
         assert!(reads_only(&txn(vec![read(), Op::RequestTxn(txn(vec![read()]))])));

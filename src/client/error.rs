@@ -1,4 +1,4 @@
-//! The errors of the client.
+//! Client errors.
 
 use tonic::{Code, Status};
 
@@ -8,12 +8,12 @@ use crate::transport::root_cause::root_cause;
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// No connection could be made: nothing was sent.
+    /// The connection failed, so nothing was sent.
     #[error("cannot reach {endpoint}: {cause}")]
     Unreachable {
         /// The endpoint tried last.
         endpoint: String,
-        /// Why not.
+        /// The cause of the failure.
         cause: String,
     },
     /// The server responded with an error.
@@ -22,7 +22,7 @@ pub enum ClientError {
     /// An endpoint is not a valid address.
     #[error("--endpoints: {0:?} is not an address such as 127.0.0.1:2379 or http://host:2379")]
     Address(String),
-    /// The server rejected name and password.
+    /// The server rejected the credentials.
     #[error("{}", .0.message())]
     Login(Status),
 }
@@ -38,7 +38,8 @@ impl ClientError {
 }
 
 impl From<Status> for ClientError {
-    /// If the connection broke, the status says why. One without a text is of no member's client port.
+    /// If the connection broke, the status holds the cause. A status without a message indicates that the
+    /// endpoint is not a client port.
     fn from(status: Status) -> ClientError {
         let text = match std::error::Error::source(&status) {
             Some(_) => root_cause(&status),
@@ -63,12 +64,12 @@ pub(super) fn is_from_learner(status: &Status) -> bool {
     status.message() == Error::LearnerNotSupported.text()
 }
 
-/// Whether the member refused a call because it has no leader: then the call had no effect.
+/// Whether the member rejected a call because it has no leader. Such a call had no effect.
 pub(super) fn is_without_leader(status: &Status) -> bool {
     status.message() == Error::NoLeader.text()
 }
 
-/// Whether a call failed because no connection could be made: then nothing was sent.
+/// Whether a call failed to connect, in which case nothing was sent.
 pub(super) fn is_connect_failure(status: &Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {

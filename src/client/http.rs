@@ -46,7 +46,7 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// The events in this body.
+    /// Parses events from this body.
     pub fn of(pages: Pages) -> Self {
         Messages {
             pages,
@@ -116,7 +116,7 @@ impl Client {
         Err(Status::unavailable(format!("{}: {why}", self.endpoints()[at])).into())
     }
 
-    /// Leaves the current endpoint: the next call uses the one after it.
+    /// Abandons the current endpoint, so that the next call uses the following one.
     pub fn leave_endpoint(&self) {
         let at = super::lock(&self.connected).at;
         self.skip_endpoint(at);
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_ends_with_an_empty_line() {
+    fn empty_line_terminates_server_sent_event() {
         let text = b"event: hello\ndata: {}\n\nevent: mem";
         assert_eq!(end_of_message(text), Some(22 - 1));
         assert_eq!(end_of_message(b"event\n"), None);

@@ -1,7 +1,7 @@
-//! Logging in by a key instead of a password.
+//! Public-key authentication.
 //!
-//! `ssh-keygen` signs, as it does for git. So the key may have a passphrase, lie in ssh-agent or on a token, and this
-//! process never sees it.
+//! Signing is delegated to `ssh-keygen`, as in git. The key may therefore have a passphrase, or be held by
+//! ssh-agent or a hardware token, and this process never sees it.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -13,17 +13,18 @@ use tonic::Status;
 
 use crate::login_proof::{LoginProof, NAMESPACE, statement};
 
-/// A user, and the key that it logs in with.
+/// A user and the key that authenticates it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
     /// The user's name.
     pub user: String,
-    /// A private key, or the public one of a key that ssh-agent has. In OpenSSH's format.
+    /// A private key, or the public key of a key held by ssh-agent, in OpenSSH format.
     pub key: PathBuf,
 }
 
 impl Identity {
-    /// Signs a login to a cluster, as of now. It counts once, within a minute, in place of the password.
+    /// Signs a login for a cluster with the current time. The result replaces the password and is valid once,
+    /// within a minute.
     pub async fn prove(&self, cluster_id: u64) -> Result<String, Status> {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let signed_at = since.as_micros() as i64;
@@ -39,7 +40,7 @@ impl Identity {
     async fn sign(&self, message: &[u8]) -> Result<String, String> {
         let mut command = Command::new("ssh-keygen");
         command.args(["-Y", "sign", "-n", NAMESPACE, "-f"]).arg(&self.key);
-        // It asks for a passphrase at the terminal, not here.
+        // ssh-keygen prompts for a passphrase on the terminal, not through these pipes.
         let pipes = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -54,7 +55,7 @@ impl Identity {
                 _ => error.to_string(),
             })?;
         if let Some(mut input) = signer.stdin.take() {
-            // If it has failed already, its own words say why.
+            // Ignore a write error: if ssh-keygen has already failed, its own output gives the cause.
             let _ = input.write_all(message).await;
         }
         let output = signer

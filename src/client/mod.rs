@@ -1,11 +1,12 @@
 //! A client for any etcd v3 endpoint. The command line and the tests use it, and other programs may too.
 //!
-//! It uses one endpoint at a time, and switches to the next when that one can't serve.
+//! The client uses one endpoint at a time, and fails over to the next when that endpoint is unavailable.
 //!
 //! # Retries
 //!
-//! If no connection could be made, or a learner or a member without a leader refused the call, it had no effect and is retried at another endpoint. If the endpoint
-//! failed later (UNAVAILABLE), the call may have taken effect or not. Then only idempotent calls are retried:
+//! A call that failed to connect, or was rejected by a learner or by a member without a leader, had no effect
+//! and is retried at another endpoint. If the endpoint failed later (UNAVAILABLE), the call may or may not
+//! have taken effect, and only idempotent calls are retried:
 //!
 //! * reads;
 //! * keep-alive: either way the lease has its full TTL;
@@ -18,8 +19,9 @@
 //!
 //! Streams are resumed: see [`watch`] and [`session`].
 //!
-//! Files: [`calls`] the unary calls · [`watch`] watches · [`session`] leases that are kept alive · [`http`] plain HTTP requests · [`auth`] tokens ·
-//! [`identity`] keys to log in with · [`options`], [`error`], [`retry`](mod@retry).
+//! Submodules: [`calls`] (unary calls), [`watch`] (watches), [`session`] (lease keep-alive), [`http`] (plain
+//! HTTP requests), [`auth`] (tokens), [`identity`] (public-key authentication), [`options`], [`error`] and
+//! [`retry`](mod@retry).
 
 mod auth;
 mod calls;
@@ -48,7 +50,7 @@ pub use self::session::Session;
 pub use self::watch::{WatchError, Watcher};
 use crate::transport::root_cause::root_cause;
 
-/// Whether a call may be retried when its outcome is unknown. See the head of this module.
+/// Whether a call may be retried when its outcome is unknown. See the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Retry {
     /// A second execution changes nothing.
@@ -68,13 +70,13 @@ pub struct Client {
 /// The connection in use.
 #[derive(Default)]
 struct Connected {
-    /// The endpoint in use, or the one to begin with.
+    /// Index of the endpoint in use, or of the first one to try.
     at: usize,
     channel: Option<Channel>,
 }
 
 impl Client {
-    /// Creates a client for endpoints given as URLs or `host:port`. It connects with the first call.
+    /// Creates a client for endpoints given as URLs or `host:port`. It connects on the first call.
     pub fn new(
         endpoints: &[String],
         dial_timeout: Duration,
@@ -112,7 +114,7 @@ impl Client {
     /// A client for a single endpoint, with the same options.
     pub fn of(&self, endpoint: &str) -> Result<Client, ClientError> {
         let client = Client::with(&[endpoint.to_string()], self.options.clone())?;
-        // A token is good on every member.
+        // A token is valid on every member.
         *lock(&client.login) = lock(&self.login).clone();
         Ok(client)
     }
@@ -137,7 +139,7 @@ impl Client {
             .await
     }
 
-    /// Makes a call that waits for other clients, and so has no timeout.
+    /// Makes a call that blocks on other clients and therefore has no timeout.
     async fn call_without_timeout<T, U, F>(
         &self,
         request: T,
@@ -201,7 +203,8 @@ impl Client {
                     last = Some(status.into());
                 }
                 Err(status) => {
-                    // This call can not be retried, or its time is up, but the next one should use another endpoint.
+                    // This call is not retryable or has timed out, but the next call should use another
+                    // endpoint.
                     if is_silent(&status) || status.code() == Code::Unavailable {
                         self.skip_endpoint(at);
                     }
@@ -224,8 +227,8 @@ impl Client {
         );
     }
 
-    /// Creates a request, with the token if there is a login. If the endpoint can't issue a token, as it may have no leader, the next call
-    /// uses another one; nothing of this call was sent.
+    /// Creates a request, with a token if the client has credentials. If the endpoint cannot issue a token,
+    /// for example because it has no leader, nothing is sent and the next call uses another endpoint.
     async fn request<T>(
         &self,
         (at, channel): (usize, &Channel),
@@ -271,7 +274,7 @@ impl Client {
         Err(last)
     }
 
-    /// Leaves an endpoint that can't serve: the next call uses the one after it.
+    /// Abandons an unavailable endpoint, so that the next call uses the following one.
     fn skip_endpoint(&self, at: usize) {
         let mut connected = lock(&self.connected);
         if connected.at == at {
@@ -287,7 +290,7 @@ impl Client {
     }
 }
 
-/// Whether no answer came in time: tonic reports that in either way.
+/// Whether the call timed out. tonic reports a timeout in two ways.
 fn is_silent(status: &Status) -> bool {
     status.code() == Code::DeadlineExceeded || status.code() == Code::Cancelled
 }
@@ -306,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_are_addresses() {
+    fn endpoints_parse_as_addresses() {
         let Ok(client) = client(&["127.0.0.1:1", " http://b:2", ""]) else {
             panic!("these are addresses")
         };
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_endpoint_comes_after_the_one_that_failed() {
+    fn failover_selects_the_next_endpoint() {
         let Ok(client) = client(&["a:1", "b:2", "c:3"]) else {
             panic!("these are addresses")
         };

@@ -1,4 +1,4 @@
-//! Connection options, and connecting with them.
+//! Connection options and connection setup.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use crate::transport::root_cause::root_cause;
 use crate::transport::tls::{ClientStream, ClientTls};
 use crate::transport::{CoalescingWriter, tls};
 
-/// Pings more often than this make an etcd server hang up.
+/// An etcd server closes the connection if it is pinged more often than this.
 const SHORTEST_KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Timeouts, credentials and certificates of a client.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// How long a connection may take.
+    /// Timeout for establishing a connection.
     pub dial_timeout: Duration,
-    /// How long a call may take.
+    /// Timeout for a call.
     pub timeout: Duration,
-    /// After this time without traffic, a connection is probed. At least ten seconds.
+    /// Idle time before a keepalive ping is sent. At least ten seconds.
     pub keepalive_time: Duration,
-    /// How long the response to a probe may take.
+    /// Timeout for the response to a keepalive ping.
     pub keepalive_timeout: Duration,
     /// Name and password.
     pub login: Option<(String, String)>,
@@ -35,14 +35,14 @@ pub struct Options {
 }
 
 impl Options {
-    /// Whether there is a user to log in as.
+    /// Whether credentials are configured.
     pub(super) fn has_login(&self) -> bool {
         self.login.is_some() || self.identity.is_some()
     }
 
     /// The URL of an endpoint that may be given without a scheme.
     pub fn url(&self, endpoint: &str) -> String {
-        // gRPC writes it without slashes too.
+        // gRPC also accepts this form without slashes.
         if let Some(path) = endpoint
             .strip_prefix("unix:")
             .filter(|path| !path.starts_with("//"))
@@ -54,17 +54,17 @@ impl Options {
             (None, Some(_)) => ("https", endpoint),
             (None, None) => ("http", endpoint),
         };
-        // A port alone is on this machine.
+        // A bare port refers to localhost.
         let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
         format!("{scheme}://{host}{address}")
     }
 
-    /// What an endpoint leads to.
+    /// Parses an endpoint into an address.
     pub(crate) fn address(&self, endpoint: &str) -> Result<Address, ClientError> {
         Address::parse(&self.url(endpoint)).map_err(|_| ClientError::Address(endpoint.to_string()))
     }
 
-    /// Opens a gRPC channel to an endpoint. `limit` is a timeout for each call, enforced only on this side.
+    /// Opens a gRPC channel to an endpoint. `limit` is a timeout for each call, enforced only by the client.
     pub async fn connect(&self, address: &str, limit: Option<Duration>) -> Result<Channel, ClientError> {
         let target = self.address(address)?;
         let mut endpoint = Endpoint::from(target.origin())
@@ -86,7 +86,7 @@ impl Options {
         Ok(CoalescingWriter::new(stream))
     }
 
-    /// The interval at which idle connections are probed.
+    /// The keepalive interval for idle connections.
     pub fn probe_interval(&self) -> Duration {
         self.keepalive_time.max(SHORTEST_KEEPALIVE)
     }

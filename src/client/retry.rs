@@ -1,4 +1,4 @@
-//! Repeating requests until some endpoint answers.
+//! Retries requests until an endpoint responds.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tonic::Code::{Cancelled, DeadlineExceeded, Internal, ResourceExhausted, Unav
 
 use super::ClientError;
 
-/// A failover takes milliseconds, so the first pause is short.
+/// A failover takes milliseconds, so the first delay is short.
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 
@@ -36,8 +36,8 @@ impl ClientError {
     }
 }
 
-/// Repeats an idempotent request until it is answered, or refused for good. `report` gets each error before the next
-/// attempt.
+/// Retries an idempotent request until it succeeds or fails permanently. `report` is called with each error
+/// before the next attempt.
 pub async fn retry<T, F>(report: impl Fn(&ClientError), ask: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
 
-    /// Fails with these errors, and then succeeds; returns the outcome, and how often it was asked.
+    /// Fails with these errors, then succeeds. Returns the outcome and the number of attempts.
     async fn asked(errors: &[Status]) -> (Result<(), String>, usize) {
         let count = Cell::new(0);
         let ask = || async {
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_may_succeed_later_is_repeated() {
+    async fn only_transient_errors_are_retried() {
         let busy = Status::resource_exhausted("etcdserver: too many requests");
         assert_eq!(asked(&[Status::unavailable("away"), busy]).await, (Ok(()), 3));
         let full = Status::resource_exhausted("etcdserver: mvcc: database space exceeded");

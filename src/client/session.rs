@@ -1,9 +1,10 @@
 //! A lease that is kept alive in the background, for locks and elections.
 //!
-//! The lease is renewed after a third of its TTL, at any endpoint that responds. An endpoint that does not respond within a sixth of the TTL is
-//! replaced by the next one, with twice the timeout, as all of them may be busy. The session is lost when the server reports that the lease
-//! is gone, or when the TTL has passed since the last successful renewal was *sent*: from then on the server may have expired the lease and
-//! deleted its keys.
+//! The lease is renewed after a third of its TTL, at any endpoint that responds. An endpoint that does not
+//! respond within a sixth of the TTL is skipped, and the next one gets twice the timeout in case all
+//! endpoints are busy. The session is lost when the server reports that the lease is gone, or when the TTL
+//! has passed since the last successful renewal was *sent*: from then on the server may have expired the
+//! lease and deleted its keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,8 @@ use crate::pb::etcdserverpb::{
 impl Client {
     /// Renews a lease once. A TTL of zero means that the lease does not exist.
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, ClientError> {
-        // A new stream for each renewal: they are seconds apart, and an open stream could break unnoticed.
+        // Open a new stream for each renewal: renewals are seconds apart, and an idle stream could break
+        // unnoticed.
         let call = |channel, request: tonic::Request<LeaseKeepAliveRequest>| async move {
             let (metadata, extensions, request) = request.into_parts();
             let stream = tokio_stream::once(request);
@@ -47,7 +49,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Grants a lease with a TTL of `ttl` seconds, or the minimum of the server.
+    /// Grants a lease with a TTL of `ttl` seconds, or the server's minimum TTL.
     pub async fn open(client: Arc<Client>, ttl: i64) -> Result<Session, ClientError> {
         let sent = Instant::now();
         let granted = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?;
@@ -65,7 +67,7 @@ impl Session {
         })
     }
 
-    /// The lease.
+    /// The lease id.
     pub fn lease(&self) -> i64 {
         self.lease
     }
@@ -109,7 +111,7 @@ async fn renew_until_lost(client: &Client, lease: i64, mut renewed: Instant, mut
     }
 }
 
-/// Retries a renewal until it succeeds, and returns the new TTL. `timeout` is that of the first attempt.
+/// Retries a renewal until it succeeds, and returns the new TTL. `timeout` applies to the first attempt.
 async fn renew(client: &Client, lease: i64, mut timeout: Duration) -> i64 {
     let mut backoff = Backoff::default();
     loop {

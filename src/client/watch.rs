@@ -1,4 +1,4 @@
-//! A watch that survives the failure of endpoints.
+//! A watch that survives endpoint failures.
 //!
 //! `next` is the first revision that the caller has not received. Events below it are dropped, every stream starts at it, and it advances only
 //! when events are returned to the caller. So each event is returned exactly once, whatever endpoints are used:
@@ -10,11 +10,12 @@
 //! events 10             next = 11
 //! ```
 //!
-//! Fragmented responses are joined before they are returned, as a watch can't be resumed in the middle of a revision. A periodic progress
-//! notification advances `next` too, so that an idle watch does not ask for compacted revisions later. The response to a progress *request*
-//! does not, as old servers send it too early.
+//! Fragmented responses are joined before they are returned, as a watch can't be resumed in the middle of a
+//! revision. A periodic progress notification advances `next` too, so that an idle watch does not request
+//! compacted revisions later. The response to a progress *request* does not, as old servers send it too
+//! early.
 //!
-//! A watch continues until the server refuses it: because the revision is compacted, or for lack of permission.
+//! A watch continues until the server rejects it because the revision is compacted or permission is denied.
 
 use std::time::Duration;
 
@@ -30,7 +31,7 @@ use crate::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::pb::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use crate::pb::mvccpb::Event;
 
-/// Pauses between two rounds over all endpoints.
+/// Delays between rounds over all endpoints.
 const BACKOFF: [Duration; 4] = [
     Duration::from_millis(50),
     Duration::from_millis(100),
@@ -76,7 +77,7 @@ struct WatchStream {
 }
 
 impl Client {
-    /// Creates a watch, and waits for the confirmation of the server.
+    /// Creates a watch and waits for the server to confirm it.
     pub async fn watch(&self, request: WatchCreateRequest) -> Result<Watcher<'_>, WatchError> {
         let mut watcher = Watcher {
             client: self,
@@ -86,7 +87,7 @@ impl Client {
             fragments: None,
             failures: 0,
         };
-        // One more attempt for a new token.
+        // Allow one extra attempt to refresh the token.
         let mut left = self.endpoints.len() + usize::from(self.options.has_login());
         loop {
             match watcher.open().await {
@@ -195,7 +196,7 @@ impl Watcher<'_> {
     /// Tries all endpoints repeatedly, until one accepts the watch or refuses it.
     async fn reopen(&mut self) -> Result<(), WatchError> {
         loop {
-            // Each endpoint gets one attempt at once.
+            // Try each endpoint once before backing off.
             if let Some(round) = (self.failures / self.client.endpoints.len()).checked_sub(1) {
                 tokio::time::sleep(BACKOFF[round.min(BACKOFF.len() - 1)]).await;
             }
@@ -349,7 +350,7 @@ mod tests {
         with_watcher(8, |watcher| {
             let first = watcher.accept_response(response(9, &[8, 9, 9])).ok().flatten();
             assert_eq!(first.as_ref().map(revisions), Some(vec![8, 9, 9]));
-            // The next endpoint begins too early.
+            // The next endpoint replays events that were already returned.
             let second = watcher
                 .accept_response(response(11, &[9, 9, 10, 11]))
                 .ok()
@@ -374,7 +375,7 @@ mod tests {
                 ..response(6, events)
             };
             assert!(watcher.accept_response(part(&[5, 6])).ok().flatten().is_none());
-            // The stream breaks: both come again, from another endpoint.
+            // The stream breaks, and another endpoint resends both fragments.
             watcher.drop_stream(&Status::unavailable(""));
             assert_eq!(watcher.next_revision(), 5);
             assert!(watcher.accept_response(part(&[5])).ok().flatten().is_none());
@@ -386,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_notification_advances_the_watch_and_a_progress_response_does_not() {
+    fn only_periodic_progress_advances_the_resume_revision() {
         with_watcher(5, |watcher| {
             let answer = WatchResponse {
                 watch_id: -1,
