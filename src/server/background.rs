@@ -11,12 +11,12 @@ use crate::pb::pontoon::command::command::Op;
 use crate::pb::pontoon::command::{MemberRecord, SetMember};
 use crate::raft::peer_service::PeerInfo;
 
-/// Between attempts to publish this member's addresses.
+/// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
-/// A leader change is counted at the latest after this time.
+/// Maximum delay before a leader change is counted.
 const LEADER_CHECK: Duration = Duration::from_secs(1);
 
-/// Starts them. They run until they are aborted.
+/// Starts the background tasks, which run until they are aborted.
 pub(super) fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> Vec<JoinHandle<()>> {
     let own = wiring::member_record(config, server.member_id());
     let mut tasks = vec![
@@ -63,7 +63,7 @@ pub(super) async fn publish(server: Server, own: SetMember) {
     }
 }
 
-/// Counts the leaders that this member sees after the first.
+/// Counts the leader changes that this member observes, excluding the first leader.
 async fn count_leader_changes(server: Server) {
     let mut last = None;
     loop {
@@ -74,7 +74,7 @@ async fn count_leader_changes(server: Server) {
             server.metrics.leader_changes.increment();
         }
         last = current.or(last);
-        // A change between the two statements is noticed after this time at the latest.
+        // The timeout bounds the delay if the leader changes between these two statements.
         let _ = tokio::time::timeout(LEADER_CHECK, server.replica.wait_raft_change()).await;
     }
 }

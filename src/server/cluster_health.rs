@@ -1,4 +1,4 @@
-//! What a person should know first about a cluster: how many more members may be lost, and what soon will be a problem.
+//! A summary of cluster health: how many more failures the cluster can tolerate, and early warnings.
 //!
 //! The web page, `pontoon top` and `pontoon doctor` show it.
 
@@ -7,29 +7,29 @@ use serde_json::Value;
 
 use super::cluster_monitor::MemberSnapshot;
 
-/// A member whose status is older than this doesn't count as running.
+/// A member whose status is older than this is considered down.
 const STALE_MS: u64 = 1600;
-/// Percent of the quota from which on there is a warning.
+/// Quota usage, in percent, that triggers a warning.
 const MAX_QUOTA_PERCENT: u64 = 80;
-/// Below this much free disk space there is a warning.
+/// Free disk space below this triggers a warning.
 const MIN_FREE_DISK: u64 = 1 << 30;
-/// A certificate that expires sooner should have been replaced.
+/// A certificate that expires sooner than this triggers a warning.
 const MIN_CERTIFICATE_DAYS: i64 = 14;
 
 const DAY_S: i64 = 24 * 60 * 60;
 
-/// See the module. Field names are the JSON keys.
+/// The health summary. Field names are the JSON keys.
 #[derive(Debug, PartialEq, Serialize)]
 pub struct ClusterHealth {
-    /// How many of the voters may be lost without a pause; none without a majority.
+    /// The number of voter failures that the cluster can tolerate; `None` without a quorum.
     pub spare: Option<usize>,
-    /// The alarms that are raised, with what they mean.
+    /// The active alarms, with explanations.
     pub alarms: Vec<String>,
-    /// What soon will be a problem, of one member each.
+    /// Early warnings, each about one member.
     pub warnings: Vec<String>,
 }
 
-/// Judges the members as one of them sees them at `now`, in milliseconds since 1970.
+/// Assesses one member's view of the cluster at `now`, in milliseconds since the Unix epoch.
 pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
     let voters = members.iter().filter(|member| member.voter);
     let in_touch = voters.clone().filter(|member| has_leader(member)).count();
@@ -52,7 +52,7 @@ pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
     }
 }
 
-/// The status of a member that runs.
+/// The member's status, if it is running.
 fn running(member: &MemberSnapshot) -> Option<&Value> {
     member
         .figures
@@ -108,7 +108,7 @@ fn certificate(figures: &Value, now: u64) -> Option<String> {
     }
 }
 
-/// Whole days until a certificate expires; negative once it has.
+/// Whole days until a certificate expires; negative if it has expired.
 fn certificate_days(expires_s: i64, now_ms: u64) -> i64 {
     (expires_s - (now_ms / 1000) as i64).div_euclid(DAY_S)
 }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_dead_or_cut_off_may_not_be_lost_again() {
+    fn dead_or_partitioned_members_reduce_fault_tolerance() {
         let cluster = |states: [(Option<u64>, Option<&str>); 3]| {
             let members = (1..)
                 .zip(states)
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_a_problem_is_said_before() {
+    fn impending_problems_produce_warnings() {
         for (field, value, said) in [
             ("alarms", json!(["NOSPACE"]), "NOSPACE: writes are refused"),
             ("bytes", json!(81), "n1: 81 % of the quota is used"),

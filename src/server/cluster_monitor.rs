@@ -1,12 +1,12 @@
 //! The state of the whole cluster, as seen from one member: for the web page, `pontoon top` and `pontoon events`.
 //!
-//! While there are subscribers, this member polls each of the others a few times a second for its status and for what
-//! its journal has recorded since. The last response of each is kept, so a member that dies takes nothing along that
-//! it had reported. Without subscribers nobody is polled.
+//! While there are subscribers, this member polls the others a few times a second for their status and new
+//! journal records. It keeps each member's last response, so the data remains available if that member dies.
+//! Without subscribers there is no polling.
 //!
 //! A member that can't be reached is shown with the age of its last response.
 //!
-//! Both the number of subscribers ([`MAX_SUBSCRIBERS`]) and the journal records kept of each member
+//! Both the number of subscribers ([`MAX_SUBSCRIBERS`]) and the journal records kept per member
 //! ([`MAX_JOURNAL_RECORDS`]) are bounded.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -25,11 +25,11 @@ use crate::pb::pontoon::peer;
 use crate::raft::Node;
 use crate::raft::replica::{MAX_JOURNAL_RECORDS, Replica};
 
-/// How often the others are polled, and subscribers updated.
+/// Interval for polling the other members and updating subscribers.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a response may take.
+/// Timeout for a poll.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Subscribers at once.
+/// Maximum number of concurrent subscribers.
 const MAX_SUBSCRIBERS: usize = 32;
 
 /// Polls the other members while there are subscribers. Cheap to clone.
@@ -54,7 +54,7 @@ impl Inner {
     }
 }
 
-/// Marks a member as being polled until it is dropped, also when the task that waits for the response is.
+/// Marks a member as being polled. Dropping it clears the mark, even if the polling task is cancelled.
 struct InFlightPoll {
     inner: Arc<Inner>,
     id: u64,
@@ -66,7 +66,7 @@ impl Drop for InFlightPoll {
     }
 }
 
-/// What another member has reported.
+/// The data that another member has reported.
 #[derive(Default)]
 struct PeerObservation {
     figures: Option<(Value, Instant)>,
@@ -78,7 +78,7 @@ struct PeerObservation {
 /// Journal records of one member, across its restarts.
 #[derive(Default)]
 struct Records {
-    /// How many older ones were dropped.
+    /// The number of older records that were dropped.
     dropped: u64,
     kept: VecDeque<Bytes>,
 }
@@ -92,7 +92,7 @@ impl Records {
         }
     }
 
-    /// The records after the first `seen`, and how many there have been in all.
+    /// Returns the total number of records so far, and the records after the first `seen`.
     fn after(&self, seen: u64) -> (u64, Vec<Bytes>) {
         let skip = usize::try_from(seen.saturating_sub(self.dropped)).unwrap_or(usize::MAX);
         let all = self.dropped + self.kept.len() as u64;
@@ -107,7 +107,7 @@ pub struct MemberSnapshot {
     pub name: String,
     /// Its client URLs.
     pub urls: Vec<String>,
-    /// Whether it has a vote.
+    /// Whether it is a voter.
     pub voter: bool,
     /// Whether this is the member that made the snapshot.
     pub here: bool,
@@ -122,14 +122,14 @@ pub struct MemberSnapshot {
 pub struct ClusterSnapshot {
     /// This member's clock, in milliseconds.
     pub now: u64,
-    /// What a person should know first.
+    /// The health summary.
     #[serde(flatten)]
     pub health: ClusterHealth,
     /// All members.
     pub members: Vec<MemberSnapshot>,
 }
 
-/// Keeps the polls going until it is dropped.
+/// Keeps polling active until it is dropped.
 pub struct Subscription {
     monitor: ClusterMonitor,
     /// How many records of each member this subscriber has received.
@@ -138,7 +138,7 @@ pub struct Subscription {
 }
 
 impl ClusterMonitor {
-    /// Starts the task that polls.
+    /// Starts the polling task.
     pub fn start(replica: Replica) -> Self {
         let inner = Inner {
             replica,
@@ -155,14 +155,14 @@ impl ClusterMonitor {
         monitor
     }
 
-    /// Ends all subscriptions, as the member stops.
+    /// Ends all subscriptions at shutdown.
     pub fn close(&self) {
         self.inner.closed.send_replace(true);
     }
 
-    /// Returns once it is closed.
+    /// Waits until the monitor is closed.
     pub async fn closed(&self) {
-        // The sender is in `self`.
+        // `self` holds the sender, so this cannot fail.
         let _ = self.inner.closed.subscribe().wait_for(|closed| *closed).await;
     }
 
@@ -194,7 +194,7 @@ impl ClusterMonitor {
             }
             next.tick().await;
             for (id, node) in self.other_nodes() {
-                // A slow member delays no other, and is not polled twice at once.
+                // A slow member does not delay the others, and has at most one poll in flight.
                 if let Some(poll) = self.begin_poll(id) {
                     let own = self.clone();
                     tokio::spawn(async move { own.poll_member(poll, &node).await });

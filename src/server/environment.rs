@@ -1,4 +1,4 @@
-//! What a member runs on. Simulated members get another one.
+//! A member's runtime environment. The simulator substitutes its own.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -17,32 +17,32 @@ use crate::storage::{DiskBudget, OpenTree, sled_trees};
 /// Memory for the storage engine's own cache.
 const ENGINE_CACHE: u64 = 16 << 20;
 
-/// Disk, threads, and who may stop the member.
+/// The file system, threads and shutdown trigger of a member.
 pub struct Environment {
-    /// The disk of the log, the snapshots and the value files.
+    /// The file system for the log, the snapshots and the value files.
     pub fs: Arc<dyn Fs>,
     /// Opens the tree of an engine.
     pub open_tree: OpenTree,
-    /// Sizes of files and reserves; none: scaled to the volume and the quota.
+    /// File sizes and disk reserves. If `None`, they are scaled to the volume and the quota.
     pub disk_budget: Option<DiskBudget>,
     /// Settings of the log, except its segment size.
     pub wal: WalOptions,
-    /// How much of the log stays behind a snapshot.
+    /// How much of the log is retained after a snapshot.
     pub purge_limits: purge::Limits,
-    /// The newest kind of commands that this member knows.
+    /// The highest feature level that this member supports.
     pub feature_level: u32,
     /// Runs votes, heartbeats and replication.
     pub consensus: ConsensusRuntime,
-    /// Stops the member; none: the signals of the process do.
+    /// Triggers shutdown. If `None`, process signals do.
     pub stop: Option<watch::Receiver<bool>>,
-    /// Set if the previous run ended in order to repair damage.
+    /// Set if the previous run restarted to repair corruption.
     pub restart: Option<Restart>,
-    /// Set once the replica is open, for those who look at it from outside.
+    /// Set once the replica is open, for external observers.
     pub replica: Arc<OnceLock<Replica>>,
 }
 
 impl Environment {
-    /// This machine and process.
+    /// The environment of a real process.
     pub fn of_process() -> io::Result<Environment> {
         Ok(Environment {
             fs: Arc::new(RealFs),

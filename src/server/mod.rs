@@ -1,26 +1,26 @@
 //! One running member: everything between the services ([`api`](crate::api), [`http`](crate::http)) and the
 //! replicated state ([`raft`](crate::raft)).
 //!
-//! [`run()`] is a member's life, from start to stop. [`Server`] is what the services see of it: the handle that
-//! authenticates a request, proposes its write through the log, or makes its read linearizable.
+//! [`run()`] drives a member from startup to shutdown. [`Server`] is the handle that the services use to
+//! authenticate a request, propose a write through the log, or make a read linearizable.
 //!
-//! * [`run`](mod@run), [`wiring`], [`shutdown`]: start, assembly by the configuration, stop
-//! * [`environment`]: the disk and the threads of a member, and who stops it
+//! * [`run`](mod@run), [`wiring`], [`shutdown`]: startup, assembly from the configuration, shutdown triggers
+//! * [`environment`]: a member's file system, threads and shutdown trigger
 //! * [`service_manager`]: notifications for systemd
-//! * [`runtimes`]: keeps votes and heartbeats apart from what clients ask for, and small requests from long ones
+//! * [`runtimes`]: isolates votes and heartbeats from client requests, and short requests from long ones
 //! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
-//! * [`ports`]: what clients and monitoring reach, from start to stop
-//! * [`listen`]: sockets, which certificates they use, connections
-//! * [`auth`]: from a token, password or certificate to a user
+//! * [`ports`]: the lifecycle of the client and metrics ports
+//! * [`listen`]: sockets, their certificates, and connections
+//! * [`auth`]: resolves a token, password or certificate to a user
 //! * [`proposals`]: writes through the log, forwarded to the leader, and retried where that is safe
 //! * [`read_barrier`]: linearizable reads
-//! * [`lessor`]: when leases expire
+//! * [`lessor`]: lease expiry
 //! * [`watches`]: watch streams
-//! * [`members`]: membership changes, and where the members are reached
+//! * [`members`]: membership changes and member addresses
 //! * [`maintenance`]: backups, automatic compaction, corruption checks
-//! * [`resources`]: the storage quota, what happens when the disk is full, how long fsyncs take, file descriptors
-//! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: what of it a person should know first
+//! * [`resources`]: the storage quota, full-disk handling, fsync latency, file descriptors
+//! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
 
 pub mod auth;
 mod background;
@@ -71,12 +71,12 @@ use crate::state::Reader;
 use crate::state::auth::{Auth, Principal};
 use crate::transport::tls::ServerTls;
 
-/// What etcd adds to `--max-request-bytes` for the message around a request.
+/// The allowance that etcd adds to `--max-request-bytes` for gRPC overhead.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
-/// Attempts at a request while users and roles keep changing.
+/// Maximum attempts for a request while users and roles keep changing.
 const MAX_AUTH_ATTEMPTS: usize = 5;
 
-/// A member, as the services see it. Cheap to clone.
+/// The services' handle to a member. Cheap to clone.
 #[derive(Clone)]
 pub struct Server {
     replica: Replica,
@@ -105,7 +105,7 @@ impl Server {
         self.replica.reader()
     }
 
-    /// What a linearizable read waits for first.
+    /// The barrier that linearizable reads wait on.
     pub fn barrier(&self) -> &ReadBarrier {
         &self.barrier
     }
@@ -115,7 +115,7 @@ impl Server {
         &self.watches
     }
 
-    /// Runs what may take long for one client.
+    /// Runs long-running client requests.
     pub fn long_work(&self) -> &LongWork {
         &self.long_work
     }
@@ -125,12 +125,12 @@ impl Server {
         &self.members
     }
 
-    /// Makes backups.
+    /// Creates backups.
     pub fn backups(&self) -> &Backups {
         &self.backups
     }
 
-    /// Admits writes by the storage quota and the free disk space.
+    /// Admits writes based on the storage quota and free disk space.
     pub fn quota_guard(&self) -> &QuotaGuard {
         &self.quota_guard
     }
@@ -197,7 +197,7 @@ impl Server {
         for _ in 0..MAX_AUTH_ATTEMPTS {
             let caller = self.authenticator.identify(credentials).await?;
             match self.proposer.propose_for(caller.who(), op.clone()).await {
-                // The member that refused may have applied more than this one.
+                // The member that rejected the write may have applied more entries than this one.
                 Err(Error::AuthOldRevision) => self.barrier.wait_linearizable().await?,
                 answer => return answer,
             }
@@ -205,8 +205,8 @@ impl Server {
         Err(Error::AuthOldRevision)
     }
 
-    /// Reads the state on this member, if the caller may. If users or roles change meanwhile, permissions are
-    /// checked again, so that nobody sees what was written after a permission was revoked.
+    /// Reads the local state if the caller is authorized. If users or roles change meanwhile, permissions are
+    /// checked again, so that a caller never sees data written after its permission was revoked.
     pub async fn read_as<T, E: From<Error>>(
         &self,
         credentials: &Credentials,
@@ -221,7 +221,7 @@ impl Server {
         answer
     }
 
-    /// Checks a caller's permission by the present users and roles, and returns those.
+    /// Checks a caller's permission against the current users and roles, and returns that auth state.
     async fn authorize(
         &self,
         credentials: &Credentials,
@@ -248,14 +248,14 @@ impl Server {
         self.read_as(credentials, Auth::permit_root, |_| Ok(())).await
     }
 
-    /// Checks a password, or what is sent in its place, and returns a token.
+    /// Verifies a password or a signed login, and returns a token.
     pub async fn authenticate(&self, name: &str, password: &str) -> Result<String, Error> {
         self.authenticator
             .authenticate(&self.proposer, self.cluster_id(), name, password)
             .await
     }
 
-    /// Stops this member because something local failed.
+    /// Stops this member after a local failure.
     pub fn fail(&self, reason: String) {
         self.replica.failure().report(reason);
     }

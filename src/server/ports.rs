@@ -1,8 +1,9 @@
-//! The ports for clients and for monitoring, from the start of a member to its stop.
+//! The client and metrics ports, from startup to shutdown.
 //!
-//! The metrics ports answer from the start, as a health check wants to know why a member doesn't serve. The ports for
-//! clients wait until the member serves: so clients that know other members go to those. But as long as the member has
-//! no cluster there may be no others, and it answers with what it waits for.
+//! The metrics ports respond from the start, so that a health check can report why a member is not serving.
+//! The client ports wait until the member is ready, so that clients with other endpoints use those. The
+//! exception is a member that has no cluster yet: there may be no other endpoint, so it responds with what it
+//! is waiting for.
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,20 +20,20 @@ use super::resources::fd_limit;
 use crate::config::Config;
 use crate::http::{PortService, StartupResponder};
 
-/// How long requests in flight may take once the member stops.
+/// Time allowed for in-flight requests to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections to the metrics ports at once.
+/// Maximum concurrent connections to the metrics ports.
 pub const MAX_METRICS_CONNECTIONS: usize = 64;
 
-/// All ports but those for other members.
+/// All ports except the peer ports.
 pub struct Ports {
     clients: Port,
     metrics: Port,
-    /// Where clients are served, for the log.
+    /// The client addresses, for logging.
     addresses: String,
 }
 
-/// Sockets that one service answers.
+/// The sockets of one service.
 struct Port {
     responder: StartupResponder,
     task: JoinHandle<()>,
@@ -64,7 +65,7 @@ impl Port {
 }
 
 impl Ports {
-    /// Opens the ports of a member that starts.
+    /// Opens the ports at startup.
     pub fn open(clients: Vec<Socket>, metrics: Vec<Socket>, config: &Config, status: StartupStatus) -> Ports {
         let addresses: Vec<String> = clients.iter().map(|socket| socket.listener.address()).collect();
         let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone());
@@ -90,7 +91,7 @@ impl Ports {
         }
     }
 
-    /// From now on `server` answers.
+    /// Starts routing requests to `server`.
     pub fn serve(&self, server: &Server, config: &Config) -> anyhow::Result<()> {
         let service = PortService::for_clients(server, config.http.clone())?;
         self.clients.responder.switch_to(service);

@@ -1,9 +1,9 @@
-//! The read barrier: what a linearizable read waits for before it reads the state on this member.
+//! The read barrier, which a linearizable read waits on before it reads the local state.
 //!
-//! One read index serves all reads that are queued. If this member leads it confirms that
-//! ([`crate::raft::read_index`]); otherwise it asks the leader. A read that arrives while a read index is being
-//! fetched waits for the next one, as the first may be older than the read. Then it waits until that index is applied
-//! here.
+//! One read index serves all queued reads. A leader confirms its leadership ([`crate::raft::read_index`]); a
+//! follower requests the index from the leader. A read that arrives during a fetch waits for the next one,
+//! because the index being fetched may predate the read. The read then waits until its index is applied
+//! locally.
 //!
 //! Without a leader, or if no quorum confirms it, the read index is fetched again until the read times out.
 
@@ -19,10 +19,10 @@ use crate::known_faults::{KnownFault, is_back};
 use crate::metrics::Metrics;
 use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
 
-/// Reads that wait for a read index. Each belongs to a request.
+/// Maximum reads waiting for a read index. Each belongs to a request.
 const QUEUE_CAPACITY: usize = 65_536;
 
-/// Where a read gets its read index.
+/// Delivers the read index to a waiting read.
 type Waiter = oneshot::Sender<u64>;
 
 /// Makes reads on this member linearizable. Cheap to clone.
@@ -35,7 +35,8 @@ pub struct ReadBarrier {
 }
 
 impl ReadBarrier {
-    /// Starts the task that fetches read indexes; it ends with the last clone. A read waits for `timeout` at most.
+    /// Starts the task that fetches read indexes. It exits when the last clone is dropped. A read waits for
+    /// at most `timeout`.
     pub fn new(replica: Replica, timeout: Duration, metrics: Arc<Metrics>) -> Self {
         let (waiters, queue) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(run_batches(replica.clone(), queue));
@@ -47,7 +48,7 @@ impl ReadBarrier {
         }
     }
 
-    /// Returns once everything that was acknowledged before the call is applied here.
+    /// Waits until every write acknowledged before the call is applied locally.
     pub async fn wait_linearizable(&self) -> Result<(), Error> {
         let passed = self.wait().await;
         if passed.is_err() {

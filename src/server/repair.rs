@@ -1,4 +1,4 @@
-//! A member with damaged files repairs itself.
+//! Automatic repair of corrupt files.
 //!
 //! ```text
 //! a read meets damage ──► shut down ──► restart ──► open ──► serve
@@ -7,9 +7,9 @@
 //!                                              replace the snapshot ──► no healthy copy: stop
 //! ```
 //!
-//! Repairs happen only at a start, when nothing else uses the files. So a running member that finds damage restarts. It
-//! replaces its own process image, which needs no service manager and leaves no task or open file of the old run behind.
-//! Nothing of this is stored: if the restart is interrupted, the damage is found again.
+//! Repairs run only at startup, when nothing else uses the files, so a running member that finds corruption
+//! restarts. It replaces its own process image, which needs no service manager and leaves no tasks or open
+//! files behind. The restart is not recorded on disk: if it is interrupted, the corruption is detected again.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -25,31 +25,32 @@ use crate::journal::Event;
 use crate::raft::replica::repair::{RepairError, RepairSource, replace_snapshot};
 use crate::raft::replica::{OpenError, Options, Replica};
 
-/// Passes a [`Restart`] to the next run. It is not a setting, so it does not have their prefix.
+/// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
 const VARIABLE: &str = "_PONTOON_RESTART";
-/// After this many restarts in a row a member stops: its disk is failing faster than it can be repaired.
+/// After this many consecutive restarts a member stops: its disk is failing faster than it can be repaired.
 const MAX_RESTARTS: u32 = 3;
-/// A run that lasts this long ends such a row.
+/// A run that lasts this long resets the restart count.
 const HEALTHY_UPTIME: Duration = Duration::from_secs(3600);
 
-/// The error with which a run ends if the member must start again to repair damage.
+/// The error that ends a run when the member must restart to repair corruption.
 #[derive(Debug, Clone, Serialize, Deserialize, thiserror::Error)]
 #[error("{damage}; start this member again to repair it")]
 pub struct Restart {
     damage: String,
-    /// Restarts in a row, including this one.
+    /// Consecutive restarts, including this one.
     count: u32,
     /// The current addresses of the members, which a damaged state cannot provide.
     peer_urls: Vec<String>,
 }
 
 impl Restart {
-    /// The restart that began this process, if any.
+    /// The restart that launched this process, if any.
     pub(super) fn of_process() -> Option<Restart> {
         serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok()
     }
 
-    /// The error for a run that found damage after `uptime`. `previous` began that run.
+    /// The error for a run that found corruption after `uptime`. `previous` is the restart that launched the
+    /// run.
     pub(super) fn after(
         damage: String,
         replica: &Replica,
@@ -94,7 +95,8 @@ pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
     error.context(format!("cannot restart ({failed})"))
 }
 
-/// Opens the replica, and repairs its snapshot if that is damaged. `restart` began this run.
+/// Opens the replica, repairing its snapshot if it is corrupt. `restart` is the restart that launched this
+/// run.
 pub(super) async fn open_replica(
     options: Options,
     bootstrap: &BootstrapConfig,
@@ -110,7 +112,7 @@ pub(super) async fn open_replica(
         (Ok(replica), None) => return Ok(replica),
         (Ok(replica), Some(restart)) => {
             let what = restart.damage.clone();
-            // The journal of the run that found it is gone.
+            // Record the event again, because the previous run's journal is lost.
             metrics.journal.record(Event::Damaged { what: what.clone() });
             (replica, what, "its own snapshot and log".to_string())
         }

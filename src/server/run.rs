@@ -1,4 +1,4 @@
-//! The life of a member: open, bootstrap, serve, drain, close. Read [`run`] from top to bottom.
+//! The lifecycle of a member: open, bootstrap, serve, drain, close. Start reading at [`run`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,10 +32,10 @@ use crate::raft::peer_service::PeerService;
 use crate::raft::replica::Replica;
 use crate::transport::tls::ClientTls;
 
-/// Between looks for a leader before clients are served.
+/// Interval for polling for a leader before serving clients.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Runs a member until it is stopped, or until it fails, which is the error.
+/// Runs a member until it is stopped. Returns an error if the member fails.
 pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result<()> {
     let started_at = Instant::now();
     fd_limit::raise_fd_limit();
@@ -61,11 +61,11 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         membership_requests,
     } = tokio::select! {
         member = Member::start(&config, &data_dir, &bootstrap, jwt, &certificates, &environment) => member?,
-        // The state may take long to be rebuilt. What is not complete is rebuilt at the next start.
+        // Rebuilding the state can be slow. An interrupted rebuild is repeated at the next start.
         () = signals.wait() => return Ok(()),
     };
     let replica = server.replica.clone();
-    // It is empty, as each run has its own.
+    // This cannot fail, because each run has its own cell.
     let _ = environment.replica.set(replica.clone());
     let (stop, stopping) = watch::channel(false);
     let peer_service = PeerService::server(
@@ -124,19 +124,20 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     ))
 }
 
-/// What a member has before it knows its cluster.
+/// The resources that a member opens before it finds its cluster.
 struct Opened {
     data_dir: DataDir,
     jwt: Option<Arc<Jwt>>,
     certificates: Certificates,
     ports: Ports,
     peers: Vec<Socket>,
-    /// What the member waits for, as the ports report it.
+    /// The startup status that the ports report.
     status: StartupStatus,
     signals: Signals,
 }
 
-/// Binds the sockets, then opens the data directory: a port that is taken is noticed before anything is written.
+/// Binds the sockets, then opens the data directory, so that a port conflict is detected before anything is
+/// written.
 async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Opened> {
     let clients = bind(&config.listen_client_urls, "--listen-client-urls").await?;
     let metrics = bind(&config.listen_metrics_urls, "--listen-metrics-urls").await?;
@@ -168,7 +169,7 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     })
 }
 
-/// Looks up the members in DNS and joins an existing cluster, if the settings say so. A new cluster is created later,
+/// Looks up the members in DNS and joins an existing cluster, if configured. A new cluster is created later,
 /// by the replica.
 async fn find_cluster(
     config: &mut Config,
@@ -188,7 +189,8 @@ async fn find_cluster(
     Ok(bootstrap)
 }
 
-/// Serves the other members, which need this one before it can serve clients. The tasks end after `stopping`.
+/// Serves peer requests, which must work before this member can serve clients. The tasks exit after
+/// `stopping`.
 fn serve_peers(
     replica: &Replica,
     service: PeerServer<PeerService>,
@@ -214,7 +216,7 @@ fn serve_peers(
     Ok(())
 }
 
-/// Keeps track of the other members' addresses while the process runs. The channel tells when this member was removed.
+/// Tracks the other members' addresses while the process runs. The channel signals this member's removal.
 fn track_removal(replica: Replica, bootstrap: &BootstrapConfig) -> watch::Receiver<bool> {
     let own_addresses = AdvertisedPeers {
         peer_info: bootstrap.peer_info.clone(),
@@ -256,7 +258,7 @@ async fn serve(
             tracing::warn!("this member was removed from the cluster");
             service_manager::stopping();
         }
-        // The process continues, so systemd must not wait for its exit.
+        // The process keeps running, so systemd must not wait for it to exit.
         ShutdownReason::Damaged(damage) => {
             let what = damage.what.clone();
             server.metrics.journal.record(Event::Damaged { what });
@@ -268,7 +270,7 @@ async fn serve(
     Ok(reason)
 }
 
-/// Joins or creates the cluster, and makes sure that this member may serve.
+/// Joins or bootstraps the cluster, and verifies that this member may serve.
 async fn enter_cluster(
     config: &Config,
     data_dir: &DataDir,
@@ -282,13 +284,15 @@ async fn enter_cluster(
     let own = wiring::member_record(config, server.member_id());
     let is_published = |record: &MemberRecord| record.id == own.id && !record.told_peer_urls.is_empty();
     if !server.reader().members().iter().any(is_published) {
-        // The first time, clients that can reach this member must find it in the member list.
+        // On the first start, publish before serving, so that clients that reach this member find it in the
+        // member list.
         background::publish(server.clone(), own).await;
     }
     if config.initial_corrupt_check {
         corruption::check_own(server).await?;
     }
-    // Clients do not resume a watch that ends with "no leader". Without a majority, local reads are served all the same.
+    // Clients do not resume a watch that ends with "no leader", so wait for a leader. Without a quorum, local
+    // reads are still served.
     let leader = async {
         while !server.replica.has_quorum_contact() {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
@@ -298,17 +302,17 @@ async fn enter_cluster(
     Ok(())
 }
 
-/// Hands over leadership, and finishes what clients have asked for.
+/// Transfers leadership and finishes in-flight client requests.
 async fn drain(server: &Server, ports: Ports) {
     server.replica.step_down(TransferReason::Shutdown).await;
-    // These have streams that would never end by themselves.
+    // Close the services whose streams would otherwise never end.
     server.lessor.close();
     server.watches.close();
     server.cluster_monitor.close();
     ports.drain().await;
 }
 
-/// Saves the state, and marks the data directory as closed in good order.
+/// Persists the state and marks the data directory as cleanly shut down.
 async fn close(
     config: &Config,
     data_dir: &DataDir,

@@ -1,4 +1,4 @@
-//! What stops a member in good order: a signal, its removal from the cluster, or damage that it must repair.
+//! Triggers for a graceful shutdown: a signal, removal from the cluster, or corruption that needs repair.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -31,17 +31,17 @@ impl fmt::Display for Removed {
 
 impl std::error::Error for Removed {}
 
-/// Why a member stops in good order.
+/// The reason for a graceful shutdown.
 pub(super) enum ShutdownReason {
-    /// It was asked to.
+    /// A signal requested it.
     Signal,
     /// The cluster removed it.
     Removed,
-    /// It must restart to repair this.
+    /// The member must restart to repair this corruption.
     Damaged(Damage),
 }
 
-/// Waits for whatever stops the member.
+/// Waits for any shutdown trigger.
 pub(super) struct ShutdownSignal {
     pub signals: Signals,
     pub removed: watch::Receiver<bool>,
@@ -59,7 +59,7 @@ impl ShutdownSignal {
     }
 }
 
-/// The request to stop.
+/// A shutdown request.
 #[derive(Clone)]
 pub(super) struct Signals(watch::Receiver<bool>);
 
@@ -70,7 +70,7 @@ impl From<watch::Receiver<bool>> for Signals {
 }
 
 impl Signals {
-    /// SIGTERM and SIGINT. A second one ends the process at once.
+    /// Handles SIGTERM and SIGINT. A second signal exits the process immediately.
     pub fn of_process() -> anyhow::Result<Signals> {
         let (mut terminate, mut interrupt) =
             (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
@@ -90,12 +90,12 @@ impl Signals {
         Ok(Signals(stopped))
     }
 
-    /// Whether the member is to stop.
+    /// Whether shutdown was requested.
     pub fn is_set(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Returns once the member is to stop.
+    /// Waits until shutdown is requested.
     pub async fn wait(&mut self) {
         // The sender lives as long as the member.
         let _ = self.0.wait_for(|stop| *stop).await;

@@ -1,4 +1,4 @@
-//! Assembles a member from its parts, each with its settings.
+//! Assembles a member's components from the configuration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,14 +43,14 @@ use crate::storage::{DiskBudget, EngineDirs};
 pub(super) struct Member {
     pub server: Server,
     pub primary_lessor: Arc<PrimaryLessor>,
-    /// Revokes expired leases while this member leads.
+    /// Revokes expired leases while this member is the leader.
     pub lease_expiry: JoinHandle<()>,
-    /// Requests of other members to change the membership.
+    /// Membership change requests from other members.
     pub membership_requests: mpsc::Sender<MembershipRequest>,
 }
 
 impl Member {
-    /// Opens the replica, which replays its log, and starts what works on it.
+    /// Opens the replica, which replays its log, and starts the components that depend on it.
     pub async fn start(
         config: &Config,
         data_dir: &DataDir,
@@ -196,7 +196,7 @@ fn replica_options(
     })
 }
 
-/// What the member's status says of its machine and settings.
+/// The machine resources and settings reported in the member's status.
 fn resource_report(
     config: &Config,
     data_dir: &DataDir,
@@ -238,7 +238,7 @@ fn proposal_limits(config: &Config, timeout: Duration) -> Limits {
     }
 }
 
-/// By the smaller volume, if the log has its own.
+/// Sized for the smaller volume if the log is on a separate one.
 fn disk_budget(config: &Config, data_dir: &DataDir, environment: &Environment) -> DiskBudget {
     environment.disk_budget.unwrap_or_else(|| {
         let dirs = [data_dir.path().to_path_buf(), data_dir.join("wal")];
@@ -288,8 +288,8 @@ pub(super) fn member_record(config: &Config, id: u64) -> SetMember {
     }
 }
 
-/// A restored member begins the cluster that it was restored for, if the settings name none: etcd's manual starts such
-/// members by name and URLs alone.
+/// If no initial cluster is configured, a restored member uses the one it was restored for. etcd's
+/// documentation starts such members with only a name and URLs.
 pub(super) fn take_restored_cluster(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
     let Some(origin) = data_dir.restore_origin() else {
         return Ok(());
