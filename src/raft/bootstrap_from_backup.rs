@@ -12,10 +12,12 @@
 //! others                 empty                   vote for it                  snapshot at 1, 2 blank …
 //! ```
 //!
-//! So every member gets the state of the bootstrapping member, and they can't differ. That all have restored
-//! the same backup is checked nevertheless, as different files are an operator's mistake.
+//! Every member therefore gets the state of the bootstrapping member, and members cannot diverge. Bootstrap
+//! still checks that all members restored the same backup, because different files indicate an operator
+//! error.
 //!
-//! If the member stops on the way, it starts again from the beginning: nobody has seen its snapshot yet.
+//! If the member stops partway, it starts over. This is safe because no other member has seen its snapshot
+//! yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,7 +39,7 @@ use crate::threads;
 
 /// The term of the snapshot.
 const TERM: u64 = 1;
-/// The leader that it seems to come from. No member has this id.
+/// The nominal leader that sent the snapshot. No member has this id.
 const LEADER: u64 = 0;
 
 /// Writes a snapshot that belongs to no cluster yet. It is durable when this returns. Returns the SHA-256 of
@@ -92,7 +94,7 @@ impl Replica {
         });
         let prepared = prepared.await.map_err(|error| error.to_string())?;
         let snapshot = prepared.map_err(|error| format!("cannot use the restored state: {error}"))?;
-        // Above any term in which this member has voted while its log was empty.
+        // Use a term above any in which this member voted while its log was empty.
         let held = self.vote().map_err(|error| error.to_string())?;
         let term = TERM.max(held.map_or(0, |vote| vote.leader_id.term + 1));
         let vote = Vote::new_committed(term, LEADER);

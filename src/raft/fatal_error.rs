@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::raft::Raft;
 
-/// Where such errors are reported, and waited for. Clones share it.
+/// Reports fatal errors and lets tasks wait for them. Clones share the state.
 #[derive(Clone)]
 pub struct FatalErrorSignal {
     reason: Arc<watch::Sender<Option<String>>>,
@@ -23,7 +23,7 @@ impl Default for FatalErrorSignal {
 }
 
 impl FatalErrorSignal {
-    /// The first report counts.
+    /// Reports a fatal error. Only the first report is kept.
     pub fn report(&self, reason: String) {
         tracing::error!(%reason, "this member must stop");
         self.reason.send_if_modified(|first| {
@@ -45,7 +45,7 @@ impl FatalErrorSignal {
     }
 }
 
-/// Reports if openraft's core stops by itself. Its channels close then.
+/// Reports a fatal error if openraft's core stops unexpectedly, which closes its channels.
 pub(in crate::raft) async fn watch_core(raft: Raft, failure: FatalErrorSignal) {
     // The server metrics change rarely; the full metrics change with every entry.
     let mut changes = raft.server_metrics();

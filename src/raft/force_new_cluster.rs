@@ -1,20 +1,20 @@
-//! `--force-new-cluster`: a majority is lost for good, and one survivor continues alone.
+//! `--force-new-cluster`: recovers from permanent quorum loss by making one survivor a single-member cluster.
 //!
-//! **What is done.** While the member is stopped, one entry is appended to its log: a membership of this
-//! member alone, in a term above every term that it has seen, with a vote for itself. To Raft this looks as
-//! if a leader of that term had appended the entry and stopped. At its next start the member is the only
-//! voter, elects itself, and by committing an entry of its new term commits everything before it.
+//! **Procedure.** While the member is stopped, one entry is appended to its log: a membership of this member
+//! alone, in a term above every term that it has seen, with a vote for itself. To Raft this looks as if a
+//! leader of that term had appended the entry and stopped. At its next start the member is the only voter,
+//! elects itself, and by committing an entry of its new term commits everything before it.
 //!
-//! **What is kept.** The whole log, including entries at its end that are not known to be committed: each may
-//! have been acknowledged. So a write that was never acknowledged may be committed now, which is what an
-//! unknown outcome means. Lost is what this disk never received. So inspect every disk that is left
-//! (`--dry-run`), and take the one whose last entry has the highest term, then the highest index: that is the
-//! order by which Raft elects.
+//! **Data retained.** The whole log is kept, including entries at its end that are not known to be committed:
+//! each may have been acknowledged. So a write that was never acknowledged may be committed now, which is
+//! what an unknown outcome means. Entries that this disk never received are lost, so inspect every surviving
+//! disk (`--dry-run`), and choose the one whose last entry has the highest term, then the highest index. Raft
+//! elections use the same order.
 //!
-//! **Why the other members can do no harm.** The survivor gets a new cluster id first
+//! **Isolation from the old members.** The survivor gets a new cluster id first
 //! (`server/data_dir/force_new_cluster.rs`), and members refuse requests from another cluster. If a majority
-//! of the old members comes back after all, they form the old cluster with the old id. Then there are two
-//! stores, which clients can tell apart by the cluster id. Therefore this only ever happens on request.
+//! of the old members returns, they form the old cluster with the old id. Then there are two stores, which
+//! clients can tell apart by the cluster id. For this reason the recovery is never automatic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,7 +34,7 @@ use crate::storage::wal::{Wal, WalOptions};
 
 /// Where a member keeps its log and snapshots.
 pub struct MemberStorage {
-    /// The file operations.
+    /// The file system.
     pub fs: Arc<dyn Fs>,
     /// Directory of the log.
     pub wal_dir: PathBuf,
@@ -44,10 +44,10 @@ pub struct MemberStorage {
     pub member_id: u64,
 }
 
-/// What a member's disk holds.
+/// A summary of a member's log and snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSummary {
-    /// The latest membership that includes this member; true: a voter.
+    /// The latest membership that includes this member. The flag is true for voters.
     pub members: BTreeMap<u64, (Node, bool)>,
     /// Whether a later membership excludes this member: it was removed, or was about to be.
     pub is_removed: bool,
@@ -78,8 +78,7 @@ pub fn inspect(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
     Ok(summary)
 }
 
-/// Makes this member the only one of its cluster. The change is durable when this returns. It may be
-/// repeated.
+/// Makes this member the only member of its cluster. The change is durable when this returns. Idempotent.
 pub fn force_single_voter(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
     let log = OpenedLog::open(storage)?;
     let me = storage.member_id;
@@ -103,7 +102,8 @@ pub fn force_single_voter(storage: &MemberStorage) -> Result<LogSummary, OpenErr
     );
     let (vote_tx, saved_rx) = mpsc::channel();
     let entry_tx = vote_tx.clone();
-    // The vote comes first. Without it a crash could leave an entry of a term that the member may lead again.
+    // Save the vote first. Otherwise a crash could leave an entry from a term in which the member could
+    // become leader again.
     let vote = encode_vote(&Vote::new_committed(term, me));
     log.wal
         .save_vote(vote, Box::new(move |saved| drop(vote_tx.send(saved))));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_survivor_keeps_its_log_and_is_the_only_member_in_a_higher_term() {
+    fn survivor_keeps_its_log_and_becomes_sole_member_in_a_higher_term() {
         let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
         let storage = storage(&fs);
         let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).expect("opened");
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_was_being_removed_can_be_recovered() {
+    fn member_with_pending_removal_is_recoverable() {
         let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
         let storage = storage(&fs);
         let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).expect("opened");
@@ -265,7 +265,7 @@ mod tests {
     /// A crash between the install of a snapshot and the purge of the log leaves a log that ends before the
     /// snapshot, or conflicts with it.
     #[test]
-    fn a_log_that_does_not_reach_its_snapshot_continues_from_it() {
+    fn stale_log_continues_from_the_snapshot() {
         let at = new_log_id(4, 1, 9);
         let meta = SnapshotMeta {
             last_log_id: Some(at),
@@ -289,7 +289,7 @@ mod tests {
 
             let found = force_single_voter(&storage).expect("recovered");
             assert_eq!((found.members.len(), found.last), (3, Some((4, 9))), "{log:?}");
-            // What every start does.
+            // Open the log as a normal startup does.
             let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, WalOptions::default()).expect("valid");
             LogStore::new(wal.clone())
                 .reconcile_with_snapshot(&at)
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_disk_is_refused() {
+    fn empty_disk_is_rejected() {
         let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
         let refusal = force_single_voter(&storage(&fs))
             .expect_err("refused")

@@ -1,13 +1,14 @@
 //! This member's id, and the cluster that it belongs to.
 //!
-//! A member's id is random and created with its data directory. So a wiped disk makes a new member: a voter
-//! that forgot its vote could vote twice in one term. The cluster id is created by the member that bootstraps
-//! the cluster. The others adopt it from the first request that is addressed to their own id, and make it
-//! durable before they respond; only a member that discovered them under the same token knows that id.
+//! A member's id is random and created with its data directory, so a wiped disk yields a new member.
+//! Otherwise a voter that forgot its vote could vote twice in one term. The cluster id is created by the
+//! member that bootstraps the cluster. The others adopt it from the first request that is addressed to their
+//! own id, and make it durable before they respond; only a member that discovered them under the same token
+//! knows that id.
 //!
-//! A request for another member or cluster is refused. If it comes from another cluster it is remembered for
-//! a while: that cluster has a member at this address, and if this member is blank, that member's disk was
-//! lost (`server/bootstrap`).
+//! A request for another member or cluster is rejected. A request from another cluster is also remembered for
+//! a while: it shows that the cluster has a member at this address, so if this member is blank, that member's
+//! disk was lost (`server/bootstrap`).
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,10 +23,10 @@ use crate::pb::pontoon::peer::Target;
 /// How long a request from another cluster is remembered. Its members retry every few seconds at least.
 const FOREIGN_CLUSTER_TTL: Duration = Duration::from_secs(10);
 
-/// Makes an adopted cluster id durable.
+/// Persists an adopted cluster id.
 pub type Persist = Box<dyn Fn(u64) -> io::Result<()> + Send + Sync>;
 
-/// Checks and addresses requests between members.
+/// Validates and addresses peer requests.
 pub struct Identity {
     member_id: u64,
     cluster_id: AtomicU64,
@@ -58,12 +59,12 @@ impl Identity {
     }
 
     /// The id of the cluster that this member creates, if it bootstraps one. It is derived from the member
-    /// id: so a member creates at most one cluster, and recognizes it after a restart.
+    /// id, so a member creates at most one cluster, and recognizes it after a restart.
     pub fn bootstrap_cluster_id(&self) -> u64 {
         (!self.member_id).max(1)
     }
 
-    /// A member of this cluster expects one of its members at this address.
+    /// Records that another cluster expects one of its members at this address.
     pub fn record_foreign_cluster(&self, cluster_id: u64) {
         if cluster_id != 0 && cluster_id != self.cluster_id() {
             let mut foreign_cluster = self
@@ -74,7 +75,7 @@ impl Identity {
         }
     }
 
-    /// The other cluster that recently expected a member at this address; 0: none.
+    /// The other cluster that recently expected a member at this address, or 0 if none.
     pub fn foreign_cluster_id(&self) -> u64 {
         let foreign_cluster = self
             .foreign_cluster
@@ -85,8 +86,8 @@ impl Identity {
             .map_or(0, |(cluster_id, _)| cluster_id)
     }
 
-    /// Joins a cluster for good. The id is durable when this returns. Fails if the member belongs to another
-    /// cluster.
+    /// Joins a cluster permanently. The id is durable when this returns. Fails if the member belongs to
+    /// another cluster.
     pub fn adopt(&self, cluster_id: u64) -> io::Result<()> {
         let _one_at_a_time = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
         match self.cluster_id() {
@@ -102,7 +103,7 @@ impl Identity {
         Ok(())
     }
 
-    /// The address of a request to `member_id`.
+    /// The target of a request to `member_id`.
     pub fn target(&self, member_id: u64) -> Target {
         Target {
             cluster_id: self.cluster_id(),
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_adopts_the_first_cluster_that_addresses_its_id() {
+    fn new_member_adopts_the_first_cluster_that_targets_its_id() {
         let me = identity(0);
         assert!(me.check(target(0, 7)).is_err());
         assert!(me.check(target(5, 8)).is_err());

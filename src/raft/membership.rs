@@ -5,11 +5,11 @@
 //! or it never existed. openraft checks that the leader has committed an entry of its own term, and that the
 //! change is based on the latest membership, which must be committed.
 //!
-//! **A new member gets its vote only when it can use it.** It starts as a learner, whatever it was added for:
-//! it receives the log, but no majority waits for it. Its [`Role`] says what it is to become, and the leader
-//! promotes it once it has caught up (`server/members`). So a member that never starts, or is still loading a
-//! snapshot, does not reduce the number of failures that the cluster tolerates. (etcd counts an added voter
-//! at once: a cluster of one stops until its second member has started.)
+//! **A new member becomes a voter only after it has caught up.** It always starts as a learner, which
+//! receives the log but does not count towards the quorum. Its [`Role`] records the intended role, and the
+//! leader promotes it once it has caught up (`server/members`). So a member that never starts, or is still
+//! loading a snapshot, does not reduce the number of failures that the cluster tolerates. (etcd counts an
+//! added voter immediately: a cluster of one stops until its second member has started.)
 //!
 //! ```text
 //! {a,b,c}        add d        learner d, role Added
@@ -17,15 +17,16 @@
 //! {a,b,c,d}      remove a     {b,c,d}
 //! ```
 //!
-//! **A lost disk.** The new member d replaces c, which lost its disk. That changes two voters, so it takes
-//! two entries with a joint membership between them, in which a decision needs a majority of both voter sets:
+//! **Replacing a lost disk.** The new member d replaces c, which lost its disk. That changes two voters, so
+//! it takes two entries with a joint membership between them, in which a decision needs a majority of both
+//! voter sets:
 //!
 //! ```text
 //! {a,b,c} +d     replace c by d    {a,b,c}&{a,b,d}
 //!                leave joint       {a,b,d}
 //! ```
 //!
-//! Any leader that finds a joint membership leaves it, whoever proposed it.
+//! Any leader that finds a joint membership completes the transition, regardless of which leader proposed it.
 //!
 //! This module computes memberships;
 //! [`Replica::change_membership`](super::replica::Replica::change_membership) proposes them.
@@ -39,10 +40,10 @@ use crate::state::MemberSpec;
 /// Voter sets (two while joint) and members.
 pub type Membership = openraft::Membership<u64, Node>;
 
-/// One change.
+/// A membership change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Adds a learner. It may take the place of another learner in the same entry.
+    /// Adds a learner, optionally replacing another learner in the same entry.
     Add {
         /// The new member's id.
         id: u64,
@@ -51,9 +52,9 @@ pub enum Change {
         /// A learner to remove.
         instead_of: Option<u64>,
     },
-    /// Makes a learner a voter.
+    /// Promotes a learner to a voter.
     Promote(u64),
-    /// Makes a learner a voter in place of another member, by a joint membership.
+    /// Replaces a voter with a learner, using joint consensus.
     Replace {
         /// The voter to remove.
         old: u64,
@@ -66,7 +67,7 @@ pub enum Change {
     Remove(u64),
 }
 
-/// The membership after a change. None if the change does not fit, or is already made.
+/// Returns the membership after a change, or `None` if the change is invalid or already applied.
 pub(super) fn apply_change(now: &Membership, change: &Change) -> Option<Membership> {
     let mut nodes: BTreeMap<u64, Node> = now.nodes().map(|(id, node)| (*id, node.clone())).collect();
     let mut sets: Vec<BTreeSet<u64>> = now.get_joint_config().clone();
@@ -121,8 +122,8 @@ pub fn member_specs(membership: &Membership) -> Vec<MemberSpec> {
             id: *id,
             name: node.name.clone(),
             peer_urls: node.peer_urls.clone(),
-            // A member that was added as a voter is listed as one, though it still is a learner: etcd's
-            // clients expect that.
+            // A member that was added as a voter is listed as one even while it is a learner, as etcd clients
+            // expect.
             is_learner: !voters.contains(id) && node.role != Role::Added,
             claimant: if is_unclaimed { 0 } else { *id },
         }
@@ -130,7 +131,7 @@ pub fn member_specs(membership: &Membership) -> Vec<MemberSpec> {
     membership.nodes().map(spec).collect()
 }
 
-/// The membership, and how far each member is.
+/// The membership and each member's replication progress.
 #[derive(Debug, Clone, Default)]
 pub struct MembershipStatus {
     /// All members.
@@ -145,7 +146,7 @@ pub struct MembershipStatus {
     pub last_index: u64,
     /// The match index of each member. Only the leader has it.
     pub matched: BTreeMap<u64, u64>,
-    /// How long ago each member last responded. Only the leader knows.
+    /// Time since each member last responded. Available only on the leader.
     pub since_last_contact: BTreeMap<u64, Duration>,
 }
 
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_in_sequence() {
+    fn successive_changes_yield_expected_memberships() {
         let mut now = three();
         for (change, then) in [
             (add(4, Role::Added, None), "1 2 3 +4"),
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_that_do_not_fit_are_refused() {
+    fn invalid_changes_are_rejected() {
         let joint = apply_change(&three(), &add(4, Role::Replacing(1), None)).expect("a change");
         let joint = apply_change(&joint, &Change::Replace { old: 1, new: 4 }).expect("a change");
         let alone =
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn an_added_voter_is_listed_as_a_voter_and_other_new_members_as_learners() {
+    fn new_members_are_listed_as_learners_unless_added_as_voters() {
         let mut now = three();
         for (id, role) in [(4, Role::Added), (5, Role::Joining), (6, Role::Learner)] {
             now = apply_change(&now, &add(id, role, None)).expect("a change");

@@ -1,4 +1,4 @@
-//! Replication: openraft, driven over this project's log, state machine and network. No other folder names
+//! Replication: openraft on top of this project's log, state machine and network. No other module refers to
 //! openraft.
 //!
 //! A command becomes an entry of the leader's log. The leader sends it to the followers while its own disk
@@ -12,20 +12,20 @@
 //! | module | |
 //! |---|---|
 //! | [`log`] | entries and their encoding; openraft's log storage |
-//! | [`proposals`] | commands on their way into the log, here or through the leader |
+//! | [`proposals`] | proposes commands, locally or through the leader |
 //! | [`apply`] | applies committed entries to [`state`](crate::state), and persists the result in the background |
-//! | [`snapshot`] | snapshot files, and when one is taken, so that the log can be purged |
-//! | [`network`] | the client side of the RPCs between members; which peers respond |
+//! | [`snapshot`] | snapshot files and the snapshot policy, which allow the log to be purged |
+//! | [`network`] | the client side of the RPCs between members; peer health |
 //! | [`peer_service`] | the server side |
 //! | [`read_index`] | linearizable reads |
 //! | [`membership`] | membership changes, one at a time |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
-//! | `settings` | openraft's settings: timeouts, how much of the log is kept, what safety depends on |
+//! | `settings` | openraft's settings: timeouts, log retention, safety-critical options |
 //! | [`identity`] | member id and cluster id |
 //! | [`rollback`] | detects a member that was started from an older copy of its data |
 //! | [`fatal_error`] | errors that must stop this member |
-//! | [`force_new_cluster`] | a single survivor continues alone |
-//! | [`bootstrap_from_backup`] | a new cluster begins with a backup |
+//! | [`force_new_cluster`] | recovers from quorum loss with a single survivor |
+//! | [`bootstrap_from_backup`] | bootstraps a cluster from a backup |
 
 pub mod apply;
 pub mod bootstrap_from_backup;
@@ -67,14 +67,14 @@ impl std::fmt::Display for Reply {
 /// Why a proposal has no reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProposeError {
-    /// The command is certainly in no log, and may be proposed again.
+    /// The command is definitely not in any log, and may be proposed again.
     NotProposed(String),
     /// The command may or may not be committed.
     Unknown(String),
 }
 
 openraft::declare_raft_types!(
-    /// The types that openraft works on.
+    /// The type configuration for openraft.
     pub Types:
         D = CommandBytes,
         R = Reply,

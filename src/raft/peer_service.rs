@@ -30,7 +30,7 @@ use crate::raft::{Entry, Raft, Types};
 /// Requests of one stream that are processed concurrently.
 const MAX_CONCURRENT: usize = 64;
 
-/// What a member says about itself in `Identify`.
+/// The data that a member returns from `Identify`.
 #[derive(Debug, Clone)]
 pub struct PeerInfo {
     /// `--name`.
@@ -41,12 +41,12 @@ pub struct PeerInfo {
     pub initial_cluster: String,
     /// Hash of the backup that it was restored from; empty if it was not.
     pub restored: String,
-    /// The newest kind of commands that it knows.
+    /// The highest feature level that it supports.
     pub feature_level: u32,
 }
 
 impl PeerInfo {
-    /// The answer to `Identify`.
+    /// Builds the `Identify` response.
     pub fn reply(&self, identity: &Identity) -> peer::IdentifyReply {
         peer::IdentifyReply {
             removed: false,
@@ -63,7 +63,7 @@ impl PeerInfo {
     }
 }
 
-/// A request to change the membership, and where the reply goes.
+/// A membership change request and its reply channel.
 pub enum MembershipRequest {
     /// Forwarded by another member, for its client.
     Change(
@@ -81,7 +81,7 @@ pub trait LeaseClock: Send + Sync {
     async fn answer(&self, request: peer::LeaseClockRequest) -> peer::LeaseClockReply;
 }
 
-/// See the module.
+/// The gRPC service for peer requests.
 pub struct PeerService {
     replica: Replica,
     raft: Raft,
@@ -89,12 +89,12 @@ pub struct PeerService {
     info: PeerInfo,
     membership_requests: mpsc::Sender<MembershipRequest>,
     lease_clock: Arc<dyn LeaseClock>,
-    /// Runs what reads the state or may take long: this service runs with votes and heartbeats.
+    /// Runs state reads and slow work, because this service shares a runtime with votes and heartbeats.
     background: Handle,
 }
 
 impl PeerService {
-    /// The service, ready to be added to a gRPC server. It may run on another runtime than the current one.
+    /// The service, ready to be added to a gRPC server. It may run on a different runtime.
     pub fn server(
         replica: Replica,
         info: PeerInfo,
@@ -196,7 +196,7 @@ impl Peer for PeerService {
                 let replica = replica.clone();
                 async move {
                     if !has_room {
-                        // The leader pauses before it tries again.
+                        // The leader backs off before it retries.
                         return Err(Status::unavailable("the disk of this member is full: make room"));
                     }
                     let reply = handle_append(replica.raft().clone(), request).await?;
@@ -412,7 +412,8 @@ impl Peer for PeerService {
 
     async fn join(&self, request: Request<peer::JoinRequest>) -> Result<Response<peer::JoinReply>, Status> {
         let request = request.into_inner();
-        // The token distinguishes clusters while they are created. A member that joins has been given an address of this one.
+        // The token distinguishes clusters during bootstrap. A joining member was given an address of this
+        // cluster.
         if request.opened && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
@@ -438,8 +439,8 @@ impl Peer for PeerService {
     }
 }
 
-/// Passes a request of an append stream to Raft when it is first polled. A quiet request, as members
-/// of earlier versions send them, is only answered if it is refused.
+/// Passes a request of an append stream to Raft when it is first polled. A quiet request, which older
+/// versions send, gets a response only if it is rejected.
 pub(crate) async fn handle_append(
     raft: Raft,
     request: peer::AppendRequest,

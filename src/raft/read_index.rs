@@ -1,34 +1,37 @@
-//! The read index: what must be applied before a linearizable read, confirmed without waiting for a disk.
+//! The read index: the entry that must be applied before a linearizable read. It is confirmed without disk
+//! I/O.
 //!
-//! A leader may serve a read at its commit index if no newer leader can have been elected before the read began (Raft
-//! thesis §6.4). Raft's own way is a round of heartbeats. But a follower answers heartbeats in order with appends,
-//! which is after its fsync, so reads would queue behind writes. We ask a smaller question: *which vote do you hold
-//! in memory?*
+//! A leader may serve a read at its commit index if no newer leader can have been elected before the read
+//! began (Raft thesis §6.4). Standard Raft confirms this with a round of heartbeats, but a follower responds
+//! to heartbeats in order with appends, after its fsync, so reads would queue behind writes. Instead, the
+//! leader requests only *the vote that each voter holds in memory*.
 //!
-//! **Why that suffices.** Let the leader hold the committed vote V. A round (1) takes the commit index, which counts
-//! only if an entry of the leader's own term is committed; (2) asks every voter for its vote; (3) succeeds when a
-//! quorum holds V, of each voter set while membership is joint. Votes only grow. A leader with V' > V needs a quorum
-//! that held at least V' before it was elected. That quorum shares a voter with ours, and that voter answered V after
-//! the round began. So no newer leader had been elected when the round began, every write acknowledged before it was
-//! committed under V or earlier, and our read index covers it. Clocks play no part. Restarts do no harm: a vote is on
-//! disk before it is granted, so a restarted voter holds no older one. For the same reason a voter answers from the
-//! log's copy of its vote, without asking openraft ([`LogStore::vote`](super::log::log_store::LogStore)).
+//! **Safety argument.** Let the leader hold the committed vote V. A round (1) takes the commit index, which
+//! counts only if an entry of the leader's own term is committed; (2) requests every voter's vote; (3)
+//! succeeds when a quorum holds V, of each voter set while membership is joint. Votes increase monotonically.
+//! A leader with V' > V needs a quorum that held at least V' before it was elected. That quorum shares a
+//! voter with ours, and that voter returned V after the round began. So no newer leader had been elected when
+//! the round began, every write acknowledged before it was committed under V or earlier, and our read index
+//! covers it. The argument does not depend on clocks. Restarts are safe: a vote is on disk before it is
+//! granted, so a restarted voter holds no older one. For the same reason a voter responds from the log's copy
+//! of its vote, without calling openraft ([`LogStore::vote`](super::log::log_store::LogStore)).
 //!
 //! **A follower's request carries its own vote**, taken after its reads began. With three voters, that and the
 //! leader's own vote are a quorum, so the read index costs one round trip between the two.
 //!
-//! A newer leader under a membership that we do not know yet must have been elected by a quorum of one that we do
-//! know, as joint consensus changes one step at a time. The argument applies to that first leader.
+//! A newer leader under a membership that is not known locally yet must have been elected by a quorum of a
+//! known membership, because joint consensus changes one step at a time. The argument applies to that first
+//! leader.
 //!
-//! **There is no fallback.** When no quorum answers, the reader retries. openraft's heartbeats can't stand in: it
-//! takes an old response for one to any later append that ends with the same entry, and so could confirm a deposed
-//! leader whose connection has just come back.
+//! **There is no fallback.** If no quorum responds, the reader retries. openraft's heartbeats are not a
+//! substitute: openraft matches an old response to any later append that ends with the same entry, so it
+//! could confirm a deposed leader whose connection has just recovered.
 //!
 //! **Batching.** One round serves all reads that were queued when it began. Reads that arrive during a round wait for
 //! the next one.
 //!
-//! **Few messages.** A round asks the voters that answered the last one, as many as make a quorum. It asks the others
-//! when one of those disagrees or is late.
+//! **Hedging.** A round first queries just enough voters for a quorum, preferring those that responded in the
+//! previous round. It queries the others if one of them disagrees or is late.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -47,33 +50,35 @@ use crate::batch::gather;
 use crate::known_faults::{KnownFault, is_back};
 use crate::pb::pontoon::peer::ConfirmVoteRequest;
 
-/// Why this member has no read index to give.
+/// Why this member cannot provide a read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
-    /// It does not lead.
+    /// It is not the leader.
     #[error("this member does not lead")]
     NotLeader,
-    /// It believes that it leads, but no quorum has confirmed it, or no entry of its own term is committed yet.
+    /// It is in the leader state, but no quorum has confirmed it, or no entry of its own term is committed
+    /// yet.
     #[error("no quorum confirmed the leader")]
     NoQuorum,
-    /// It is stopping.
+    /// It is shutting down.
     #[error("this member is stopping")]
     Stopped,
 }
 
 type Waiter = oneshot::Sender<Result<LogId, ReadIndexError>>;
 
-/// How long a round waits for the voters that it asked first before it asks the others too. A request whose
-/// response is not awaited gets cancelled, and a voter that sees more cancelled requests than others closes the
-/// connection. So no voter is asked needlessly.
+/// How long a round waits for the first voters before it queries the others. A request whose response is not
+/// awaited is cancelled, and a voter closes the connection if most requests are cancelled, so no voter is
+/// queried unnecessarily.
 const HEDGE_DELAY: Duration = Duration::from_millis(10);
 
-/// Reads that wait for a round. Each belongs to a request that is counted in flight, so the queue does not fill up.
+/// Maximum reads waiting for a round. Each belongs to a request that is counted in flight, so the queue does
+/// not fill up.
 const QUEUE_CAPACITY: usize = 65_536;
 
-/// Asks a voter which vote it holds in memory.
+/// Requests the vote that a voter holds in memory.
 pub trait VoteClient: Send + Sync + 'static {
-    /// Its vote; `None` if there is no answer within `limit`.
+    /// Returns the voter's vote, or `None` if it does not respond within `limit`.
     fn vote_of(&self, id: u64, node: &Node, limit: Duration) -> impl Future<Output = Option<Vote>> + Send;
 }
 
@@ -96,7 +101,7 @@ pub struct ReadIndexBatcher {
 }
 
 impl ReadIndexBatcher {
-    /// Starts the task that runs the rounds; it ends with the last clone.
+    /// Starts the task that runs the rounds. It exits when the last clone is dropped.
     pub fn start(raft: Raft, voters: Arc<impl VoteClient>, limit: Duration) -> Self {
         let (waiters, queue) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(run_rounds(queue, raft.clone(), voters, limit));
@@ -110,8 +115,8 @@ impl ReadIndexBatcher {
         rx.await.map_err(|_| ReadIndexError::Stopped)?
     }
 
-    /// The same for a follower, which sends the vote that it held after its reads began. With three voters that
-    /// makes a quorum, and nobody else is asked.
+    /// Returns the read index for a follower, which sends the vote that it held after its reads began. With
+    /// three voters that completes a quorum, so no other voter is queried.
     pub async fn read_index_for(&self, (asker, vote): (u64, Option<Vote>)) -> Result<LogId, ReadIndexError> {
         let leader = leader_state(&self.raft).await?;
         let both = BTreeSet::from([*self.raft.node_id(), asker]);
@@ -134,7 +139,7 @@ async fn run_rounds(
     while gather(&mut queue, &mut waiters, usize::MAX).await {
         let result = confirm_round(&raft, &*voters, limit, &mut recent).await;
         for waiter in waiters.drain(..) {
-            // The request may have given up.
+            // The request may have been cancelled.
             let _ = waiter.send(result);
         }
     }
@@ -150,7 +155,7 @@ struct LeaderState {
     nodes: Vec<(u64, Node)>,
 }
 
-/// Runs one round. `recent` holds the voters that answered the last one, and is updated.
+/// Runs one round. `recent` holds the voters that responded in the previous round, and is updated.
 async fn confirm_round(
     raft: &Raft,
     voters: &impl VoteClient,
@@ -201,7 +206,7 @@ async fn leader_state(raft: &Raft) -> Result<LeaderState, ReadIndexError> {
     })
 }
 
-/// Asks voters until a quorum holds the leader's vote, and returns that quorum.
+/// Queries voters until a quorum holds the leader's vote, and returns that quorum.
 async fn confirming_quorum(
     me: u64,
     voters: &impl VoteClient,
@@ -229,7 +234,7 @@ async fn confirming_quorum(
 
 type Voters<'a> = Vec<(u64, &'a Node)>;
 
-/// Splits the other voters into those that are asked at once, just enough for a quorum and recent responders first,
+/// Splits the other voters into those queried first (just enough for a quorum, preferring recent responders)
 /// and the rest.
 fn split_first_quorum<'a>(
     me: u64,
@@ -255,7 +260,7 @@ fn is_vote_for(vote: Option<Vote>, leaders: Vote) -> bool {
     vote.is_some_and(|vote| vote.leader_id == leaders.leader_id)
 }
 
-/// A majority of every voter set.
+/// Whether `quorum` contains a majority of every voter set.
 pub(super) fn is_quorum(voters: &[BTreeSet<u64>], quorum: &BTreeSet<u64>) -> bool {
     voters
         .iter()
@@ -277,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_asks_a_quorum_first_preferring_recent_responders() {
+    fn first_quorum_prefers_recent_responders() {
         let ids = |voters: Voters<'_>| voters.into_iter().map(|(id, _)| id).collect::<Vec<_>>();
         let split = |voters: &[&[u64]], recent: &[u64]| {
             let voters = voters.iter().map(|set| set.iter().copied().collect());
@@ -296,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_membership_needs_a_quorum_of_both_voter_sets() {
+    fn joint_membership_needs_a_quorum_of_both_voter_sets() {
         let both = [BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])];
         assert!(!is_quorum(&both, &BTreeSet::from([1, 2, 3])));
         assert!(!is_quorum(&both, &BTreeSet::from([3, 4])));

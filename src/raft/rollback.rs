@@ -3,8 +3,9 @@
 //! Such a member has forgotten votes and entries that it acknowledged. If it resumed, it could vote twice in a term, or help
 //! elect a leader that lacks committed entries. Its own disk looks perfectly healthy, so only the others can notice.
 //!
-//! The durable end of a member's write-ahead log only ever grows. Members report it in their responses to votes, appends and
-//! probes. Each remembers the latest position of every other, and sends it back with each request:
+//! The durable end of a member's write-ahead log only ever grows. Members report it in their responses to
+//! votes, appends and probes. Each member stores the latest position of every peer and sends it back with
+//! each request:
 //!
 //! ```text
 //!   m2 ──► m1   appended; my log is durable up to 7:4096
@@ -12,8 +13,8 @@
 //!   m1 ──► m2   append; I have seen you at 7:4096            m2 refuses, and stops for good
 //! ```
 //!
-//! Positions are kept in memory only. So a rollback goes unnoticed if all other members have restarted since, which is
-//! what restoring a whole cluster needs.
+//! Positions are kept in memory only, so a rollback goes undetected if all other members have restarted
+//! since. This is what allows a whole cluster to be restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -21,7 +22,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use crate::pb::pontoon::peer::DiskPosition;
 use crate::storage::wal::{LogPosition, Wal};
 
-/// Compares this member's log with what others have seen of it.
+/// Compares this member's log with the positions that its peers have seen.
 pub struct RollbackCheck {
     wal: Wal,
     run: u64,
@@ -50,8 +51,8 @@ impl RollbackCheck {
     /// Checks a position that another member has seen. The error describes the rollback, and is returned from then on.
     pub fn check(&self, seen: Option<DiskPosition>) -> Result<(), &str> {
         if let Some(seen) = seen {
-            // What this run has written must not hide what is missing from an earlier one. A position of this run is ahead
-            // only if the process was rolled back with its memory.
+            // Writes from this run must not mask data missing from an earlier run. A position from this run
+            // is ahead only if the process was rolled back together with its memory.
             let own = if seen.run == self.run {
                 self.wal.durable_end()
             } else {
@@ -84,7 +85,7 @@ impl PeerPositions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Members of 0.1.0 report none.
+    /// Records a peer's position. Version 0.1.0 does not report one.
     pub fn record(&self, id: u64, reported: Option<DiskPosition>) {
         let Some(reported) = reported else { return };
         let mut positions = self.lock();
@@ -98,7 +99,7 @@ impl PeerPositions {
         self.lock().get(&id).copied()
     }
 
-    /// Forgets all other members.
+    /// Drops the positions of members that are not in `ids`.
     pub fn retain(&self, ids: &BTreeSet<u64>) {
         self.lock().retain(|id, _| ids.contains(id));
     }
@@ -135,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn one_forgotten_vote_is_detected_and_a_crash_is_not() {
+    fn lost_vote_is_a_rollback_but_a_crash_is_not() {
         let fs = SimFs::default();
         let first_run = open(fs.clone());
         let copy = SimFs::with(fs.disk());

@@ -5,10 +5,12 @@
 //! * `enable_leader_restore: false`. A leader may commit through its followers before its own disk has the
 //!   entry. If it then loses power and resumes leading its old term, it assigns the same log id twice, and
 //!   members diverge.
-//! * openraft starts no election by itself, and its leader lease is bypassed. [`Replica`](super::replica::Replica)
-//!   runs the timer and the pre-vote, with more evidence than openraft has.
-//! * Reads do not rely on a leader lease (which has nothing to do with clients' leases). A restarted voter does
-//!   not know the lease that it granted, and after a crash of the leader the voters do not wait for it to expire.
+//! * openraft never starts an election itself, and its leader lease is bypassed.
+//!   [`Replica`](super::replica::Replica) runs the timer and the pre-vote, using health information that
+//!   openraft lacks.
+//! * Reads do not rely on a leader lease (which is unrelated to client leases). A restarted voter has no
+//!   record of the lease that it granted, and after a crash of the leader the voters do not wait for it to
+//!   expire.
 
 use std::time::Duration;
 
@@ -38,7 +40,8 @@ impl Timing {
 
     /// openraft's settings.
     pub fn config(&self) -> Result<openraft::Config, openraft::ConfigError> {
-        // With elections off, this only limits vote requests and transfers, which wait for several syncs.
+        // With openraft's elections disabled, this only limits vote requests and leadership transfers, which
+        // wait for several syncs.
         let request_timeout = 5 * self.election.as_millis() as u64;
         openraft::Config {
             cluster_name: "pontoon".to_string(),

@@ -76,7 +76,8 @@ fn state_machine(fs: Arc<dyn Fs>) -> StateMachine {
     StateMachine::new(state, AppliedMeta::default(), context(Arc::new(snapshots)))
 }
 
-/// The suite leaves entries out. Here they are blank, as a gap stops the state machine.
+/// The suite skips log indexes. This wrapper fills them with blank entries, because a gap stops the state
+/// machine.
 struct Gapless(StateMachine);
 
 impl RaftStateMachine<Types> for Gapless {
@@ -135,7 +136,7 @@ impl StoreBuilder<Types, LogStore, Gapless> for Builder {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_stores_pass_openrafts_conformance_suite() {
+async fn stores_pass_openraft_conformance_suite() {
     Suite::test_all(Builder).await.expect("conformant");
 }
 
@@ -157,7 +158,7 @@ async fn apply_entries(machine: &mut StateMachine, entries: impl Iterator<Item =
     }
 }
 
-/// Applies commands from an index on; returns the last.
+/// Applies commands starting at index `first`, and returns the last entry's log id.
 async fn apply_from(machine: &mut StateMachine, first: u64, ops: impl Iterator<Item = Op>) -> u64 {
     let ops: Vec<Op> = ops.collect();
     let last = first + ops.len() as u64 - 1;
@@ -183,7 +184,7 @@ fn put(key: u32, value: u32) -> Op {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_gives_another_member_the_same_state() {
+async fn installed_snapshot_reproduces_the_state() {
     let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
     let mut from = state_machine(fs.clone());
     let writes = (0..3000).map(|at| put(at % 700, at));
@@ -230,9 +231,10 @@ async fn a_snapshot_gives_another_member_the_same_state() {
     );
 }
 
-/// openraft neither votes nor answers heartbeats while a snapshot is installed, so loading it must be over by then.
+/// openraft neither votes nor responds to heartbeats while it installs a snapshot, so loading must finish
+/// beforehand.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_was_loaded_ahead_is_only_swapped_in() {
+async fn preloaded_snapshot_is_installed_without_reloading() {
     let mut from = state_machine(Arc::new(SimFs::default()));
     let last = apply(&mut from, (0..100).map(|at| put(at, at))).await;
     let sent = from
@@ -272,7 +274,7 @@ async fn a_snapshot_that_was_loaded_ahead_is_only_swapped_in() {
     let current = snapshots.current().and_then(|current| current.meta.last_log_id);
     assert_eq!(current, Some(new_log_id(1, 1, last)));
 
-    // A leader that missed the answer sends it again. The first one stays whole.
+    // A leader that missed the response resends the snapshot. The first copy stays intact.
     drop(loader.load_ahead(sent, snapshots.clone()).await.expect("loaded"));
     let found = SnapshotStore::open(fs, &dir)
         .expect("whole")
@@ -301,7 +303,7 @@ async fn next_change_ignores_earlier_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_raft_that_has_stopped_reports_no_changes() {
+async fn stopped_raft_reports_no_changes() {
     let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
     let raft = &cluster.members[0].raft;
     raft.shutdown().await.expect("it stops");

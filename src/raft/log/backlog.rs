@@ -1,7 +1,7 @@
 //! The writes that are queued for the log and not durable yet.
 //!
 //! A leader commits through its followers, so nothing else makes it wait for its own disk. The backlog bounds
-//! the memory of those writes, and its age shows whether the disk keeps up.
+//! the memory of those writes, and its age shows whether the disk is keeping up.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// New proposals wait while the backlog is larger. The requests that were in flight at that moment add to it.
+/// New proposals wait while the backlog exceeds this size. Requests already in flight can still add to it.
 const MAX_BYTES: usize = 32 << 20;
 
 /// Clones share the backlog.

@@ -1,8 +1,9 @@
 //! Encodings of what Raft stores and sends: entries, votes, log ids, memberships.
 //!
-//! openraft's serde derives promise no stable format. And an entry passes through four places: the leader's
-//! log, the network, the follower's log, apply. So an [`Entry`] carries its encoding with it: the leader
-//! encodes once, in `append`, and the same bytes go to its disk, to each follower, and to their disks.
+//! openraft's serde derives do not guarantee a stable format. An entry also passes through four stages: the
+//! leader's log, the network, the follower's log and apply. An [`Entry`] therefore caches its encoding: the
+//! leader encodes it once, in `append`, and the same bytes go to its disk, to each follower, and to their
+//! disks.
 //!
 //! ```text
 //! entry      = term u64 | leader u64 | index u64 | kind u8 | body         (little-endian)
@@ -22,11 +23,12 @@ use prost::Message;
 
 use crate::pb::pontoon::peer;
 
-/// A term and the member that leads in it.
+/// A term and its leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 /// Identifies an entry: the leader that appended it, and its index.
 pub type LogId = openraft::LogId<LeaderId>;
-/// A vote for a leader or candidate: from then on the member accepts nothing of an earlier one.
+/// A vote for a leader or candidate. After voting, a member rejects all messages from earlier leaders and
+/// candidates.
 pub type Vote = openraft::impls::Vote<LeaderId>;
 /// A membership with the log id of its entry.
 pub type StoredMembership = openraft::StoredMembership<LeaderId, u64, Node>;
@@ -47,13 +49,13 @@ impl fmt::Display for CommandBytes {
     }
 }
 
-/// A member as its membership entry describes it. What changed later, such as its addresses, is in the
-/// replicated state.
+/// A member as its membership entry describes it. Later changes, such as new addresses, are in the replicated
+/// state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     /// `--name`; empty if it was added before it started.
     pub name: String,
-    /// Host names are resolved at each connect.
+    /// Host names are resolved on every connection attempt.
     pub peer_urls: Vec<String>,
     /// Why it was added, which decides whether it becomes a voter.
     pub role: Role,
@@ -69,9 +71,9 @@ pub enum Role {
     Added,
     /// Added itself (`--join`): a learner until it has caught up.
     Joining,
-    /// Replaces this member, which lost its disk, as a voter once it has caught up.
+    /// Replaces the given voter, which lost its disk, once it has caught up.
     Replacing(u64),
-    /// Stays a learner until it is promoted by hand.
+    /// Stays a learner until it is promoted manually.
     Learner,
 }
 
@@ -142,7 +144,8 @@ const MEMBERSHIP: u8 = 2;
 const HEADER_LEN: usize = 25;
 
 impl Entry {
-    /// The bytes of the log and of the network; encoded at the first call, shared from then on.
+    /// The encoding used in the log and on the network. It is computed on the first call and shared
+    /// afterwards.
     pub fn encoded(&mut self) -> Bytes {
         if let Some(bytes) = &self.encoded {
             return bytes.clone();
@@ -152,7 +155,7 @@ impl Entry {
         bytes
     }
 
-    /// Bytes of its command.
+    /// The size of its command in bytes.
     pub fn size(&self) -> usize {
         match &self.payload {
             EntryPayload::Normal(command) => command.0.len(),
@@ -160,7 +163,7 @@ impl Entry {
         }
     }
 
-    /// Commands share the given bytes.
+    /// Decodes an entry. A command shares the given buffer.
     pub fn decode(bytes: Bytes) -> io::Result<Entry> {
         if bytes.len() < HEADER_LEN {
             return Err(invalid("entry shorter than its header"));
@@ -220,14 +223,14 @@ pub fn leader_id(term: u64, leader: u64) -> LeaderId {
     }
 }
 
-/// For the log and for snapshot files.
+/// Encodes a log id for the log and for snapshot files.
 pub fn encode_log_id(log_id: &LogId) -> Bytes {
     let mut out = BytesMut::with_capacity(24);
     put_log_id(&mut out, log_id);
     out.freeze()
 }
 
-/// Reads what [`encode_log_id`] wrote.
+/// The inverse of [`encode_log_id`].
 pub fn decode_log_id(bytes: &[u8]) -> io::Result<LogId> {
     let mut buf = bytes;
     if buf.len() != 24 {
@@ -236,7 +239,7 @@ pub fn decode_log_id(bytes: &[u8]) -> io::Result<LogId> {
     Ok(get_log_id(&mut buf))
 }
 
-/// For the log.
+/// Encodes a vote for the log.
 pub fn encode_vote(vote: &Vote) -> Bytes {
     let mut out = BytesMut::with_capacity(17);
     out.put_u64_le(vote.leader_id.term);
@@ -245,7 +248,7 @@ pub fn encode_vote(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
-/// Reads what [`encode_vote`] wrote.
+/// The inverse of [`encode_vote`].
 pub fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     let mut buf = bytes;
     if buf.len() != 17 {
@@ -259,7 +262,7 @@ pub fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     })
 }
 
-/// For snapshot files and the applied state.
+/// Encodes a membership for snapshot files and the applied state.
 pub fn encode_stored_membership(membership: &StoredMembership) -> Bytes {
     peer::StoredMembership {
         log_id: membership.log_id().as_ref().map(to_wire_log_id),
@@ -269,7 +272,7 @@ pub fn encode_stored_membership(membership: &StoredMembership) -> Bytes {
     .into()
 }
 
-/// Reads what [`encode_stored_membership`] wrote.
+/// The inverse of [`encode_stored_membership`].
 pub fn decode_stored_membership(bytes: Bytes) -> io::Result<StoredMembership> {
     let stored = peer::StoredMembership::decode(bytes).map_err(io::Error::other)?;
     let membership = decode_membership(stored.membership)?;

@@ -1,15 +1,15 @@
 //! openraft's log storage over the write-ahead log.
 //!
 //! Votes, appends, truncations, purges and commit indexes go through one queue into one sequence of segment
-//! files. So they reach the disk in the order in which openraft made them, which is all that Raft's safety
-//! asks for.
+//! files. They therefore reach the disk in the order in which openraft issued them, which is all that Raft's
+//! safety requires.
 //!
 //! | operation | openraft waits until it |
 //! |---|---|
 //! | `append` | can be read; the callback fires when it is durable, in the order of the appends |
 //! | `save_vote` | is durable |
 //! | `truncate_after`, `purge` | is queued: a later append or vote makes it durable first |
-//! | `save_committed` | is queued: if it is lost, a restart applies less before it hears from a leader |
+//! | `save_committed` | is queued: if it is lost, a restart applies fewer entries until a leader makes contact |
 
 use std::fmt::Debug;
 use std::io;
@@ -32,8 +32,8 @@ use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Types, Vote};
 use crate::storage::wal::Wal;
 
-/// Entries that one read returns to replication or apply, in bytes: below the peers' message limit, and large
-/// enough that catching up is not bound by round trips.
+/// Maximum bytes that one read returns to replication or apply: below the peer message limit, but large
+/// enough that catch-up is not bound by round trips.
 const READ_BYTES: usize = 1 << 20;
 
 /// The latest vote that this run has saved.
@@ -60,7 +60,7 @@ pub struct LogStore {
 }
 
 impl LogStore {
-    /// The log that `wal` holds.
+    /// Creates a log store backed by `wal`.
     pub fn new(wal: Wal) -> Self {
         LogStore {
             wal,
@@ -72,7 +72,7 @@ impl LogStore {
         }
     }
 
-    /// Asserts from now on that the log is purged only up to the current one of these snapshots.
+    /// Enables the assertion that the log is never purged beyond the current snapshot in this store.
     pub fn covered_by(self, snapshots: Arc<SnapshotStore>) -> Self {
         LogStore {
             snapshots: Some(snapshots),
@@ -95,8 +95,8 @@ impl LogStore {
         self.appended.subscribe()
     }
 
-    /// This member's vote, be it durable yet or not. openraft saves a vote before it grants anything by it,
-    /// so the vote is never older than what others were promised.
+    /// This member's vote, which may not be durable yet. openraft saves a vote before acting on it, so it is
+    /// never older than any vote promised to a peer.
     pub fn vote(&self) -> io::Result<Option<Vote>> {
         self.wal.vote().map(|vote| decode_vote(&vote)).transpose()
     }
@@ -153,7 +153,7 @@ impl LogStore {
         Ok(())
     }
 
-    /// Those entries of `from..to` that are in the log, up to the size of one read.
+    /// The entries of `from..to` that are in the log, limited to the size of one read.
     pub fn entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let (from, to) = self.bounds(&(from..to));
         match from < to {
@@ -219,7 +219,7 @@ impl LogStore {
         Ok(entries)
     }
 
-    /// The given range as `from..to`, cut to what the log holds.
+    /// The given range as `from..to`, clamped to the log.
     fn bounds(&self, range: &impl RangeBounds<u64>) -> (u64, u64) {
         let state = self.wal.state();
         let from = match range.start_bound() {
@@ -356,7 +356,8 @@ impl RaftLogStorage<Types> for LogStore {
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         let is_removed = |committed: &LogId| last.is_none_or(|last| last.index < committed.index);
         if let Some(committed) = self.read_committed().await?.filter(is_removed) {
-            // The log may lack it: a snapshot commits entries that replace those of the log.
+            // The log may not contain this entry, because a snapshot commits entries that replace those in
+            // the log.
             let found = self.entries(committed.index, committed.index + 1)?;
             let found = found.first().map(Entry::log_id);
             assert_ne!(found, Some(committed), "a committed entry is truncated");

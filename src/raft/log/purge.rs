@@ -1,15 +1,16 @@
-//! When the log is purged.
+//! The log purge policy.
 //!
-//! openraft purges entries that a snapshot covers, when it is asked to. Some are kept:
+//! On request, openraft purges entries that a snapshot covers. Two kinds of entries are retained:
 //!
-//! * **The newest,** so that a member that was away for a moment gets them rather than the whole state: [`Limits::kept`]
-//!   entries, but no more than [`DiskBudget::snapshot_interval`] bytes.
-//! * **Those that a member is about to need:** after the last entry of a member that responds, and after a snapshot that is
-//!   in transit. Otherwise, under steady writes, each snapshot would be outdated on arrival and the member would never
-//!   catch up.
+//! * **The newest entries,** so that a briefly disconnected member can catch up without a snapshot:
+//!   [`Limits::kept`] entries, but no more than [`DiskBudget::snapshot_interval`] bytes.
+//! * **Entries that a member is about to need:** those after the last entry of a responsive member, and after
+//!   a snapshot that is in transit. Otherwise, under steady writes, each snapshot would be outdated on
+//!   arrival and the member would never catch up.
 //!
-//! A member may receive more slowly than clients write. So the second rule ends at [`DiskBudget::max_log_bytes`], and such
-//! members are [sent a snapshot instead](crate::raft::network::Peers::send_snapshots_before).
+//! A member may receive more slowly than clients write, so the second rule is capped at
+//! [`DiskBudget::max_log_bytes`], and such members are [sent a snapshot
+//! instead](crate::raft::network::Peers::send_snapshots_before).
 //!
 //! ```text
 //!   covered by the snapshot                     snapshot
@@ -21,12 +22,12 @@ use crate::known_faults::{KnownFault, is_back};
 use crate::storage::DiskBudget;
 use crate::storage::wal::Wal;
 
-/// Numbers of entries that decide when the log is purged.
+/// Entry counts that control when the log is purged.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// These are kept.
+    /// The number of entries to retain.
     pub kept: u64,
-    /// Fewer than these are not purged, unless they fill a segment.
+    /// The minimum number of entries to purge at once, unless fewer fill a segment.
     pub min_purged: u64,
 }
 
@@ -39,16 +40,16 @@ impl Default for Limits {
     }
 }
 
-/// What the log is needed for.
+/// The constraints on purging.
 #[derive(Debug, Clone, Copy)]
 pub struct Needs {
     /// Index of the last entry that a snapshot covers.
     pub covered: u64,
-    /// Bytes of that snapshot.
+    /// The size of that snapshot in bytes.
     pub state_bytes: u64,
     /// A member that is catching up needs the entries after this one.
     pub needed_after: Option<u64>,
-    /// If so, less is kept.
+    /// Fewer entries are retained when disk space is low.
     pub is_disk_low: bool,
 }
 
@@ -61,19 +62,19 @@ pub struct Purge {
     pub is_forced: bool,
 }
 
-/// What the log holds.
+/// A summary of the log's contents.
 #[derive(Debug, Clone, Copy)]
 struct Contents {
     /// Index of the first entry.
     first: u64,
-    /// Index of the first of the newest entries that are to be kept.
+    /// Index of the oldest entry to retain.
     kept_from: u64,
-    /// Bytes of all entries, and of those to be kept.
+    /// The size of all entries, and of the entries to retain, in bytes.
     bytes: u64,
     kept_bytes: u64,
 }
 
-/// How far to purge the log, if that is worth it.
+/// Decides how far to purge the log, if purging is worthwhile.
 pub fn decide(wal: &Wal, needs: Needs, limits: Limits, budget: DiskBudget) -> Option<Purge> {
     let max_kept_bytes = if needs.is_disk_low {
         budget.segment_bytes
@@ -114,7 +115,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A log from entry 100 on; sizes in MiB.
+    /// A log that starts at entry 100. Sizes are in MiB.
     fn log(kept_from: u64, bytes: u64, kept_bytes: u64) -> Contents {
         Contents {
             first: 100,
@@ -139,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_kept_by_number_and_by_size() {
+    fn retention_is_limited_by_count_and_size() {
         assert_eq!(purge(log(10_000, 9, 4), covered(20_000)), Some((9999, false)));
         assert_eq!(
             purge(log(10_000, 9, 4), covered(5000)),
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_are_kept_for_a_member_up_to_a_bound_that_grows_with_the_state() {
+    fn retention_for_a_lagging_member_scales_with_state_size() {
         let needs = Needs {
             needed_after: Some(3000),
             ..covered(20_000)
