@@ -8,9 +8,9 @@
 //! each request:
 //!
 //! ```text
-//!   m2 ──► m1   appended; my log is durable up to 7:4096
+//!   m2 ──► m1   appended; log is durable up to 7:4096
 //!   m2          is restored from a copy that ends at 5:512, and starts
-//!   m1 ──► m2   append; I have seen you at 7:4096            m2 refuses, and stops for good
+//!   m1 ──► m2   append; m2 last seen at 7:4096               m2 rejects it and stops permanently
 //! ```
 //!
 //! Positions are kept in memory only, so a rollback goes undetected if all other members have restarted

@@ -158,7 +158,7 @@ async fn apply_entries(machine: &mut StateMachine, entries: impl Iterator<Item =
     }
 }
 
-/// Applies commands starting at index `first`, and returns the last entry's log id.
+/// Applies commands starting at index `first`, and returns the last index.
 async fn apply_from(machine: &mut StateMachine, first: u64, ops: impl Iterator<Item = Op>) -> u64 {
     let ops: Vec<Op> = ops.collect();
     let last = first + ops.len() as u64 - 1;

@@ -1,15 +1,15 @@
-//! Sends fewer messages to followers. Each wakes a task, and with few clients these wakeups are a noticeable part of the
-//! latency (docs/internals/decisions.md).
+//! Reduces the number of messages to followers. Each message wakes a task, and with few clients these wakeups
+//! are a noticeable part of the latency (docs/internals/decisions.md).
 //!
-//! The new commit index travels with the next entries, if these come within [`COMMIT_UPDATE_DELAY`]:
+//! The new commit index is piggybacked on the next entries if they arrive within [`COMMIT_UPDATE_DELAY`]:
 //!
 //! ```text
-//!   entries 7   committed 7   entries 8   committed 8      as openraft would send it
-//!   entries 7                 entries 8 + committed 7 ...  as it is sent
+//!   entries 7   committed 7   entries 8   committed 8      without coalescing
+//!   entries 7                 entries 8 + committed 7 ...  with coalescing
 //! ```
 //!
-//! A follower that is waiting for the commit index has it from the response to its own request
-//! ([`advance_commit_index`]): to a read index, or to forwarded commands.
+//! A follower that is waiting for the commit index gets it from the response to its own read index or
+//! forwarding request ([`advance_commit_index`]).
 
 use std::time::Duration;
 
@@ -21,13 +21,14 @@ use tokio::time::timeout;
 
 use crate::raft::{LogId, Raft, Types, Vote};
 
-/// How long an update of the commit index may wait for the next entries. Watchers on followers wait as long.
+/// How long a commit index update may wait for the next entries. Watchers on followers are delayed by the
+/// same time.
 pub(crate) const COMMIT_UPDATE_DELAY: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<Types>;
 
-/// The requests to one follower. After a request with entries, the next one is delayed until more entries are
-/// `appended` to this member's log, or for `within`.
+/// Wraps the request stream to one follower. After a request with entries, the next request is delayed until
+/// more entries are `appended` to this member's log, or for at most `within`.
 pub(crate) fn delay_commit_updates<S>(
     requests: S,
     appended: watch::Receiver<u64>,
@@ -50,12 +51,12 @@ where
     )
 }
 
-/// Passes to openraft that the leader which appended this entry has committed it. openraft commits as much of
+/// Notifies openraft that the leader which appended this entry has committed it. openraft commits as much of
 /// its log as comes from this or a later leader, and the rest when it arrives. The request has no previous
 /// log id, so it can neither conflict with the log nor truncate it. Does not wait for the response, which
 /// would come only after the disk has synced earlier entries. If openraft's queue is full the message is
-/// dropped, as the next append has the commit index too. The request does not count as contact with the leader,
-/// which may be unable to send its entries.
+/// dropped, as the next append also carries the commit index. The request does not count as contact with the
+/// leader, which may be unable to send its entries.
 pub(crate) fn advance_commit_index(raft: &Raft, committed: LogId) {
     let leader = committed.leader_id;
     let sent = raft.append_entries(AppendEntriesRequest {
@@ -117,14 +118,14 @@ mod tests {
         }
     }
 
-    /// The next request if it is sent without a wait: its commit index and number of entries.
+    /// The commit index and entry count of the next request, if it is sent without delay.
     fn sent(stream: &mut (impl Stream<Item = Request> + Unpin)) -> Option<(u64, usize)> {
         let request = stream.next().now_or_never()?.expect("it goes on");
         Some((request.leader_commit?.index, request.entries.len()))
     }
 
     #[tokio::test]
-    async fn the_commit_index_is_sent_with_the_next_entries() {
+    async fn commit_index_is_sent_with_the_next_entries() {
         let (leader, appended) = (Leader::new(), watch::Sender::new(1));
         let asked = leader.clone();
         let requests = poll_fn(move |_| asked.lock().expect("no panic").request());
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_commit_index_is_sent_alone_if_no_entries_follow() {
+    async fn commit_index_is_sent_alone_if_no_entries_follow() {
         let leader = Leader::new();
         let asked = leader.clone();
         let requests = poll_fn(move |_| asked.lock().expect("no panic").request());
@@ -165,8 +166,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_without_entries_is_not_followed_by_a_delay() {
-        // A new leader finds the matching index by several streams, each with one request.
+    async fn empty_request_does_not_delay_the_next() {
+        // A new leader probes for the match index with several streams of one request each.
         let Poll::Ready(question) = Leader::new().lock().expect("no panic").request() else {
             panic!("there is a request");
         };

@@ -1,7 +1,7 @@
 //! openraft's calls to one peer, as gRPC requests.
 //!
-//! openraft bounds the time of unary calls. An append stream has no time limit, so [`end_when_silent`] ends it if the peer
-//! does not respond although requests are in flight. HTTP/2 pings find dead connections without requests.
+//! openraft bounds the time of unary calls. An append stream has no time limit, so [`end_when_silent`] ends
+//! it if the peer does not respond while requests are in flight. HTTP/2 pings detect dead idle connections.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -38,7 +38,7 @@ use crate::raft::snapshot::SnapshotFile;
 use crate::raft::{Node, Snapshot, Types, Vote};
 use crate::transport::root_cause::root_cause;
 
-/// First and longest pause after a snapshot that failed, as all of it is sent again.
+/// Initial and maximum backoff after a failed snapshot transfer, which must be restarted from the beginning.
 const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(3)];
 
 /// One kind of connection to one peer.
@@ -61,7 +61,7 @@ impl PeerConnection {
         self.peers.target(self.target)
     }
 
-    /// The error for openraft. If the peer can't be reached, the next call tries its next URL.
+    /// Converts the error for openraft. If the peer is unreachable, the next call tries its next URL.
     fn rpc_failed(&self, status: Status) -> RPCError<Types> {
         if status.code() == Code::Unavailable {
             self.peers.rotate_url(self.target);
@@ -83,7 +83,7 @@ impl PeerConnection {
 
     /// Sends a snapshot once the peer responds.
     async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<Types>, Status> {
-        // Opened before the wait: a newer snapshot may replace it meanwhile.
+        // Open the snapshot before waiting, because a newer one may replace it meanwhile.
         let chunks = snapshot.snapshot.chunks(Some(self.target()), Some(&vote));
         let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
         let upto = snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index);
@@ -96,7 +96,8 @@ impl PeerConnection {
         let bytes = snapshot.snapshot.size();
         let sent = self.try_snapshot(&snapshot, chunks).await;
         if sent.is_ok() {
-            // Until openraft has recorded the peer's new position, and the peer answers heartbeats again.
+            // The grace period lasts until openraft has recorded the peer's new position and the peer
+            // responds to heartbeats again.
             let grace = self.peers.timing.stream_idle();
             tokio::spawn(async move {
                 tokio::time::sleep(grace).await;
@@ -150,8 +151,8 @@ impl NetStreamAppend<Types> for PeerConnection {
             return Box::pin(async move { Ok(Box::pin(replies) as BoxStream<'s, _>) });
         }
         Box::pin(async move {
-            // openraft backs off from a peer that failed when it is asked for the next request. So the peer is
-            // only dialled for a request.
+            // openraft applies its backoff for a failed peer when the next request is polled, so dial the
+            // peer only once there is a request.
             let mut input = input;
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures::stream::empty()) as BoxStream<'s, _>);
@@ -159,7 +160,7 @@ impl NetStreamAppend<Types> for PeerConnection {
             let has_upto = first.prev_log_id.map_or(0, |prev| prev.index);
             let (session, ended) = oneshot::channel();
             let input = end_with_session(futures::stream::iter([first]).chain(input), ended);
-            // Requests without a response.
+            // The number of requests awaiting a response.
             let in_flight = Arc::new(AtomicUsize::new(0));
             let sent = in_flight.clone();
             let mut target = Some(self.target());
@@ -191,8 +192,9 @@ impl NetStreamAppend<Types> for PeerConnection {
     }
 }
 
-/// The requests until `session` is dropped. HTTP/2 may ask for more after that, and openraft's next session shares its state
-/// with this one: it would lose that request, and then begin again with entries that may be purged.
+/// Yields requests until `session` is dropped. HTTP/2 may poll for more after that, and openraft's next
+/// session shares its state with this one: it would lose that request and then restart from entries that may
+/// have been purged.
 fn end_with_session<S: Stream + Unpin>(
     requests: S,
     mut session: oneshot::Receiver<()>,
@@ -230,7 +232,7 @@ async fn send_heartbeat(
     response
 }
 
-/// The replies, until the peer sends none for `idle` while requests are in flight.
+/// Yields replies until the peer sends none for `idle` while requests are in flight.
 fn end_when_silent(
     replies: impl Stream<Item = Result<peer::AppendReply, Status>> + Unpin,
     in_flight: Arc<AtomicUsize>,
@@ -250,7 +252,7 @@ fn end_when_silent(
                     }
                 }
                 Ok(Err(status)) => Some((Err(rpc_error(status)), None)),
-                // Nothing was in flight when the wait began. Later requests get their full time.
+                // Nothing was in flight when the wait began, so give later requests their full timeout.
                 Err(_) if !was_waiting => continue,
                 Err(_) => Some((Err(rpc_error(Status::unavailable("no answer to appends"))), None)),
             };
@@ -258,8 +260,8 @@ fn end_when_silent(
     })
 }
 
-/// The replies, until the log is purged up to an entry that the peer does not have yet. `has_upto`: the last entry that
-/// it has. Once the stream has ended openraft purges the log, and sends a snapshot.
+/// Yields replies until the log must be purged up to an entry that the peer does not have yet. `has_upto` is
+/// the peer's last entry. Once the stream has ended, openraft purges the log and sends a snapshot.
 fn end_when_behind(
     replies: impl Stream<Item = Result<StreamAppendResult<Types>, RPCError<Types>>> + Unpin,
     has_upto: u64,
@@ -308,7 +310,7 @@ impl NetSnapshot<Types> for PeerConnection {
         let cancel: Pin<Box<dyn Future<Output = ReplicationClosed> + Send>> = Box::pin(cancel);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            // `Unreachable` makes openraft pause before it sends the whole snapshot again.
+            // `Unreachable` makes openraft back off before it sends the whole snapshot again.
             sent = self.send_snapshot(vote, snapshot) => {
                 sent.map_err(|status| StreamingError::Unreachable(unreachable(&status)))
             }
@@ -342,7 +344,7 @@ impl NetTransferLeader<Types> for PeerConnection {
 }
 
 impl NetBackoff<Types> for PeerConnection {
-    /// Snapshots have their own pauses; all else uses those of
+    /// Snapshots have their own backoff. All other requests use the one in
     /// [`Timing::config`](crate::raft::Timing::config).
     fn backoff(&self) -> Option<Backoff> {
         (self.kind == ChannelKind::Snapshot).then(|| Backoff::new(snapshot_backoff()))
@@ -381,13 +383,13 @@ fn append_result(reply: peer::AppendReply) -> Result<StreamAppendResult<Types>, 
     }
 }
 
-/// The vote that a message of a peer must have.
+/// Decodes the required vote field of a peer message.
 pub fn wire_vote(vote: Option<peer::Vote>) -> Result<Vote, Status> {
     vote.map(from_wire_vote)
         .ok_or_else(|| Status::invalid_argument("peer message without a vote"))
 }
 
-/// openraft pauses before it calls an unreachable peer again, and retries other errors at once.
+/// openraft backs off before it calls an unreachable peer again, and retries other errors immediately.
 fn rpc_error(status: Status) -> RPCError<Types> {
     match status.code() {
         Code::Unavailable | Code::FailedPrecondition => RPCError::Unreachable(unreachable(&status)),

@@ -1,16 +1,17 @@
-//! Heartbeats to one peer, sent at their interval however long the answers take.
+//! Sends heartbeats to one peer at a fixed interval, regardless of the round-trip time.
 //!
-//! openraft waits for the answer before it sends the next heartbeat, and gives up after one interval. A peer that is
-//! further away would never hear two in time, nor ever be heard. So a heartbeat is a task of its own here, and openraft
-//! gets the next answer that arrives, be it to an earlier one:
+//! openraft waits for a response before it sends the next heartbeat, and times out after one interval. With a
+//! longer round trip, heartbeats would reach the peer late and no response would ever count. Each heartbeat
+//! therefore runs in its own task, and openraft receives the next response that arrives, even if it belongs
+//! to an earlier heartbeat:
 //!
 //! ```text
 //!   openraft   send 1   send 2   send 3   send 4
-//!   peer            └───────────────────► answers 1 ──► the answer to 4
+//!   peer            └───────────────────► response 1 ──► returned as the response to 4
 //! ```
 //!
-//! So a leader notices the loss of its majority later by one round trip. Nothing else depends on when a heartbeat was
-//! answered: reads have confirmations of their own ([`read_index`](crate::raft::read_index)).
+//! As a result, a leader detects quorum loss one round trip later. Nothing else depends on when a heartbeat
+//! was answered: reads are confirmed separately ([`read_index`](crate::raft::read_index)).
 
 use std::future::Future;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use tonic::Status;
 
 use crate::raft::{LogId, Types};
 
-/// Heartbeats without an answer at a time. A peer that answers none gets no further ones until they time out.
+/// Maximum unanswered heartbeats. An unresponsive peer gets no more until they time out.
 const MAX_IN_FLIGHT: usize = 32;
 
 type Answer = Result<StreamAppendResult<Types>, Status>;
@@ -45,7 +46,8 @@ impl Default for Heartbeats {
 }
 
 impl Heartbeats {
-    /// Sends one, unless too many are unanswered, and returns the next answer. `prev`: the entry that the peer must have.
+    /// Sends a heartbeat unless too many are in flight, and returns the next response. `prev` is the entry
+    /// that the peer must have.
     pub async fn exchange(
         &self,
         prev: Option<LogId>,
@@ -55,21 +57,22 @@ impl Heartbeats {
             let answers = self.answers_tx.clone();
             tokio::spawn(async move {
                 let answer = heartbeat.await;
-                // The queue has room for all that are in flight. It is closed if this member no longer leads.
+                // The queue has room for every heartbeat in flight. It is closed if this member is no longer
+                // the leader.
                 let _ = answers.send((prev, answer)).await;
                 drop(permit);
             });
         }
         let mut answers = self.answers.lock().await;
         let mut next = answers.recv().await;
-        // Only the latest counts, unless an earlier one says that another leads.
+        // Only the latest response counts, unless an earlier one reports a higher vote.
         while !matches!(next, Some((_, Ok(Err(StreamAppendError::HigherVote(_))))))
             && let Ok(later) = answers.try_recv()
         {
             next = Some(later);
         }
         match next {
-            // It lacked an entry that openraft asks about no more.
+            // The conflict concerns an entry that openraft is no longer checking.
             Some((asked, Ok(Err(StreamAppendError::Conflict(_))))) if asked != prev => Ok(Ok(prev)),
             Some((_, answer)) => answer,
             None => Err(Status::unavailable("this member is stopping")),
@@ -85,7 +88,7 @@ mod tests {
     use super::*;
     use crate::raft::log::entry::new_log_id;
 
-    /// A heartbeat that is answered when the test says so.
+    /// A heartbeat whose response is controlled by the test.
     fn heartbeat() -> (oneshot::Sender<Answer>, impl Future<Output = Answer> + Send) {
         let (answer, answered) = oneshot::channel();
         (answer, async { answered.await.expect("the test answers") })
@@ -96,7 +99,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_late_answer_is_one_to_the_next_heartbeat() {
+    async fn late_response_counts_for_the_next_heartbeat() {
         let heartbeats = Heartbeats::default();
         let mut unanswered = Vec::new();
         for _ in 0..3 {
@@ -115,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_the_answer_to_the_same_question_is_a_conflict() {
+    async fn conflict_is_reported_only_for_the_same_log_id() {
         let heartbeats = Heartbeats::default();
         let (old, new) = (new_log_id(1, 1, 5), new_log_id(1, 1, 9));
         let (answer_old, first) = heartbeat();

@@ -7,7 +7,7 @@
 //! | file | |
 //! |---|---|
 //! | `connection` | openraft's calls to one peer, as gRPC requests |
-//! | `heartbeats` | heartbeats to peers that are far away |
+//! | `heartbeats` | heartbeats that tolerate long round trips |
 //! | `peers` | addresses and connections of all peers |
 //! | [`peer_health`] | which peers respond |
 //! | `vote_events` | elections in the journal |
@@ -36,14 +36,14 @@ pub use self::peers::{ChannelKind, MAX_MESSAGE, Peers, is_connect_error, with_ti
 use super::log::log_store::LogStore;
 use crate::raft::{Node, Types};
 
-/// Makes openraft's connections to the peers.
+/// Creates openraft's connections to the peers.
 pub struct Network {
     peers: Arc<Peers>,
     appended: watch::Receiver<u64>,
 }
 
 impl Network {
-    /// Sends what is in `log`.
+    /// Creates a network that replicates `log`.
     pub fn new(peers: Arc<Peers>, log: &LogStore) -> Self {
         Network {
             peers,

@@ -1,11 +1,11 @@
-//! Which peers respond.
+//! Tracks which peers are responding.
 //!
 //! Two decisions depend on it, and each has its own rule:
 //!
-//! * **Should a snapshot be sent now?** The last heartbeat decides. A snapshot for a member that is cut off would be sent
-//!   again and again, so it waits for the next heartbeat that is answered.
-//! * **Is the link down?** The journal says so only after half an election timeout without a response, as a member may be
-//!   busy for a moment. A refused connection counts at once.
+//! * **Should a snapshot be sent now?** The last heartbeat decides. A snapshot for a partitioned member would
+//!   be resent repeatedly, so it waits for the next successful heartbeat.
+//! * **Is the link down?** The journal records that only after half an election timeout without a response,
+//!   as a member may be busy for a moment. A refused connection counts immediately.
 //!
 //! ```text
 //!   heartbeats   ok   ok   timeout   timeout   timeout   ok
@@ -29,27 +29,27 @@ use crate::transport::root_cause::root_cause;
 /// receive a snapshot.
 const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 
-/// What is known of each peer.
+/// The health of each peer.
 #[derive(Default)]
 pub struct PeerHealth {
     peers: Mutex<BTreeMap<u64, Peer>>,
 }
 
-/// Whether a peer responds, as the journal has it.
+/// The state of the link to a peer, as recorded in the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Link {
-    /// It responds.
+    /// Whether the peer responds.
     pub is_up: bool,
-    /// Since when, in milliseconds since 1970.
+    /// When the state last changed, in milliseconds since the Unix epoch.
     pub since: u64,
 }
 
 struct Peer {
     /// Whether it answered the last heartbeat; true before the first.
     answers_heartbeats: watch::Sender<bool>,
-    /// As of the last link event in the journal; none before the first.
+    /// The state in the last link event in the journal; `None` before the first event.
     link: Option<Link>,
-    /// When the first of the requests failed that had no response since.
+    /// The start of the current run of failed requests.
     silent_since: Option<Instant>,
 }
 
@@ -64,7 +64,7 @@ impl Default for Peer {
 }
 
 impl Peer {
-    /// Records the state of the link. Returns whether that is new.
+    /// Records the state of the link. Returns whether it changed.
     fn turn(&mut self, is_up: bool, since: u64) -> bool {
         let is_new = self.link.is_none_or(|link| link.is_up != is_up);
         if is_new {
@@ -94,7 +94,7 @@ impl PeerHealth {
     /// Waits until the peer answers a heartbeat, for [`MAX_SNAPSHOT_DELAY`] at most.
     pub async fn wait_for_heartbeat(&self, id: u64) {
         let mut answers = self.lock().entry(id).or_default().answers_heartbeats.subscribe();
-        // An error means that the time is over, or that the peer is no member any more.
+        // An error means that the wait timed out or that the peer is no longer a member.
         let _ = tokio::time::timeout(MAX_SNAPSHOT_DELAY, answers.wait_for(|answers| *answers)).await;
     }
 
@@ -132,12 +132,12 @@ impl PeerHealth {
         }
     }
 
-    /// What the journal has last said of the link.
+    /// The link state last recorded in the journal.
     pub fn link(&self, id: u64) -> Option<Link> {
         self.lock().get(&id)?.link
     }
 
-    /// Forgets all other peers.
+    /// Drops the state of peers that are not in `ids`.
     pub fn retain(&self, ids: &BTreeSet<u64>) {
         self.lock().retain(|id, _| ids.contains(id));
     }
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_snapshot_waits_until_the_peer_answers_a_heartbeat() {
+    async fn snapshot_waits_for_a_successful_heartbeat() {
         let health = PeerHealth::default();
         assert!(
             health.wait_for_heartbeat(2).now_or_never().is_some(),
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn link_changes_are_journaled_once_and_a_short_silence_is_not() {
+    fn link_changes_are_journaled_once_and_brief_outages_are_ignored() {
         let (health, journal) = (PeerHealth::default(), Journal::default());
         let timeout = Status::unavailable("no answer in time");
         let lines = || -> Vec<String> {

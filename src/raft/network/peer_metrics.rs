@@ -1,7 +1,7 @@
 //! Counts traffic between members: bytes in each direction and failed requests, per peer.
 //!
-//! A request names its sender in a header. Requests of members of older versions lack it, and are not
-//! counted. Bodies are wrapped; counting costs one addition per frame.
+//! A header identifies the sender of a request. Requests from older versions lack the header and are not
+//! counted. Bodies are wrapped, and counting costs one addition per frame.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -29,7 +29,7 @@ pub fn sender_header(member_id: u64) -> HeaderValue {
     HeaderValue::try_from(format!("{member_id:x}")).unwrap_or(HeaderValue::from_static("0"))
 }
 
-/// The sender of a request, as the header has it.
+/// Parses the sender's id from the request headers.
 fn sender(headers: &HeaderMap) -> Option<u64> {
     u64::from_str_radix(headers.get(FROM)?.to_str().ok()?, 16).ok()
 }
@@ -70,7 +70,8 @@ pub struct MeteredClient {
 }
 
 impl MeteredClient {
-    /// `from`: the value of the sender header. `to`: the peer; None if it is not known who is at the address.
+    /// `from` is the value of the sender header. `to` is the peer, or `None` if the member at the address is
+    /// unknown.
     pub fn new(channel: PeerChannel, from: HeaderValue, to: Option<PeerMetrics>) -> Self {
         MeteredClient { channel, from, to }
     }
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_is_counted_from_when_its_sender_is_known_as_a_member() {
+    async fn stream_is_counted_once_its_sender_is_a_known_member() {
         let metrics = Arc::new(Metrics::default());
         let parts = futures::stream::iter(["one", "three"])
             .map(|part| Ok::<_, Infallible>(Frame::data(Bytes::from_static(part.as_bytes()))));

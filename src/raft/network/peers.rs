@@ -1,9 +1,9 @@
 //! Addresses of the other members, and the connections to them.
 //!
-//! A connection is made on first use and kept. Host names are resolved at each connect, so a member whose IP
-//! address changed is found again. A member whose URL changed is found through [`Peers::set_addresses`]:
-//! every call looks up the current URL. If a member has several URLs and one can't be reached, the next call
-//! uses the next.
+//! A connection is made on first use and kept. Host names are resolved on every connection attempt, so a
+//! member whose IP address changed is found again. A member whose URL changed is found through
+//! [`Peers::set_addresses`]: every call looks up the current URL. If a member has several URLs and one can't
+//! be reached, the next call uses the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -36,7 +36,7 @@ use crate::transport::tls::ClientTls;
 /// easily.
 pub const MAX_MESSAGE: usize = 64 << 20;
 
-/// What a connection is used for. Each kind has its own, so that none queues behind another.
+/// The purpose of a connection. Each kind has its own connection, to avoid head-of-line blocking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ChannelKind {
     /// Log entries.
@@ -49,7 +49,7 @@ pub enum ChannelKind {
     Forward,
 }
 
-/// See the module.
+/// The addresses of the other members and the connections to them.
 pub struct Peers {
     identity: Arc<Identity>,
     /// This member's id in request headers.
@@ -60,7 +60,7 @@ pub struct Peers {
     positions: PeerPositions,
     pub(super) timing: Timing,
     tls: Option<Arc<ClientTls>>,
-    /// By peer URL, the address to connect to instead.
+    /// Maps a peer URL to the address to dial instead.
     dial_overrides: BTreeMap<String, String>,
     /// See [`Peers::send_snapshots_before`].
     oldest_sent: watch::Sender<u64>,
@@ -80,7 +80,7 @@ struct Address {
 }
 
 impl Peers {
-    /// `tls`: for `https://` URLs.
+    /// `tls` is used for `https://` URLs.
     pub fn new(
         identity: Arc<Identity>,
         timing: Timing,
@@ -105,26 +105,26 @@ impl Peers {
         }
     }
 
-    /// Drives the connections on another runtime than the current one.
+    /// Drives the connections on `runtime` instead of the current runtime.
     pub fn on_runtime(mut self, runtime: Handle) -> Self {
         self.runtime = runtime;
         self
     }
 
-    /// Connects to other addresses for these URLs.
+    /// Overrides the address that is dialled for these URLs.
     pub fn with_dial_overrides(mut self, dial_overrides: BTreeMap<String, String>) -> Self {
         self.dial_overrides = dial_overrides;
         self
     }
 
-    /// Sets who the other members are. Counters and health of all others are dropped.
+    /// Sets the current peers, and drops the counters and health state of all others.
     pub fn retain_members(&self, ids: &BTreeSet<u64>) {
         self.metrics.peer_traffic.set_peers(ids);
         self.health.retain(ids);
         self.positions.retain(ids);
     }
 
-    /// Records how far the log of the member `id` is durable, as it reported.
+    /// Records the durable log position that member `id` reported.
     pub fn record_position(&self, id: u64, position: Option<peer::DiskPosition>) {
         self.positions.record(id, position);
     }
@@ -142,7 +142,7 @@ impl Peers {
             .send_if_modified(|oldest| std::mem::replace(oldest, index) != index);
     }
 
-    /// The index of [`Peers::send_snapshots_before`].
+    /// The index set by [`Peers::send_snapshots_before`].
     pub(super) fn oldest_sent(&self) -> watch::Receiver<u64> {
         self.oldest_sent.subscribe()
     }
@@ -236,19 +236,19 @@ impl Peers {
                 "the peer URLs of a member changed"
             );
         }
-        // Closes connections to URLs that no member has any more.
+        // Close connections to URLs that no member uses any more.
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         channels.retain(|(url, _), _| addresses.values().any(|address| address.urls.contains(url)));
     }
 
-    /// The URL in use for member `id`. `node`: the member in Raft's membership, whose URL is the fallback.
+    /// The URL in use for member `id`. Falls back to the URL of `node`, its entry in the Raft membership.
     pub fn url(&self, id: u64, node: &Node) -> String {
         let addresses = self.addresses.read().unwrap_or_else(PoisonError::into_inner);
         let in_use = addresses.get(&id).and_then(|at| at.urls.get(at.in_use));
         in_use.or(node.peer_urls.first()).cloned().unwrap_or_default()
     }
 
-    /// A client for member `id`. `node`: see [`Peers::url`].
+    /// A client for member `id`. See [`Peers::url`] for `node`.
     pub fn client(
         &self,
         id: u64,
@@ -262,7 +262,7 @@ impl Peers {
         )
     }
 
-    /// The URL in use can't be reached: the next call uses the next one.
+    /// Switches to the member's next URL, because the current one is unreachable.
     pub(super) fn rotate_url(&self, id: u64) {
         let mut addresses = self.addresses.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(address) = addresses.get_mut(&id) {
@@ -270,7 +270,7 @@ impl Peers {
         }
     }
 
-    /// The same, unless another call has moved on from `failed` already.
+    /// Switches to the member's next URL, unless another call has already switched away from `failed`.
     pub fn rotate_url_from(&self, id: u64, failed: &str) {
         if self.url(id, &Node::default()) == failed {
             self.rotate_url(id);
@@ -310,7 +310,7 @@ impl Peers {
         Ok(channel)
     }
 
-    /// The address of a request to `id`.
+    /// The target of a request to `id`.
     pub fn target(&self, id: u64) -> peer::Target {
         peer::Target {
             seen: self.positions.get(id),
@@ -330,7 +330,7 @@ pub async fn with_timeout<T>(
     }
 }
 
-/// Whether no connection could be made, so that the request was certainly not sent.
+/// Whether the connection failed, in which case the request was definitely not sent.
 pub fn is_connect_error(status: &Status) -> bool {
     let mut source = std::error::Error::source(status);
     while let Some(error) = source {
@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_latest_urls_are_used_one_after_the_other() {
+    async fn latest_urls_are_used_in_rotation() {
         let identity = Identity::new(1, 1, Box::new(|_| Ok(())));
         let second = Duration::from_secs(1);
         let timing = Timing {

@@ -1,11 +1,11 @@
-//! Journals elections: who asked for votes, what the voters answered, and why they refused.
+//! Records elections in the journal: campaigns, vote responses, and the reasons for rejections.
 //!
-//! A member that is cut off campaigns at every election timeout, in the same term and with the same result.
-//! Each result is journaled once.
+//! A partitioned member campaigns at every election timeout, in the same term and with the same result. Each
+//! result is journaled once.
 //!
-//! A vote response does not give the reason of a refusal. It follows from the voter's vote and log, as
-//! openraft checks in this order: a later term or another vote; a longer log; a leader that the voter hears
-//! from.
+//! A vote response does not include the reason for a rejection. The reason is derived from the voter's vote
+//! and log, in the order of openraft's checks: a later term or another vote; a longer log; recent contact
+//! with a leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -43,7 +43,7 @@ impl VoteEventRecorder {
         change(&mut self.last.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// This member asks for votes.
+    /// Records that this member started a campaign.
     pub fn record_campaign(&self, journal: &Journal, request: &VoteRequest<Types>, pre: bool) {
         let term = request.vote.leader_id.term;
         let round = (term, pre);
@@ -52,7 +52,7 @@ impl VoteEventRecorder {
         }
     }
 
-    /// A voter responded, or did not.
+    /// Records a voter's response, or its failure to respond.
     pub fn record_response(
         &self,
         journal: &Journal,
@@ -82,7 +82,7 @@ impl VoteEventRecorder {
         }
     }
 
-    /// This member responded to another candidate.
+    /// Records this member's response to another candidate.
     pub fn record_request(
         &self,
         journal: &Journal,
@@ -106,7 +106,7 @@ impl VoteEventRecorder {
     }
 }
 
-/// Why the voter refused.
+/// Derives the reason for a rejected vote.
 fn refusal(request: &VoteRequest<Types>, response: &VoteResponse<Types>) -> VoteRefusal {
     let (asked, held) = (&request.vote.leader_id, &response.vote.leader_id);
     if held.term > asked.term {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_of_a_refusal_is_derived_from_the_response() {
+    fn refusal_reason_is_derived_from_the_response() {
         let asked = request(7, 2, 9);
         let why = |response| refusal(&asked, &response);
         assert_eq!(why(refused(8, 3, 9)), VoteRefusal::LaterTerm { voter_term: 8 });

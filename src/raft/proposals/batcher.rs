@@ -1,9 +1,10 @@
-//! Batches commands on their way into the log.
+//! Batches commands before they are appended to the log.
 //!
-//! An append has a fixed price, however many commands it has: an fsync on each member, a message to each follower,
-//! and some twenty thread switches (docs/internals/decisions.md). openraft appends all that is queued when it wakes, but it
-//! would wake at the first command, ahead of the tasks that are about to send others. So commands go to a task first
-//! that [gathers](crate::batch) them, and then sends them to openraft together.
+//! An append has a fixed cost, however many commands it has: an fsync on each member, a message to each
+//! follower, and about twenty thread switches (docs/internals/decisions.md). openraft appends everything
+//! queued when it wakes, but it would wake at the first command, ahead of the tasks that are about to send
+//! others. Commands therefore go first to a task that [gathers](crate::batch) them, and then sends them to
+//! openraft together.
 
 use bytes::Bytes;
 use openraft::errors::ClientWriteError;
@@ -17,9 +18,9 @@ use crate::raft::ProposeError;
 use crate::raft::log::entry::LeaderId;
 use crate::raft::{CommandBytes, LogId, Raft, Reply, Types};
 
-/// Commands that wait for a batch: far more than members have in flight.
+/// Maximum commands waiting for a batch. This far exceeds what members can have in flight.
 const QUEUE_CAPACITY: usize = 65_536;
-/// Commands in a batch.
+/// Maximum commands per batch.
 const BATCH_MAX: usize = 4096;
 
 type Responder = ProgressResponder<Types, ClientWriteResult<Types>>;
@@ -33,7 +34,7 @@ struct Proposal {
     responder: Responder,
 }
 
-/// Appends commands to the log in batches, while this member leads.
+/// Appends commands to the log in batches, while this member is the leader.
 pub struct ProposalBatcher {
     queue: mpsc::Sender<Proposal>,
 }
@@ -46,7 +47,8 @@ impl ProposalBatcher {
         ProposalBatcher { queue }
     }
 
-    /// Proposes a command. With `leader`, it is appended only if this member still is that very leader, in that term.
+    /// Proposes a command. If `leader` is set, the command is appended only if this member is still that
+    /// leader, in that term.
     pub async fn propose(&self, leader: Option<LeaderId>, command: Bytes) -> WriteResultReceiver {
         let (responder, result) = ProgressResponder::complete_only();
         let proposal = Proposal {

@@ -1,12 +1,13 @@
-//! The outcome of a forwarded command on the wire, from the leader to the member that forwarded it.
+//! The wire encoding of a forwarded command's outcome, which the leader sends to the forwarding member.
 //!
-//! It is one of three: the *reply* of apply (an etcd error travels as its text); *not proposed*, after which the
-//! command may be proposed again; or *unknown*, after which it may not. A message that can't be decoded counts as
-//! unknown, since the command may have been applied.
+//! There are three outcomes: the *reply* from apply (an etcd error is sent as its text); *not proposed*,
+//! which may be retried; and *unknown*, which must not be. A message that can't be decoded counts as unknown,
+//! since the command may have been applied.
 //!
-//! The forwarding member computes the reply itself when it applies the entry, and needs the leader's only if a snapshot
-//! replaces that entry ([`super::forwarded`]). Outcomes are encoded on the leader's consensus thread. So a reply that is
-//! large, or that lacks deferred pairs, is not sent: it travels as *unknown*, which leaves the command pending.
+//! The forwarding member computes the reply itself when it applies the entry, and needs the leader's only if
+//! a snapshot replaces that entry ([`super::forwarded`]). Outcomes are encoded on the leader's consensus
+//! thread, so a reply that is large, or that lacks deferred pairs, is not sent: it is encoded as *unknown*,
+//! which leaves the command pending.
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,7 +26,7 @@ const MAX_REPLY_BYTES: usize = 16 << 10;
 pub(crate) struct ForwardResult(pub Result<Reply, ProposeError>);
 
 impl ForwardResult {
-    /// As the leader sends it.
+    /// Encodes the outcome on the leader.
     pub fn into_wire(self) -> peer::Forwarded {
         use peer::forwarded::Result as Wire;
         let result = match self.0 {
@@ -41,7 +42,7 @@ impl ForwardResult {
         peer::Forwarded { result: Some(result) }
     }
 
-    /// As the forwarding member reads it.
+    /// Decodes the outcome on the forwarding member.
     pub fn from_wire(wire: peer::Forwarded) -> Result<Reply, ProposeError> {
         use peer::forwarded::Result as Wire;
         match wire.result {
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn large_or_incomplete_replies_travel_as_unknown() {
+    fn large_or_incomplete_replies_are_encoded_as_unknown() {
         assert!(matches!(round_trip("key", 1000), Ok(Reply(Ok(_)))));
         assert!(matches!(
             round_trip("key", 1 << 20),

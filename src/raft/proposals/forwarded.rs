@@ -1,8 +1,8 @@
 //! Outcomes of commands that this member forwarded to a leader, learned from the entries that it applies itself.
 //!
-//! A follower applies every committed entry, and each command carries a random id. So a forwarded command is
-//! registered in a table, under the leader that it goes to (a [`LeaderId`]: a term, and who leads in it), until one
-//! of these resolves it:
+//! A follower applies every committed entry, and each command carries a random id. A forwarded command is
+//! registered in a table under the leader that it is sent to (a [`LeaderId`]: a term and its leader), until
+//! one of these events resolves it:
 //!
 //! ```text
 //!   an entry with the command's id is applied ──► applied: the reply is the outcome
@@ -10,22 +10,23 @@
 //!   an entry of a later leader is applied ──────► not proposed: may be proposed again
 //! ```
 //!
-//! So nobody waits for a leader that is paused, cut off or killed. And a client that wrote through a member reads its
-//! write there, even with a serializable read, as in etcd: the leader's reply alone does not resolve a command. It is
-//! kept, and used only if a snapshot hides the entry from this member.
+//! As a result, no request waits for a leader that is paused, partitioned or killed. A client that wrote
+//! through a member also reads its own write there, even with a serializable read, as in etcd. For that
+//! reason the leader's reply alone does not resolve a command: it is stored, and used only if a snapshot
+//! hides the entry from this member.
 //!
-//! **Why the third rule is safe.** The leader appends a forwarded command under the leader id that it is registered
-//! with, or not at all: openraft compares the two as it appends, in the task that also steps down
-//! ([`ProposalBatcher::propose`]). So the command can only be in an entry of leader L, and only once, as it is sent
-//! to L again only after L refused it. Leader ids never decrease along a log. If an entry of a later leader is
-//! committed, every entry of L that will ever be committed precedes it. Whoever has applied that entry has applied
-//! those too, so a command that was not among them never will be. This covers entries of L that its successor commits
-//! (they precede the successor's first), and requests that sit in L's socket until it wakes, even if it leads again
-//! by then: that is another term.
+//! **Why the third rule is safe.** The leader appends a forwarded command under the leader id that it is
+//! registered with, or not at all: openraft compares the two as it appends, in the task that also steps down
+//! ([`ProposalBatcher::propose`]). The command can therefore only be in an entry of leader L, and only once,
+//! as it is sent to L again only after L refused it. Leader ids never decrease along a log. If an entry of a
+//! later leader is committed, every entry of L that will ever be committed precedes it. A member that has
+//! applied that entry has applied those too, so a command that was not among them never will be. This covers
+//! entries of L that its successor commits (they precede the successor's first), and requests that sit in L's
+//! socket until it wakes, even if it is the leader again by then, because that is another term.
 //!
-//! **What it relies on.** A command is registered before it is sent, so its entry is applied after that. Installing a
-//! snapshot skips entries: for commands registered before it, absence proves nothing any more. A leader of an earlier
-//! build does not compare leader ids, which matters during one rolling upgrade only.
+//! **Assumptions.** A command is registered before it is sent, so its entry is applied after that. Installing
+//! a snapshot skips entries, so for commands registered before it, a missing entry proves nothing. A leader
+//! that runs an older version does not compare leader ids, which matters during one rolling upgrade only.
 //!
 //! [`ProposalBatcher::propose`]: super::batcher::ProposalBatcher::propose
 
@@ -40,13 +41,13 @@ use crate::raft::ProposeError;
 use crate::raft::Reply;
 use crate::raft::log::entry::LeaderId;
 
-/// The reply of apply, or why there is none.
+/// The reply from apply, or the reason why there is none.
 pub type ProposalOutcome = Result<Reply, ProposeError>;
-/// Where an outcome goes. Closed when the request has given up.
+/// Delivers an outcome. Closed when the request is cancelled.
 pub type OutcomeSender = oneshot::Sender<ProposalOutcome>;
 
-/// The commands that were forwarded and have no outcome yet. There are no more of them than requests in flight: a
-/// request that gives up removes its command ([`ForwardedProposals::cancel`]).
+/// The commands that were forwarded and have no outcome yet. Their number is bounded by the requests in
+/// flight, because a cancelled request removes its command ([`ForwardedProposals::cancel`]).
 #[derive(Default)]
 pub struct ForwardedProposals {
     table: Mutex<Table>,
@@ -56,7 +57,7 @@ pub struct ForwardedProposals {
 
 #[derive(Default)]
 struct Table {
-    /// By the command's id.
+    /// Keyed by command id.
     pending: HashMap<u64, PendingCommand, foldhash::fast::FixedState>,
     /// The leader that appended the last entry applied here.
     applied: Option<LeaderId>,
@@ -64,7 +65,8 @@ struct Table {
 
 struct PendingCommand {
     leader: LeaderId,
-    /// A snapshot has skipped entries since it was registered: absence proves nothing.
+    /// Whether a snapshot has skipped entries since registration, in which case a missing entry proves
+    /// nothing.
     entries_skipped: bool,
     /// The leader's reply, until the entry is applied here.
     acknowledged: Option<Reply>,
@@ -72,11 +74,13 @@ struct PendingCommand {
 }
 
 impl ForwardedProposals {
-    /// Registers a command that is about to be sent to a leader. Returns whether to send it: not if the request has
-    /// given up, nor if a later leader's entry was applied already, which resolves the command at once.
+    /// Registers a command that is about to be sent to a leader. Returns false if it must not be sent: either
+    /// the request was cancelled, or a later leader's entry was already applied, which resolves the command
+    /// immediately.
     pub fn register(&self, id: u64, leader: LeaderId, outcome_tx: OutcomeSender) -> bool {
         let mut table = self.lock();
-        // Checked under the lock: a request that gives up after this finds its command in the table and removes it.
+        // Checked under the lock: a request that is cancelled after this finds its command in the table and
+        // removes it.
         if outcome_tx.is_closed() {
             return false;
         }
@@ -96,7 +100,8 @@ impl ForwardedProposals {
         true
     }
 
-    /// Takes the leader's responses. *Unknown* leaves the command in the table, as its entry may still be applied.
+    /// Records the leader's responses. *Unknown* leaves the command in the table, as its entry may still be
+    /// applied.
     pub fn record_responses(&self, by: LeaderId, answers: impl IntoIterator<Item = (u64, ProposalOutcome)>) {
         let mut table = self.lock();
         let resolved: Vec<_> = answers
@@ -108,7 +113,7 @@ impl ForwardedProposals {
         send_outcomes(resolved);
     }
 
-    /// Removes a command whose request has given up.
+    /// Removes the command of a cancelled request.
     pub fn cancel(&self, id: u64) {
         let mut table = self.lock();
         table.take(id, |_| true);
@@ -125,7 +130,8 @@ impl ForwardedProposals {
         self.has_pending() && self.lock().pending.contains_key(&id)
     }
 
-    /// Entries up to one of `upto` were applied, among them these commands and no others that are registered.
+    /// Records that entries were applied up to one from leader `upto`. `commands` must include every
+    /// registered command among them.
     pub fn applied(&self, upto: LeaderId, commands: impl IntoIterator<Item = (u64, Reply)>) {
         let mut table = self.lock();
         let mut resolved: Vec<(OutcomeSender, ProposalOutcome)> = commands
@@ -143,8 +149,8 @@ impl ForwardedProposals {
         send_outcomes(resolved);
     }
 
-    /// A snapshot replaced entries up to one of this leader. What they held is unknown here, except for commands
-    /// that the leader has acknowledged.
+    /// Records that a snapshot replaced the entries up to one from leader `upto`. Their contents are unknown
+    /// here, except for commands that the leader has acknowledged.
     pub fn snapshot_installed(&self, upto: Option<LeaderId>) {
         let mut table = self.lock();
         table.applied = upto;
@@ -157,7 +163,8 @@ impl ForwardedProposals {
         send_outcomes(resolved);
     }
 
-    /// The member stops applying: resolves what the leader has acknowledged, and drops the rest.
+    /// Called when the member stops applying. Resolves the commands that the leader has acknowledged, and
+    /// drops the rest.
     pub fn close(&self) {
         let mut table = self.lock();
         let resolved = table.take_acknowledged();
@@ -184,7 +191,7 @@ impl Table {
         }
     }
 
-    /// Takes one response of a leader. Returns the outcome if it is final now.
+    /// Records one response from a leader. Returns the outcome if it is now final.
     fn record_response(
         &mut self,
         id: u64,
@@ -220,7 +227,7 @@ impl Table {
 /// Called without the lock, as it wakes tasks.
 fn send_outcomes(resolved: Vec<(OutcomeSender, ProposalOutcome)>) {
     for (outcome_tx, outcome) in resolved {
-        // A requester that gave up meanwhile is no concern of the others.
+        // Ignore requests that were cancelled meanwhile.
         let _ = outcome_tx.send(outcome);
     }
 }
@@ -255,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_is_sent_once_the_entry_is_applied() {
+    fn outcome_is_sent_once_the_entry_is_applied() {
         let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
         let mut open = [7, 8, 9].map(|id| register(&proposals, id, leader));
         proposals.record_responses(
@@ -273,9 +280,10 @@ mod tests {
         assert!(is_not_proposed(refused) && !proposals.has_pending());
     }
 
-    /// A leader of an earlier build may have appended it in a later term than it is registered under.
+    /// A leader that runs an older version may have appended the command in a later term than it is
+    /// registered under.
     #[test]
-    fn an_acknowledged_command_is_never_reported_as_not_proposed() {
+    fn acknowledged_command_is_never_reported_as_not_proposed() {
         let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
         let mut acknowledged = register(&proposals, 7, leader);
         proposals.record_responses(leader, [(7, Ok(reply()))]);
@@ -286,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_leaders_reply_counts_if_a_snapshot_hides_the_entry() {
+    fn leader_reply_is_used_if_a_snapshot_hides_the_entry() {
         let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
         let [mut before, mut behind, mut open] = [7, 8, 9].map(|id| register(&proposals, id, leader));
         proposals.record_responses(leader, [(7, Ok(reply()))]);
@@ -305,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_of_a_later_leader_resolves_what_was_not_proposed() {
+    fn later_leader_entry_resolves_pending_commands_as_not_proposed() {
         let proposals = ForwardedProposals::default();
         let (lost, mut kept) = (
             register(&proposals, 7, leader_id(3, 1)),
@@ -322,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn absence_from_a_snapshot_resolves_nothing() {
+    fn snapshot_leaves_unacknowledged_commands_pending() {
         let proposals = ForwardedProposals::default();
         let (mut before, leader) = (register(&proposals, 7, leader_id(3, 1)), leader_id(4, 2));
         proposals.snapshot_installed(Some(leader));
@@ -334,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_leaders_response_does_not_resolve_a_later_attempt() {
+    fn old_leader_response_does_not_resolve_a_later_attempt() {
         let proposals = ForwardedProposals::default();
         let (first, second) = (leader_id(3, 1), leader_id(4, 2));
         let lost = register(&proposals, 7, first);
@@ -346,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_command_is_not_sent() {
+    fn cancelled_command_is_not_sent() {
         let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
         let (outcome_tx, outcome) = oneshot::channel();
         drop(outcome);

@@ -1,8 +1,8 @@
-//! Proposals: commands on their way into the Raft log.
+//! Proposals: commands submitted to the Raft log.
 //!
-//! While this member leads, [`batcher`] appends them in batches. While another one leads they are forwarded to it
-//! (`server::proposals::forwarder`), and [`forwarded`] learns their outcomes from the entries that this member applies.
-//! [`forward_codec`] is an outcome on the wire, from the leader to the member that forwarded the command.
+//! On the leader, [`batcher`] appends them in batches. A follower forwards them to the leader
+//! (`server::proposals::forwarder`), and [`forwarded`] derives their outcomes from the entries that the
+//! follower applies. [`forward_codec`] encodes the outcome that the leader returns to the follower.
 
 pub mod batcher;
 pub mod forward_codec;

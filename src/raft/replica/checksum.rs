@@ -1,4 +1,4 @@
-//! Checksums of the key-value store at a revision, here and on other members: they must be the same.
+//! Checksums of the key-value store at a revision, which must match on all members.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ const CATCH_UP: Duration = Duration::from_secs(5);
 pub struct Checksum {
     /// Like etcd's `HashKV`.
     pub hash: u32,
-    /// Versions before this compaction are left out; −1 before the first compaction.
+    /// The compaction revision, or −1 before the first compaction. Earlier versions are excluded.
     pub compacted: i64,
     /// The revision up to which it was computed.
     pub revision: i64,
 }
 
 impl Replica {
-    /// The checksum of this member at `revision`; 0: the current one.
+    /// This member's checksum at `revision`, or at the current revision if it is 0.
     pub async fn checksum(&self, revision: i64) -> Result<Checksum, String> {
         let reader = self.reader().clone();
         let mut applied = self.applied();

@@ -1,4 +1,4 @@
-//! Whether the disk has room for more of the log, here and on the other members.
+//! Tracks whether this member and its peers have disk space for more log entries.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use crate::raft::{Entry, Node};
 use crate::state;
 use crate::storage::DiskBudget;
 
-/// How much room the disk has.
+/// The level of free disk space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(u8)]
 pub enum DiskSpace {
@@ -30,7 +30,7 @@ pub enum DiskSpace {
     /// Less than half of the reserve, and the other members can commit without this one: it accepts no entries that add
     /// data.
     Critical,
-    /// So little that it accepts no entries at all.
+    /// So little that the member accepts no entries at all.
     Full,
 }
 
@@ -40,8 +40,8 @@ impl Replica {
         self.inner.disk_budget
     }
 
-    /// Whether the log accepts these encoded entries. A log that meets a full disk stops the member, so it refuses entries
-    /// before that, and stays behind until there is room.
+    /// Whether the log accepts these encoded entries. Running out of space in the log stops the member, so it
+    /// rejects entries before that happens and lags until space is available.
     pub(in crate::raft) fn has_room_for(&self, entries: &[Bytes]) -> bool {
         match self.disk_space() {
             DiskSpace::Enough | DiskSpace::Low => true,
@@ -50,7 +50,7 @@ impl Replica {
         }
     }
 
-    /// How much room there was when it was last measured.
+    /// The most recently measured level.
     pub fn disk_space(&self) -> DiskSpace {
         match self.inner.disk_space.load(Ordering::Relaxed) {
             0 => DiskSpace::Enough,
@@ -60,7 +60,7 @@ impl Replica {
         }
     }
 
-    /// Returns what it was before.
+    /// Sets the level and returns the previous one.
     pub fn set_disk_space(&self, space: DiskSpace) -> DiskSpace {
         let before = self.disk_space();
         self.inner.disk_space.store(space as u8, Ordering::Relaxed);

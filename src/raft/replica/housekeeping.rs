@@ -1,8 +1,8 @@
 //! Keeps the log and the snapshot small: takes a snapshot when one is [due](crate::raft::snapshot::policy), and then
 //! [purges](crate::raft::log::purge) the log.
 //!
-//! Both hold on to space that a low disk needs: the log to old entries, the snapshot to value files that the state has
-//! removed. [`Replica::reclaim_disk_space`] has them released early.
+//! Both can pin disk space: the log retains old entries, and the snapshot retains value files that the state
+//! has removed. [`Replica::reclaim_disk_space`] releases them early when the disk is low.
 
 use std::time::Duration;
 
@@ -58,17 +58,19 @@ pub(super) async fn run(
 }
 
 impl Replica {
-    /// Has a snapshot taken and the log purged now, if that frees space. Returns whether there is any to free.
+    /// Triggers a snapshot and a log purge if that would free space. Returns whether there is space to free.
     pub fn reclaim_disk_space(&self) -> bool {
         self.inner.reclaim.notify_one();
         let wal = &self.inner.wal;
-        // What stays: the entries that are kept, those since the snapshot, and those too few to purge.
+        // A purge leaves the retained entries, the entries since the snapshot, and a remainder too small to
+        // purge.
         let is_purge_pending = wal.entry_bytes() > 3 * self.disk_budget().segment_bytes
             && wal.state().first < self.snapshot_index();
         is_purge_pending || self.would_snapshot_free_space()
     }
 
-    /// Has garbage collected at full pace. Returns whether there is any, and room to collect it.
+    /// Runs garbage collection at full speed. Returns whether there is garbage and enough space to collect
+    /// it.
     pub fn reclaim_garbage(&self) -> bool {
         let can_reclaim = self.reader().has_garbage() && self.inner.defragmenter.can_collect_garbage();
         if can_reclaim {
@@ -102,7 +104,7 @@ impl Replica {
             && self.snapshots().has_space(total, exclusive)
     }
 
-    /// The earliest entry from which on a member that is catching up needs this member's log.
+    /// The lowest index after which a member that is catching up needs this member's log.
     fn log_needed_after(&self) -> Option<u64> {
         let first = self.inner.wal.state().first;
         let matched = self.membership_status().matched.into_iter();

@@ -1,7 +1,7 @@
 //! The state of a member as JSON: for the web page, `pontoon top` and other members.
 //!
-//! It is computed only on request. It contains no values, and keys only while authentication is off, so
-//! whoever may read the metrics may read it.
+//! It is computed only on request. It contains no values, and keys only while authentication is disabled, so
+//! it is safe to expose to anyone who may read the metrics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,15 +22,15 @@ use crate::raft::Entry;
 
 /// Number of entries in `tail`.
 const TAIL_ENTRIES: u64 = 14;
-/// Characters of a key that are shown.
+/// Maximum characters of a key that are shown.
 const MAX_KEY_CHARS: usize = 40;
 
-/// See the module. Field names are the JSON keys.
+/// A member's status. Field names are the JSON keys.
 #[derive(Debug, Serialize)]
 pub struct MemberStatus {
     /// Identifies the process run.
     pub run: u64,
-    /// The member's clock, in milliseconds since 1970.
+    /// The member's clock, in milliseconds since the Unix epoch.
     pub now: u64,
     /// Leader, follower, candidate or learner.
     pub role: Role,
@@ -38,15 +38,15 @@ pub struct MemberStatus {
     pub term: u64,
     /// The leader or candidate that it voted for in this term.
     pub voted_for: Id,
-    /// The leader, while the member hears from it.
+    /// The leader, while the member is in contact with it.
     pub leader: Option<Id>,
-    /// How long ago it heard from the leader, or from a majority if it leads.
+    /// Time since the last contact with the leader or, on the leader, with a majority.
     pub silence_ms: Option<u64>,
     /// The first index in the log.
     pub first: u64,
     /// The last index in the log.
     pub last: u64,
-    /// The commit index that it knows.
+    /// The local commit index.
     pub committed: u64,
     /// The applied index.
     pub applied: u64,
@@ -58,7 +58,7 @@ pub struct MemberStatus {
     pub keys: usize,
     /// Bytes of the applied state.
     pub bytes: u64,
-    /// Client requests answered since the start.
+    /// Client requests served since startup.
     pub requests: u64,
     /// The match index of each member; only a leader has it.
     pub matched: BTreeMap<String, u64>,
@@ -66,9 +66,9 @@ pub struct MemberStatus {
     pub links: BTreeMap<String, LinkStatus>,
     /// The last entries of the log.
     pub tail: Vec<TailEntry>,
-    /// Alarms of the cluster, as far as it has applied them: `NOSPACE`.
+    /// The cluster's alarms in the applied state, such as `NOSPACE`.
     pub alarms: Vec<&'static str>,
-    /// The lasting problems of all members, as far as their reports reach this one.
+    /// The persistent problems of all members whose reports reach this one.
     pub problems: Vec<DescribedProblem>,
     /// Why it cannot serve writes and linearizable reads.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,7 +78,7 @@ pub struct MemberStatus {
     /// The damage that was repaired when this run started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repair: Option<String>,
-    /// The rest of the member.
+    /// Machine resources and settings.
     #[serde(flatten)]
     pub resources: Resources,
 }
@@ -93,18 +93,18 @@ pub struct DescribedProblem {
     pub says: String,
 }
 
-/// What the server around the replica knows of its machine and settings.
+/// The machine resources and settings that the server reports.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Resources {
-    /// `--quota-backend-bytes`; 0: none.
+    /// `--quota-backend-bytes`, or 0 for no quota.
     pub quota: u64,
     /// Free bytes of the disk, if that is known.
     pub free_disk: Option<u64>,
-    /// When the first of its certificates expires, in seconds since 1970.
+    /// The earliest expiry of its certificates, in seconds since the Unix epoch.
     pub certificate_expires: Option<i64>,
 }
 
-/// Reads them anew.
+/// Returns the current resources.
 pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
 
 /// The link to another member.
@@ -118,7 +118,7 @@ pub struct LinkStatus {
     pub loss_percent: u32,
     /// Round-trip time in microseconds.
     pub rtt_us: Option<u64>,
-    /// Since when it responds or doesn't, in milliseconds since 1970.
+    /// When `up` last changed, in milliseconds since the Unix epoch.
     pub since: Option<u64>,
 }
 
@@ -171,7 +171,7 @@ impl Replica {
             run: counters.journal.run_id(),
             now: counters.journal.now(),
             role: match observer::role(metrics.state) {
-                // It is deposed, but its disk has not saved that yet.
+                // The member was deposed, but has not persisted the new vote yet.
                 Role::Leader if !self.is_leader() => Role::Follower,
                 role => role,
             },
@@ -272,7 +272,7 @@ mod tests {
     use crate::raft::log::entry::new_log_id;
 
     #[test]
-    fn an_entry_shows_its_key_only_while_authentication_is_off() {
+    fn entry_key_is_shown_only_without_authentication() {
         let put = PutRequest {
             key: "colour".repeat(20).into(),
             value: "secret".into(),

@@ -11,12 +11,12 @@ use tokio::time::{Instant, sleep};
 use super::{ProposeError, Replica};
 use crate::raft::membership::{Change, MembershipStatus, apply_change};
 
-/// Between two attempts while the previous change is being committed.
+/// Delay between attempts while the previous change is being committed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Replica {
-    /// The members, and how far the log of each is. `matched` and `since_last_contact` are empty unless this
-    /// member leads.
+    /// The members and their replication progress. `matched` and `since_last_contact` are empty unless this
+    /// member is the leader.
     pub fn membership_status(&self) -> MembershipStatus {
         let metrics = self.raft().metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
@@ -39,8 +39,8 @@ impl Replica {
         }
     }
 
-    /// Makes one change and waits until it is applied here. Returns the index of its entry. Only the leader
-    /// can do it. A change that does not fit the current membership is an error.
+    /// Makes one change, waits until it is applied locally, and returns the index of its entry. Fails on a
+    /// follower, or if the change is invalid for the current membership.
     pub async fn change_membership(&self, change: &Change, deadline: Instant) -> Result<u64, ProposeError> {
         loop {
             let why = match tokio::time::timeout_at(deadline, self.try_change(change)).await {
@@ -106,7 +106,7 @@ impl Replica {
     }
 }
 
-/// Why an attempt changed nothing, or may have changed something.
+/// The failure of one attempt, which may or may not have changed the membership.
 enum AttemptError {
     /// Nothing was proposed, as another change is in progress: try again.
     Retry(String),

@@ -1,8 +1,8 @@
 //! A running member of the Raft cluster: log, state machine, network and openraft, opened together.
 //!
-//! This is what the server uses. A [`Replica`] proposes if it leads, sends requests to the leader if it
-//! follows, and knows how far the log is committed and applied. When to retry, and which member to ask, is
-//! decided by the server.
+//! This is the server's interface to Raft. A [`Replica`] proposes commands as the leader, sends requests to
+//! the leader as a follower, and tracks the commit and applied indexes. The server decides when to retry and
+//! which member to contact.
 //!
 //! | file | |
 //! |---|---|
@@ -12,7 +12,7 @@
 //! | `health` | health reports of all members |
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
-//! | `disk_space` | whether this member, and the others, have room for more |
+//! | `disk_space` | free disk space on this member and its peers |
 //! | `housekeeping` | takes snapshots and purges the log |
 //! | `checksum` | compares the contents of members |
 //! | [`member_status`] | a member's state as JSON, for the web page and `pontoon top` |
@@ -76,7 +76,7 @@ use crate::storage::{DiskBudget, EngineDirs};
 use crate::threads;
 use crate::transport::tls::ClientTls;
 
-/// How to open a replica.
+/// Options for opening a replica.
 #[derive(Clone)]
 pub struct Options {
     /// Directory of the log.
@@ -89,9 +89,9 @@ pub struct Options {
     pub engines: EngineDirs,
     /// Sizes of the log.
     pub wal: WalOptions,
-    /// How much of the log stays behind a snapshot.
+    /// How much of the log is retained after a snapshot.
     pub purge_limits: purge::Limits,
-    /// File operations of the log and the snapshots.
+    /// The file system for the log and the snapshots.
     pub fs: Arc<dyn Fs>,
     /// Whether the applied state in the engine may be used; otherwise it is rebuilt.
     pub trust_state: bool,
@@ -101,19 +101,19 @@ pub struct Options {
     pub timing: Timing,
     /// `--leader-priority`.
     pub leader_priority: i32,
-    /// Votes, heartbeats and replication run here, and nothing that a client's request can hold up.
+    /// The runtime for votes, heartbeats and replication. It runs nothing that a client request can block.
     pub consensus: Handle,
     /// For peer URLs with `https://`.
     pub peer_tls: Option<Arc<ClientTls>>,
     /// Peer URLs whose connections go to another address.
     pub dial_overrides: BTreeMap<String, String>,
-    /// `--snapshot-count`; 0: snapshots are taken by size only.
+    /// `--snapshot-count`. If 0, snapshots are taken by size only.
     pub snapshot_count: u64,
     /// Member and cluster id.
     pub identity: Arc<Identity>,
-    /// Gets lease changes.
+    /// Receives lease changes.
     pub lease_sink: LeaseSink,
-    /// Gets changes of auth tokens, before any proposer gets its response.
+    /// Receives auth token changes before any proposer gets its response.
     pub token_sink: TokenSink,
     /// Counters and the journal.
     pub metrics: Arc<Metrics>,
@@ -136,10 +136,10 @@ impl Options {
     }
 }
 
-/// Why a replica does not open.
+/// Why a replica failed to open.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The log is damaged, missing or of another member.
+    /// The log is damaged, is missing, or belongs to another member.
     #[error(transparent)]
     Wal(#[from] WalError),
     /// A file operation failed.
@@ -151,7 +151,7 @@ pub enum OpenError {
     /// The applied state can't be rebuilt.
     #[error("cannot rebuild the applied state: {0}")]
     State(String),
-    /// openraft refuses the timing.
+    /// openraft rejected the timing settings.
     #[error("--heartbeat-interval and --election-timeout: {0}")]
     Timing(String),
     /// openraft did not start.
@@ -162,7 +162,7 @@ pub enum OpenError {
 /// Raft positions of this member, for status and readiness.
 #[derive(Debug, Clone, Default)]
 pub struct ReplicaStatus {
-    /// The leader, as far as this member knows.
+    /// The current leader, if known.
     pub leader: Option<u64>,
     /// The current term.
     pub term: u64,
@@ -172,7 +172,7 @@ pub struct ReplicaStatus {
     pub committed: u64,
     /// Index of the last applied entry.
     pub applied: u64,
-    /// Whether this member has no vote.
+    /// Whether this member is a learner.
     pub is_learner: bool,
 }
 
@@ -219,7 +219,7 @@ impl Replica {
         let failure = FatalErrorSignal::default();
         let recovery = {
             let (options, failure) = (options.clone(), failure.clone());
-            // It takes as long as the state is large.
+            // Recovery time grows with the size of the state.
             threads::spawn_blocking(move || recover(&options, &failure))
         };
         let Recovered {
@@ -317,7 +317,7 @@ impl Replica {
         tokio::select! {
             biased;
             () = async { while metrics.changed().await.is_ok() {} } => {}
-            // The observer comes first, so that the journal shows the loss of a leader before the election.
+            // Poll the observer first, so that the journal records the loss of a leader before the election.
             () = leadership::observer::run(self.clone()) => {}
             () = health::monitor::run(self.clone()) => {}
             () = leadership::election::run(self.clone()) => {}
@@ -339,7 +339,7 @@ impl Replica {
         &self.inner.identity
     }
 
-    /// Whether this member's data is older than what it has acknowledged.
+    /// Detects whether this member's data is older than what it has acknowledged.
     pub fn rollback(&self) -> &RollbackCheck {
         &self.inner.rollback
     }
@@ -369,7 +369,7 @@ impl Replica {
         self.inner.wal.cached_bytes()
     }
 
-    /// Bytes that the log had at the start, and that were written to it since.
+    /// The size of the log at startup plus the bytes written since.
     pub fn log_bytes_written(&self) -> u64 {
         self.inner.wal.bytes_written()
     }
@@ -389,7 +389,7 @@ impl Replica {
         &self.inner.failure
     }
 
-    /// Returns unused space of the engine to the file system. The member goes on serving.
+    /// Returns unused space of the engine to the file system. The member keeps serving.
     pub async fn defragment(&self) -> Result<DefragResult, DefragmentError> {
         let began = std::time::Instant::now();
         let done = self.inner.defragmenter.defragment().await?;
@@ -407,10 +407,11 @@ impl Replica {
         self.inner.timing
     }
 
-    /// Proposes an encoded command and waits until it is applied here. Only the leader can.
+    /// Proposes an encoded command and waits until it is applied locally. Fails on a follower.
     pub async fn propose(&self, command: Bytes) -> Result<Reply, ProposeError> {
         self.admit_proposals().await?;
-        // Forwarded commands name the leader too. openraft only batches commands that name the same one.
+        // Forwarded commands also specify the leader, and openraft only batches commands that specify the
+        // same one.
         let leader = self.leader_id();
         await_outcome(self.inner.batcher.propose(leader, command).await).await
     }
@@ -430,17 +431,18 @@ impl Replica {
         Ok(())
     }
 
-    /// The index that must be applied before a linearizable read that begins now. Only the leader can tell.
+    /// The index that must be applied before a linearizable read that begins now. Fails on a follower.
     pub async fn read_index(&self) -> Result<LogId, ReadIndexError> {
         self.inner.read_indexes.read_index().await
     }
 
-    /// The same for another member. `asker`: its id, and the vote that it held when it asked.
+    /// The read index for another member. `asker` is its id and the vote that it held when it sent the
+    /// request.
     pub async fn read_index_for(&self, asker: (u64, Option<Vote>)) -> Result<LogId, ReadIndexError> {
         self.inner.read_indexes.read_index_for(asker).await
     }
 
-    /// This member's vote, be it durable yet or not.
+    /// This member's vote, which may not be durable yet.
     pub fn vote(&self) -> io::Result<Option<Vote>> {
         self.inner.log.vote()
     }
@@ -450,12 +452,12 @@ impl Replica {
         self.inner.applied.clone()
     }
 
-    /// Notified when member records may have changed: names, addresses, who is a member.
+    /// Notified when member records may have changed: names, addresses or the membership.
     pub fn members_changed(&self) -> watch::Receiver<()> {
         self.inner.members.clone()
     }
 
-    /// The whole applied state, and the last entry in it. Apply goes on meanwhile.
+    /// The whole applied state, and the last entry in it. Apply continues meanwhile.
     pub async fn backup(&self) -> Result<(SnapshotSource, Option<LogId>), String> {
         self.inner
             .raft
@@ -496,7 +498,7 @@ impl Replica {
         }
     }
 
-    /// Whether this member has no vote. Called for every request, so it copies nothing.
+    /// Whether this member is a learner. Called for every request, so it copies nothing.
     pub fn is_learner(&self) -> bool {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -535,8 +537,8 @@ impl Replica {
     }
 }
 
-/// Waits for the next change of a watched value. Callers wait in loops, which would never sleep if this returned at
-/// once: for an old change, which a new receiver has not seen, or because Raft has stopped.
+/// Waits for the next change of a watched value. It does not return for an old change that a new receiver has
+/// not seen, or because Raft has stopped: callers wait in loops, which would otherwise spin.
 pub(super) async fn next_change<T: Send + Sync>(mut watched: WatchReceiverOf<Types, T>) {
     drop(watched.borrow_and_update());
     if watched.changed().await.is_err() {

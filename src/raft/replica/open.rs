@@ -1,20 +1,21 @@
 //! Recovers the log and the applied state from disk.
 //!
 //! The log and the current snapshot are authoritative. The engine only holds the applied state, and may be
-//! deleted at any time. At a start the state in the engine is used if it can be trusted; otherwise it is
+//! deleted at any time. At startup the state in the engine is used if it can be trusted; otherwise it is
 //! rebuilt from the snapshot. Then openraft applies the rest of the log.
 //!
 //! The state can be trusted if
 //!
-//! * the last stop was clean, or a kill after which the machine has not rebooted (the caller decides that),
+//! * the last shutdown was clean, or the process was killed and the machine has not rebooted since (the
+//!   caller decides this),
 //! * the engine opens,
 //! * the state is not older than the snapshot, and
 //! * its last entry is in the log, or is the last entry of the snapshot.
 //!
 //! If the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see [`repair`](super::repair).
 //!
-//! The last entry may be missing in the log: entries that a majority of other members has on disk are applied
-//! before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
+//! The last entry may be missing from the log: entries that a majority of other members has on disk are
+//! applied before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
 //!
 //! ```text
 //!   the snapshot ends at 40, the log at 60; the last entry in the engine is
@@ -37,7 +38,7 @@ use crate::state::{self, State};
 use crate::storage::EngineDirs;
 use crate::storage::wal::{Wal, WalOptions};
 
-/// What a member has on its disk.
+/// The data recovered from disk.
 pub(crate) struct Recovered {
     pub wal: Wal,
     pub log: LogStore,
@@ -48,12 +49,12 @@ pub(crate) struct Recovered {
     pub applied_meta: AppliedMeta,
 }
 
-/// Opens everything, and puts it in order after a crash.
+/// Opens the log, the snapshots and the state, and reconciles them after a crash.
 pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<Recovered, OpenError> {
     let wal = open_wal(options, failure)?;
     let recovered = recover_state(options, wal.clone());
     if matches!(recovered, Err(OpenError::Damaged(_))) {
-        // The repair opens it again.
+        // The repair reopens the log.
         wal.close()?;
     }
     recovered
@@ -132,7 +133,8 @@ pub(crate) fn open_state(
     if let Some(opened) = open_existing(options, log, snapshot)? {
         return Ok(opened);
     }
-    // The old engines stay while the snapshot may turn out to be damaged, unless they take the space of the new one.
+    // Keep the old engines in case the snapshot turns out to be damaged, unless the new engine needs their
+    // space.
     let old = options.engines.numbers()?;
     let remove_old = || old.iter().try_for_each(|number| options.engines.remove(*number));
     match rebuild(defragmenter, snapshots) {
@@ -151,7 +153,8 @@ pub(crate) fn open_state(
     }
 }
 
-/// Opens the state in the engine if it can be trusted. Otherwise logs why not. `snapshot`: the last entry of the snapshot.
+/// Opens the state in the engine if it can be trusted, and otherwise logs the reason. `snapshot` is the
+/// snapshot's last entry.
 pub(super) fn open_existing(
     options: &Options,
     log: &LogStore,
@@ -167,7 +170,7 @@ pub(super) fn open_existing(
         );
         return Ok(None);
     }
-    // The newest complete one. After a crash during a defragmentation the newest is incomplete.
+    // Use the newest complete engine. After a crash during defragmentation, the newest one is incomplete.
     for number in numbers.iter().rev() {
         match open_engine(&options.engines, *number, log, snapshot) {
             Ok(opened) => {

@@ -18,12 +18,12 @@ use crate::raft::proposals::forwarded::ProposalOutcome;
 use crate::raft::{LogId, Node};
 use crate::transport::root_cause::root_cause;
 
-/// Journal records in one response.
+/// Maximum journal records per response.
 pub const MAX_JOURNAL_RECORDS: usize = 1000;
 
 impl Replica {
-    /// Proposes commands that another member forwarded, if this member leads in `term` (0: in any term).
-    /// Returns the result of each command, and the log id of the last one.
+    /// Proposes commands that another member forwarded, if this member is the leader in `term` (0 matches any
+    /// term). Returns the result of each command, and the log id of the last one.
     pub(in crate::raft) async fn propose_forwarded(
         &self,
         term: u64,
@@ -86,7 +86,7 @@ impl Replica {
         sent.await.map_err(request_error)
     }
 
-    /// Asks the leader for the index that must be applied before a linearizable read that begins now.
+    /// Requests the read index for a linearizable read from the leader.
     pub async fn request_read_index(
         &self,
         leader: u64,
@@ -111,7 +111,7 @@ impl Replica {
         }
     }
 
-    /// A response of a leader shows that entries up to this one are committed.
+    /// Advances the commit index to an entry that a leader's response reported as committed.
     fn advance_commit_index(&self, committed: Option<LogId>) {
         let applied = *self.inner.applied.borrow();
         if let Some(committed) = committed.filter(|committed| committed.index > applied) {
@@ -119,7 +119,7 @@ impl Replica {
         }
     }
 
-    /// Asks the leader for lease times.
+    /// Requests lease times from the leader.
     pub async fn request_lease_clock(
         &self,
         leader: u64,
@@ -135,7 +135,7 @@ impl Replica {
         with_timeout(limit, client.lease_clock(request)).await
     }
 
-    /// Asks another member for its status, and for its journal records after number `after` of run `run`.
+    /// Requests another member's status, and its journal records after number `after` of run `run`.
     pub async fn request_member_status(
         &self,
         id: u64,
@@ -152,7 +152,7 @@ impl Replica {
         with_timeout(limit, client.look(request)).await
     }
 
-    /// The response to such a request.
+    /// Builds the response to a status request.
     pub fn member_status_reply(&self, run: u64, after: u64) -> peer::LookReply {
         let journal = &self.metrics().journal;
         let after = if run == journal.run_id() { after } else { 0 };

@@ -1,11 +1,13 @@
 //! Replaces a damaged snapshot, before Raft starts.
 //!
-//! A damaged applied state needs nothing special, as it is rebuilt from the snapshot. But the two share their value files,
-//! and the log before the snapshot is purged. So a damaged snapshot is replaced by a healthy one that is at least as new:
-//! written from this member's applied state if that is intact, otherwise fetched from any other member.
+//! A damaged applied state needs no special handling, as it is rebuilt from the snapshot. But the two share
+//! their value files, and the log before the snapshot is purged. A damaged snapshot is therefore replaced by
+//! a healthy one that is at least as new: written from this member's applied state if that is intact,
+//! otherwise fetched from any other member.
 //!
-//! The member keeps its id, its vote and its log, so a repair needs neither a leader nor a majority, and forgets nothing
-//! that the member has acknowledged. A snapshot holds only committed entries, whichever member it comes from.
+//! The member keeps its id, its vote and its log, so a repair needs neither a leader nor a majority, and
+//! loses nothing that the member has acknowledged. A snapshot holds only committed entries, whichever member
+//! it comes from.
 //!
 //! The damaged files stay until the new snapshot is durable and verified. A crash before that repeats the repair.
 
@@ -32,18 +34,19 @@ use crate::storage::wal::Wal;
 use crate::threads;
 use crate::transport::root_cause::root_cause;
 
-/// How long a member keeps asking for a healthy copy, in addition to some election timeouts: the others may be starting too.
+/// How long a member keeps requesting a healthy copy, in addition to a few election timeouts. The other
+/// members may be starting too.
 const PATIENCE: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a member waits for a snapshot of its own that another member has requested.
+/// How long a member waits to build a snapshot that another member has requested.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
 const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where the healthy copy came from.
 pub enum RepairSource {
     OwnState,
-    /// The member of this name.
+    /// The member with this name.
     Peer(String),
 }
 
@@ -157,7 +160,7 @@ impl Repair {
         Ok(others.flat_map(|(_, node)| node.peer_urls.clone()).collect())
     }
 
-    /// Fetches a snapshot from the first member that has one. The error says why none did.
+    /// Fetches a snapshot from the first member that has one. The error explains why none could provide it.
     async fn fetch(&self, urls: &BTreeSet<String>) -> Result<(Snapshot, RepairSource), String> {
         if urls.is_empty() {
             return Err("the cluster has no other member".to_string());
@@ -226,7 +229,8 @@ impl Repair {
 }
 
 impl Replica {
-    /// A snapshot that covers entry `min_index`, for a member that repairs itself. Takes one if the current one is older.
+    /// Returns a snapshot that covers entry `min_index`, for a peer that is repairing itself. Takes a new
+    /// snapshot if the current one is older.
     pub(in crate::raft) async fn snapshot_for_repair(&self, min_index: u64) -> Result<Snapshot, Status> {
         if *self.inner.applied.borrow() < min_index {
             let text = format!("it has not applied entry {min_index} yet");
@@ -250,7 +254,7 @@ impl Replica {
             if !self.snapshots().has_space(total, exclusive) {
                 return Err(Status::resource_exhausted("its disk has no room for a snapshot"));
             }
-            // Ignored while one is being taken.
+            // The trigger is ignored while a snapshot is in progress.
             let triggered = self.raft().trigger().snapshot().await;
             triggered.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
             sleep(BUILD_POLL_INTERVAL).await;

@@ -1,8 +1,8 @@
 //! Finds damage in the applied state and the snapshot before a client or a peer needs the damaged bytes.
 //!
-//! Every read verifies checksums, and the engine and the snapshot each remember the first damage that any reader has met.
-//! So the scrubber only has to read: slowly, over and over. The server waits for [`Replica::damage`], and has it
-//! [repaired](super::repair).
+//! Every read verifies checksums, and the engine and the snapshot each record the first damage that any
+//! reader finds. The scrubber therefore only has to read the data, slowly and continuously. The server waits
+//! for [`Replica::damage`] and then starts a [repair](super::repair).
 
 use std::io;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use tokio::time::sleep;
 use super::Replica;
 use crate::threads;
 
-/// Between two slices.
+/// Delay between slices.
 const SLICE_INTERVAL: Duration = Duration::from_secs(1);
 /// Slices that are skipped after a pass, so that a small state is not read all the time.
 const SLICES_BETWEEN_PASSES: u32 = 10;
 const DAMAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Files that do not hold what was written to them.
+/// Detected file corruption.
 #[derive(Debug, Clone)]
 pub struct Damage {
     /// The file, and what is wrong with it.
@@ -29,7 +29,7 @@ pub struct Damage {
 }
 
 impl Replica {
-    /// The damage that a read has met, if any.
+    /// The damage that a read has found, if any.
     pub fn damage(&self) -> Option<Damage> {
         if let Some(what) = self.reader().damage() {
             return Some(Damage {
@@ -44,7 +44,7 @@ impl Replica {
         })
     }
 
-    /// Returns once a read has met damage.
+    /// Waits until a read finds damage.
     pub async fn wait_damage(&self) -> Damage {
         loop {
             if let Some(damage) = self.damage() {
@@ -54,7 +54,7 @@ impl Replica {
         }
     }
 
-    /// Reads the state and the snapshot, at this rate together. Runs until it is aborted.
+    /// Reads the state and the snapshot at this combined rate. Runs until it is aborted.
     pub async fn scrub(self, bytes_per_second: u64) {
         let mut scrubber = Scrubber::default();
         loop {
@@ -75,7 +75,8 @@ impl Replica {
 
 type Records = Box<dyn Iterator<Item = io::Result<Bytes>> + Send>;
 
-/// How far the two passes are. A failed read ends its pass; if it met damage, that is remembered where it was found.
+/// The progress of the two passes. A failed read ends its pass, and the engine or snapshot records any damage
+/// that it found.
 #[derive(Default)]
 struct Scrubber {
     next_key: Bytes,

@@ -1,5 +1,5 @@
-//! A follower commits entries by a leader's response to its own requests
-//! ([`crate::raft::network::append_coalescing`]). In these tests appends have no commit index.
+//! A follower advances its commit index from the leader's responses to its own requests
+//! ([`crate::raft::network::append_coalescing`]). In these tests, appends carry no commit index.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::raft::network::append_coalescing::advance_commit_index;
 
 const ELECTION: Duration = Duration::from_millis(500);
 
-/// Led by member 0, whose appends have no commit index.
+/// A cluster led by member 0, whose appends carry no commit index.
 async fn without_commit_index() -> Cluster {
     let cluster = Cluster::start(ELECTION, false, false).await;
     let warm = cluster.must_put(0, "warm").await;
@@ -51,7 +51,7 @@ async fn entries_up_to_the_commit_index_are_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_committed_entry_is_applied_when_it_arrives() {
+async fn committed_entry_is_applied_when_it_arrives() {
     let cluster = without_commit_index().await;
     cluster.network.link(0, 2, false);
     let entry = cluster.must_put(0, "entry").await;
@@ -61,7 +61,7 @@ async fn a_committed_entry_is_applied_when_it_arrives() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_late_response_of_a_former_leader_changes_nothing() {
+async fn late_response_from_former_leader_is_ignored() {
     let cluster = without_commit_index().await;
     let former = cluster.must_put(0, "former").await;
     cluster.network.hide_commit_index(false);

@@ -1,4 +1,4 @@
-//! Appends as a follower handles them.
+//! Tests of how a follower handles appends.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::raft::log::entry::{to_wire_log_id, to_wire_vote};
 use crate::raft::peer_service::handle_append;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quiet_append_is_answered_only_if_it_is_refused() {
+async fn quiet_append_gets_a_response_only_if_rejected() {
     let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
     let last = cluster.must_put(0, "warm").await;
     cluster.all_applied(last.index).await;

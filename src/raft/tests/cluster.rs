@@ -1,6 +1,6 @@
 //! A cluster in one process: the real log, state machine and snapshots on simulated disks, with openraft
-//! between them, and a simulated network. It does what no test with real processes can do: lose unsynced
-//! writes in a power cut, stall a disk, or hold back a single message.
+//! between them, and a simulated network. Unlike tests with real processes, it can lose unsynced writes in a
+//! power cut, stall a disk, or hold back a single message.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ use crate::state::Reader;
 use crate::storage::fs::{DiskOp, Fs, SimFs};
 use crate::storage::wal::{Wal, WalOptions};
 
-/// Time limit of each wait; generous, as the machine may be busy.
+/// Timeout for each wait. It is generous because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// After this time the outcome of a write counts as unknown.
@@ -65,7 +65,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster that member 0 leads. Without `elect` members campaign only through
+    /// Starts a cluster with member 0 as the leader. Without `elect` members campaign only through
     /// [`Cluster::elect`].
     pub async fn start(election: Duration, elect: bool, leader_restore: bool) -> Cluster {
         let timing = Timing {
@@ -169,7 +169,7 @@ impl Cluster {
         self.members[id as usize].raft.is_leader()
     }
 
-    /// Makes a member campaign until it leads.
+    /// Makes a member campaign until it is the leader.
     pub async fn elect(&self, id: u64) {
         let end = Instant::now() + TIMEOUT;
         while !self.leads(id) {

@@ -1,4 +1,4 @@
-//! Crashes at any moment: log and snapshots together must lose nothing.
+//! Crash tests: the log and the snapshots together must lose nothing, whenever the crash occurs.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ fn at(snapshot: &Snapshot) -> LogId {
     snapshot.meta.last_log_id.expect("of some entry")
 }
 
-/// What a member finds after a restart.
+/// The data that a member recovers after a restart.
 struct Found {
     snapshot: Option<LogId>,
     first: u64,
@@ -85,7 +85,7 @@ fn restart(disk: Disk) -> Found {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_log_is_purged_only_up_to_a_durable_snapshot() {
+async fn log_is_purged_only_up_to_a_durable_snapshot() {
     let fs = SimFs::default();
     fs.record();
     let wal = open_wal(&fs);
@@ -159,7 +159,7 @@ async fn entries_that_a_snapshot_replaced_stay_removed() {
 
 /// The process is killed right after a snapshot was renamed, and a power cut follows the next start.
 #[test]
-fn a_snapshot_that_was_opened_survives_a_power_cut() {
+fn opened_snapshot_survives_power_loss() {
     let fs = SimFs::default();
     fs.record();
     let dir = PathBuf::from("/snapshots");
@@ -181,7 +181,7 @@ fn a_snapshot_that_was_opened_survives_a_power_cut() {
 }
 
 #[test]
-fn an_incomplete_snapshot_is_removed_at_the_start() {
+fn incomplete_snapshot_is_removed_at_startup() {
     let fs = SimFs::default();
     let dir = PathBuf::from("/snapshots");
     let left = fs.create(&dir.join("0-0.7.new")).expect("made");
@@ -193,7 +193,7 @@ fn an_incomplete_snapshot_is_removed_at_the_start() {
 
 /// The linked value files exist exactly as long as their snapshot.
 #[test]
-fn a_snapshot_always_has_its_value_files() {
+fn snapshot_always_has_its_value_files() {
     let (fs, dir) = (SimFs::default(), PathBuf::from("/snapshots"));
     fs.record();
     let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).expect("valid");

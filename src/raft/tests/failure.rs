@@ -1,5 +1,5 @@
-//! A Raft core that stops by itself must stop the member. Otherwise the member would run on without serving
-//! requests.
+//! A Raft core that stops unexpectedly must stop the member. Otherwise the member would keep running without
+//! serving requests.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,7 +25,7 @@ use crate::storage::EngineDirs;
 use crate::storage::fs::SimFs;
 use crate::storage::wal::WalOptions;
 
-/// Time limit of each wait; generous, as the machine may be busy.
+/// Timeout for each wait. It is generous because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const ME: u64 = 1;
 
@@ -64,7 +64,7 @@ async fn single_member(dir: &Path) -> Replica {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_cannot_be_applied_stops_the_member() {
+async fn unappliable_command_stops_the_member() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = single_member(dir.path()).await;
     let answer = replica.propose(Bytes::from_static(b"no command")).await;
@@ -78,17 +78,17 @@ async fn a_command_that_cannot_be_applied_stops_the_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_regular_stop_is_not_a_fatal_error() {
+async fn graceful_shutdown_is_not_a_fatal_error() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let replica = single_member(dir.path()).await;
     replica.close().await.expect("closed");
-    // What the watching task of the replica does.
+    // Run the replica's watcher task directly.
     watch_core(replica.raft().clone(), replica.failure().clone()).await;
     assert_eq!(replica.failure().wait().now_or_never(), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_does_not_follow_the_last_stops_the_member() {
+async fn non_consecutive_entry_stops_the_member() {
     let failure = FatalErrorSignal::default();
     let snapshots = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/snapshots")).expect("opened");
     let context = StateMachineContext {

@@ -1,6 +1,6 @@
 //! The guarantee of [`crate::raft::proposals::forwarded`]: a forwarded command is reported as applied if it
-//! is, and as not proposed only if it never will be applied, whoever leads meanwhile. So a command that is
-//! retried until it is applied is applied once.
+//! is, and as not proposed only if it never will be applied, regardless of leader changes. A command that is
+//! retried until it succeeds is therefore applied exactly once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -42,7 +42,7 @@ fn put_command(id: u64, key: &str) -> Bytes {
     command.encode_to_vec().into()
 }
 
-/// The leader, as a member knows it.
+/// The leader according to `member`.
 fn leader_of(cluster: &Cluster, member: u64) -> Option<LeaderId> {
     let metrics = cluster.members[member as usize].raft.server_metrics();
     let metrics = metrics.borrow_watched();
@@ -78,7 +78,7 @@ async fn forward_without_response(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_only_a_deposed_leader_has_is_not_applied() {
+async fn entry_held_only_by_deposed_leader_is_not_applied() {
     let (cluster, leader) = led_by_0().await;
     for other in [1, 2] {
         cluster.network.link(0, other, false);
@@ -93,7 +93,7 @@ async fn an_entry_that_only_a_deposed_leader_has_is_not_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_the_next_leader_commits_is_applied() {
+async fn entry_committed_by_next_leader_is_applied() {
     let (cluster, leader) = led_by_0().await;
     // Member 1 gets the entry, but its response is lost.
     cluster.network.link(0, 2, false);
@@ -115,7 +115,7 @@ async fn an_entry_that_the_next_leader_commits_is_applied() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_arrives_in_a_later_term_is_refused() {
+async fn command_arriving_in_a_later_term_is_rejected() {
     let (cluster, leader) = led_by_0().await;
     cluster.elect(1).await;
     cluster.must_put(1, "meanwhile").await;
@@ -130,7 +130,7 @@ async fn a_command_that_arrives_in_a_later_term_is_refused() {
     let last = cluster.must_put(0, "last").await;
     cluster.all_applied(last.index).await;
     assert!((0..3).all(|id| !cluster.holds(id, "late")));
-    // A member that still knows the former term learns it before it sends anything.
+    // A member that still uses the former term gets the outcome before it sends anything.
     let (outcome_tx, outcome) = oneshot::channel();
     assert!(
         !cluster.members[2]
@@ -155,7 +155,7 @@ struct Counters {
     leader_changes: AtomicUsize,
 }
 
-/// One attempt, like that of `server/proposals/mod.rs`. `delay`: of the message to the leader.
+/// One attempt, as in `server/proposals/mod.rs`. `delay` is the latency of the message to the leader.
 async fn attempt(
     cluster: &Arc<Cluster>,
     from: u64,
@@ -175,7 +175,7 @@ async fn attempt(
     let (outcome_tx, outcome) = oneshot::channel();
     if member.forwarded_proposals.register(id, leader, outcome_tx) {
         let (cluster, command) = (cluster.clone(), put_command(id, key));
-        // Goes on if the requester gives up, like a request in a socket.
+        // This continues if the requester cancels, like a request in a socket buffer.
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
             let proposals = &cluster.members[leader.node_id as usize].proposals;
@@ -301,7 +301,7 @@ async fn run_with_faults(seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_is_retried_until_it_is_applied_is_applied_once() {
+async fn retried_command_is_applied_exactly_once() {
     for seed in 0..4 {
         run_with_faults(seed).await;
     }

@@ -52,15 +52,15 @@ async fn a_leader_loses_what_its_followers_have(leader_restore: bool) -> Outcome
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_lost_entries_restarts_as_a_follower() {
+async fn leader_that_lost_entries_restarts_as_a_follower() {
     let outcome = a_leader_loses_what_its_followers_have(false).await;
     assert!(outcome.held_by_all && outcome.members_agree && !outcome.same_log_id);
 }
 
-/// The same with openraft's default, which [`crate::raft::Timing::config`] turns off. It shows that the test
-/// above detects the problem.
+/// The same scenario with openraft's default, which [`crate::raft::Timing::config`] turns off. It shows that
+/// the test above detects the problem.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_diverge_if_such_a_leader_resumes_its_term() {
+async fn members_diverge_if_leader_that_lost_entries_resumes_its_term() {
     let outcome = a_leader_loses_what_its_followers_have(true).await;
     assert!(outcome.same_log_id, "two entries have the same log id");
     assert!(!outcome.held_by_all && !outcome.members_agree);
@@ -154,7 +154,7 @@ async fn run_with_faults(seed: u64) -> (usize, u64) {
 
 /// `PONTOON_SEED` and `PONTOON_TROUBLES` set the first seed and how many follow it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_random_faults_members_agree_and_have_all_acknowledged_writes() {
+async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
     let number = |name: &str, default| {
         std::env::var(name)
             .ok()
@@ -171,9 +171,9 @@ async fn after_random_faults_members_agree_and_have_all_acknowledged_writes() {
     assert!(all > 50, "too few writes for a meaningful test");
 }
 
-/// A disk error stops its member. The others go on, and after a restart the member catches up.
+/// A disk error stops its member. The others continue, and after a restart the member catches up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_error_stops_the_leader_and_the_others_go_on() {
+async fn disk_error_stops_only_the_leader() {
     let mut cluster = Cluster::start(ELECTION, true, false).await;
     cluster.must_put(0, "before").await;
     cluster.members[0].disk.fail_sync_after(0);

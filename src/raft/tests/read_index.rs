@@ -1,5 +1,5 @@
-//! The guarantee of [`crate::raft::read_index`]: a leader that was replaced, in whatever way, confirms no
-//! read index older than what its successor has acknowledged.
+//! The guarantee of [`crate::raft::read_index`]: a deposed leader never confirms a read index older than what
+//! its successor has acknowledged.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn assert_not_older(answer: Result<LogId, ReadIndexError>, acknowledged: &LogId)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_confirmed_while_all_disks_stall() {
+async fn leader_is_confirmed_while_all_disks_stall() {
     let cluster = led_by_0(ELECTION).await;
     let acknowledged = cluster.must_put(0, "acknowledged").await;
     for member in &cluster.members {
@@ -54,7 +54,7 @@ async fn a_leader_is_confirmed_while_all_disks_stall() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_cut_off_and_replaced_is_not_confirmed() {
+async fn partitioned_and_replaced_leader_is_not_confirmed() {
     let cluster = led_by_0(ELECTION).await;
     let new = replace_0_by_1(&cluster).await;
     assert!(cluster.members[0].read_indexes.read_index().await.is_err());
@@ -72,9 +72,9 @@ async fn a_leader_that_was_cut_off_and_replaced_is_not_confirmed() {
     );
 }
 
-/// With either other member away. After the first round only the one that responds is asked.
+/// Either follower may be unreachable. After the first round, only the responsive one is queried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_confirmed_by_any_majority() {
+async fn leader_is_confirmed_by_any_majority() {
     for away in [1, 2] {
         let cluster = led_by_0(4 * ELECTION).await;
         cluster.network.link(0, away, false);
@@ -89,9 +89,9 @@ async fn a_leader_is_confirmed_by_any_majority() {
     }
 }
 
-/// A follower's request has its vote. With the leader's own vote that is a majority of three.
+/// A follower's request carries its vote. With the leader's own vote that is a majority of three.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_followers_request_confirms_the_leader() {
+async fn follower_request_confirms_the_leader() {
     let cluster = led_by_0(ELECTION).await;
     let acknowledged = cluster.must_put(0, "acknowledged").await;
     // No other member could respond.
@@ -111,7 +111,7 @@ async fn a_followers_request_confirms_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_with_a_later_vote_does_not_confirm_the_former_leader() {
+async fn follower_with_a_later_vote_does_not_confirm_the_former_leader() {
     let cluster = led_by_0(ELECTION).await;
     let new = replace_0_by_1(&cluster).await;
     for other in [1, 2] {
@@ -128,7 +128,7 @@ async fn a_follower_with_a_later_vote_does_not_confirm_the_former_leader() {
     assert!(asked.is_ok_and(|at| at.index >= new.index));
 }
 
-/// A member's id and vote, as its request would have them.
+/// A member's id and vote, as its request would carry them.
 fn asker(cluster: &Cluster, id: u64) -> (u64, Option<Vote>) {
     let vote = cluster.members[id as usize].log.vote().expect("readable");
     (id, vote)
@@ -136,7 +136,7 @@ fn asker(cluster: &Cluster, id: u64) -> (u64, Option<Vote>) {
 
 /// The leader is replaced after it has read its state and before the responses arrive.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_replaced_during_its_round_is_not_confirmed() {
+async fn leader_replaced_during_its_round_is_not_confirmed() {
     let cluster = led_by_0(ELECTION).await;
     cluster.network.hold_vote_responses(true);
     let batcher = cluster.members[0].read_indexes.clone();
@@ -155,10 +155,10 @@ async fn a_leader_that_was_replaced_during_its_round_is_not_confirmed() {
     assert_not_older(late.await.expect("no panic"), &new);
 }
 
-/// A voter that restarts keeps its vote, but forgets the lease that it granted. So it elects a new leader
-/// while the old one still trusts its lease. A lease read is stale then; a read index is refused.
+/// A voter that restarts keeps its vote, but forgets the lease that it granted, so it elects a new leader
+/// while the old one still trusts its lease. A lease read would be stale, but a read index is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_not_confirmed_by_a_lease_that_voters_forgot() {
+async fn leader_lease_does_not_confirm_reads_after_voter_restart() {
     for attempt in 0..10 {
         let mut cluster = led_by_0(16 * ELECTION).await;
         cluster.network.link(0, 2, false);
@@ -187,9 +187,9 @@ async fn a_leader_is_not_confirmed_by_a_lease_that_voters_forgot() {
     panic!("every attempt was too slow");
 }
 
-/// Its log has its vote for itself, but it does not resume leading.
+/// Its log holds its vote for itself, but it does not resume leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_restarted_is_not_confirmed() {
+async fn restarted_leader_is_not_confirmed() {
     let mut cluster = led_by_0(ELECTION).await;
     cluster.lose_power(0, |_| false).await;
     assert_eq!(

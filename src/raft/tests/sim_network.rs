@@ -1,4 +1,5 @@
-//! A network of function calls between the members of a [`Cluster`](super::cluster::Cluster), whose links can be cut.
+//! A network of function calls between the members of a [`Cluster`](super::cluster::Cluster), which can be
+//! partitioned.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -21,13 +22,13 @@ use crate::raft::snapshot::SnapshotFile;
 use crate::raft::{Node, Raft, Snapshot, Types, Vote};
 use crate::storage::fs::{Fs, SimFs};
 
-/// The running members, and the links that are cut.
+/// The running members and the partitioned links.
 pub struct SimNetwork {
     peers: Mutex<BTreeMap<u64, Peer>>,
     cut: Mutex<BTreeSet<(u64, u64)>>,
     /// Whether responses to vote requests are held back.
     hold_vote_responses: watch::Sender<bool>,
-    /// Whether vote requests pass links that are cut.
+    /// Whether vote requests cross partitions.
     vote_requests_pass: AtomicBool,
     /// Whether the commit index is removed from appends.
     hides_commit_index: AtomicBool,
@@ -49,7 +50,7 @@ impl Default for SimNetwork {
 }
 
 impl SimNetwork {
-    /// Cuts or restores the link between two members, in both directions.
+    /// Partitions or heals the link between two members, in both directions.
     pub fn link(&self, a: u64, b: u64, up: bool) {
         let mut cut = self.cut.lock().expect("no panic");
         for link in [(a, b), (b, a)] {
@@ -60,7 +61,7 @@ impl SimNetwork {
         }
     }
 
-    /// Cuts the link in one direction.
+    /// Partitions the link in one direction.
     pub fn silence(&self, from: u64, to: u64) {
         self.cut.lock().expect("no panic").insert((from, to));
     }
@@ -74,7 +75,7 @@ impl SimNetwork {
         self.cut.lock().expect("no panic").clear();
     }
 
-    /// Lets only vote requests pass links that are cut.
+    /// Lets only vote requests cross partitions.
     pub fn let_vote_requests_pass(&self, cross: bool) {
         self.vote_requests_pass.store(cross, Ordering::Relaxed);
     }
@@ -84,7 +85,7 @@ impl SimNetwork {
         self.hides_commit_index.store(keep, Ordering::Relaxed);
     }
 
-    /// The members that run now.
+    /// The running members.
     pub fn rafts(&self) -> Vec<Raft> {
         let peers = self.peers.lock().expect("no panic");
         peers.values().map(|peer| peer.raft.clone()).collect()
@@ -115,7 +116,7 @@ impl SimNetwork {
     }
 }
 
-/// What the network needs of a member.
+/// The parts of a member that the network uses.
 #[derive(Clone)]
 pub struct Peer {
     pub raft: Raft,
@@ -123,7 +124,7 @@ pub struct Peer {
     pub log: LogStore,
 }
 
-/// The network as one member uses it.
+/// One member's view of the network.
 pub struct NetworkLinks {
     pub network: Arc<SimNetwork>,
     pub me: u64,
