@@ -1,62 +1,64 @@
-//! Faults that this project, openraft, etcd or sled once had, or that are easily made. Tests put back one at a time, and the
-//! simulation (`crate::simulation`) must find it: that shows what a run without failures is worth.
+//! Injected bugs: bugs that this project, openraft, etcd or sled once had, or that are easy to introduce.
+//! Tests inject one at a time and require the simulator (`crate::simulation`) to find it, which shows that a
+//! passing run is meaningful.
 //!
-//! Outside tests none is ever back, and the compiler leaves the branches out.
+//! Outside tests no bug is ever injected, and the compiler removes the branches.
 
-/// Each names what is wrong.
+/// A bug that tests can inject.
 #[cfg_attr(
     not(test),
     allow(dead_code, reason = "some are faults of what tests simulate")
 )]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KnownFault {
-    /// openraft's default: a leader that lost entries in a power cut resumes its term, and uses their ids again.
+    /// openraft's default: a leader that lost entries in a power failure resumes its term and reuses their
+    /// log ids.
     LeaderRestore,
-    /// A leader answers reads without asking whether it still leads.
+    /// A leader serves reads without confirming its leadership.
     ReadWithoutQuorum,
-    /// A follower answers reads from what it has.
+    /// A follower serves linearizable reads from its local state.
     ReadFromFollower,
-    /// A read does not wait until what it must see is applied.
+    /// A read does not wait for its read index to be applied.
     ReadBeforeApply,
-    /// A vote does not go to the disk.
+    /// A vote is not persisted.
     VoteNotSaved,
-    /// Entries count as durable before they are on the disk.
+    /// Entries are reported as durable before they are synced.
     AppendBeforeDisk,
-    /// A write whose outcome is unknown is repeated.
+    /// A write with an unknown outcome is retried.
     WriteRepeated,
-    /// A new leader does not know the leases, so that they never end.
+    /// A new leader does not load the leases, so they never expire.
     LeaseForgotten,
-    /// A new leader does not give leases their whole TTL.
+    /// A new leader does not give leases their full TTL.
     LeaseCutShort,
     /// Watchers miss the events that a snapshot skipped.
     WatchSkipsSnapshot,
-    /// Watchers that are behind are taken for up to date.
+    /// Lagging watchers are treated as up to date.
     WatchSkipsGap,
-    /// Whoever asks for a lock gets it.
+    /// Every lock request is granted immediately.
     LockForAll,
-    /// Users may write what they have no permission for.
+    /// Writes skip the permission check.
     WriteForAll,
-    /// Damage in the log is taken for its end.
+    /// Corruption in the log is treated as the end of the log.
     DamageIsEnd,
-    /// The names of new log files are not synced.
+    /// The directory entries of new log files are not synced.
     DirNotSynced,
     /// The disk loses syncs of the log.
     LogNotSynced,
-    /// A failed sync is taken for a good one.
+    /// A failed sync is treated as successful.
     SyncErrorIgnored,
     /// Snapshots are not synced.
     SnapshotNotSynced,
-    /// The applied index is stored apart from its data.
+    /// The applied index is stored separately from its data.
     IndexAfterData,
-    /// After a power cut the applied state is used as it was left.
+    /// The applied state is trusted after a power failure.
     StateTrusted,
     /// A member with an empty disk votes under its old id.
     IdReused,
     /// Garbage collection looks values up by the keys in their records.
     GcTrustsRecordKeys,
-    /// Garbage collection walks all records of a value file, so a damaged dead one hides those after it.
+    /// Garbage collection scans all records of a value file, so a corrupt dead record hides those after it.
     GcReadsDeadRecords,
-    /// The engine of a snapshot that is loaded but not installed stays on the disk.
+    /// The engine of a snapshot that was loaded but not installed is left on disk.
     UnusedStateLeaks,
     /// The log after a snapshot is purged while that snapshot is in transit.
     LogPurgedInTransit,
@@ -78,7 +80,7 @@ mod put_back {
 
     static BACK: OnceLock<KnownFault> = OnceLock::new();
 
-    /// From now on this process has the fault.
+    /// Injects the bug for the rest of this process's lifetime.
     pub fn put_back(fault: KnownFault) {
         assert!(BACK.set(fault).is_ok(), "one at a time");
     }

@@ -2,7 +2,7 @@
 //!
 //! # The tour
 //!
-//! Three requests on their way through the code.
+//! This section traces three requests through the code.
 //!
 //! **A put**, on any member:
 //!
@@ -29,23 +29,25 @@
 //! **A watch event**, after step 5 of the put:
 //!
 //! 1. The state machine puts the changes into the [`ChangeFeed`](raft::apply::change_feed::ChangeFeed).
-//! 2. A thread of [`Watches`](server::watches::Watches) takes them, and [`Hub::dispatch`](server::watches::hub::Hub::dispatch) adds each event to the
+//! 2. A thread of [`Watches`](server::watches::Watches) receives them, and [`Hub::dispatch`](server::watches::hub::Hub::dispatch) adds each event to the
 //!    `SendQueue` of every stream with a matching watcher. Watchers that lag behind are served from the store, by
 //!    [`Hub::catch_up`](server::watches::hub::Hub::catch_up).
 //! 3. `api::watch` writes the queued events to the client.
 //!
 //! # The modules
 //!
-//! A module imports only modules that are above it in this table. There is one exception: [`server::run()`] starts the services of [`http`].
+//! A module imports only modules that are above it in this table. There is one exception: `server::ports`
+//! starts the services of [`http`].
 //!
 //! | module | |
 //! |---|---|
 //! | [`pb`], [`error`] | generated protobuf types; the errors of the API |
 //! | [`transport`] | connections: HTTP/2, TLS, DNS |
-//! | `batch` | gathers what has queued into one batch |
-//! | `known_faults` | faults that tests put back |
-//! | `threads` | threads beside the runtimes, for what blocks |
-//! | `login_proof` | what users with a key send in place of a password |
+//! | `batch` | collects queued items into a batch |
+//! | `known_faults` | bugs that tests inject |
+//! | `threads` | threads for blocking work, outside the async runtimes |
+//! | `login_proof` | the signed login that replaces a password in public-key authentication |
+//! | `lock_queue` | the keys and requests that implement locks and elections |
 //! | [`config`] | the settings of a member |
 //! | [`journal`], [`metrics`] | notable events; counters |
 //! | [`storage`] | write-ahead log, storage engine, file system |
@@ -56,7 +58,7 @@
 //! | [`server`] | a running member: proposals, reads, leases, watches, authentication, membership |
 //! | [`api`] | etcd's gRPC services |
 //! | [`http`] | the client port: gRPC, JSON gateway, health, metrics, web page |
-//! | [`client`] | a client for any etcd endpoint; it uses only `pb` and `transport` |
+//! | [`client`] | a client for any etcd endpoint; it uses only `pb`, `error`, `transport` and `login_proof` |
 //! | [`terminal`] | arguments and output formats of the commands |
 //! | [`tools`], [`cli`] | benchmark, fault injection, diagnosis, migration; the command line |
 //!
@@ -93,11 +95,11 @@ mod transport;
 
 pub use transport::tls;
 
-// What the tests of whole processes share names the crate from outside.
+// Helpers shared with the integration tests refer to this crate as `pontoon`.
 #[cfg(test)]
 extern crate self as pontoon;
 
-/// What `benches/` and the tests of whole processes call. It may change at any time.
+/// Internal API for `benches/` and the integration tests. It may change at any time.
 #[doc(hidden)]
 pub mod internals {
     pub use crate::raft::log::entry::new_log_id;
@@ -108,7 +110,7 @@ pub mod internals {
     pub use crate::storage::{Batch, MemoryEngine, keys, open_engine};
 }
 
-/// Messages and services generated from `proto/`, one module a package.
+/// Messages and services generated from `proto/`, one module per package.
 #[allow(missing_docs, clippy::all, rustdoc::all)]
 pub mod pb {
     /// etcd's API: KV, Watch, Lease, Cluster, Maintenance, Auth.
@@ -137,7 +139,7 @@ pub mod pb {
         pub mod command {
             tonic::include_proto!("pontoon.command");
         }
-        /// What the client port offers besides etcd's API.
+        /// Pontoon's extensions to the etcd API on the client port.
         pub mod client {
             tonic::include_proto!("pontoon.client");
         }
