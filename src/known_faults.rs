@@ -7,7 +7,7 @@
 /// A bug that tests can inject.
 #[cfg_attr(
     not(test),
-    allow(dead_code, reason = "some are faults of what tests simulate")
+    allow(dead_code, reason = "some variants are used only by the simulator")
 )]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KnownFault {

@@ -6,31 +6,38 @@
 //!
 //! **A put**, on any member:
 //!
-//! 1. `server::listen` accepts the connection, and [`http::PortService`] passes gRPC requests to [`api::Services`].
-//! 2. `api::kv` checks the request and calls [`Server::propose_as`](server::Server::propose_as), which authenticates the caller.
-//! 3. [`Proposer::propose_for`](server::proposals::Proposer::propose_for) encodes a command. On a follower, `server::proposals::forwarder` sends it to
-//!    the leader.
-//! 4. On the leader, [`ProposalBatcher::propose`](raft::proposals::batcher::ProposalBatcher::propose) passes it to openraft. openraft writes it with
-//!    [`LogStore`](raft::log::log_store::LogStore) to the write-ahead log ([`Wal::append`](storage::wal::Wal::append)), and replicates it through
-//!    [`raft::network`].
-//! 5. Once a majority has the entry on disk, it is committed. Every member then applies it: [`StateMachine`](raft::apply::state_machine::StateMachine)
-//!    calls [`State::apply`](state::State::apply), which writes a new revision to [`mvcc`], and [`State::publish`](state::State::publish), which makes
-//!    it visible.
+//! 1. `server::listen` accepts the connection, and [`http::PortService`] passes gRPC requests to
+//!    [`api::Services`].
+//! 2. `api::kv` checks the request and calls [`Server::propose_as`](server::Server::propose_as), which
+//!    authenticates the caller.
+//! 3. [`Proposer::propose_for`](server::proposals::Proposer::propose_for) encodes a command. On a follower,
+//!    `server::proposals::forwarder` sends it to the leader.
+//! 4. On the leader, [`ProposalBatcher::propose`](raft::proposals::batcher::ProposalBatcher::propose) passes
+//!    it to openraft. openraft writes it with [`LogStore`](raft::log::log_store::LogStore) to the write-ahead
+//!    log ([`Wal::append`](storage::wal::Wal::append)), and replicates it through [`raft::network`].
+//! 5. Once a majority has the entry on disk, it is committed. Every member then applies it:
+//!    [`StateMachine`](raft::apply::state_machine::StateMachine) calls [`State::apply`](state::State::apply),
+//!    which writes a new revision to [`mvcc`], and [`State::publish`](state::State::publish), which makes it
+//!    visible.
 //! 6. The member that received the request returns the response after it has applied the entry itself.
 //!
 //! **A linearizable get**:
 //!
-//! 1. `api::kv::range` and `api::kv` check the request, and call [`ReadBarrier::wait_linearizable`](server::read_barrier::ReadBarrier::wait_linearizable).
+//! 1. `api::kv::range` and `api::kv` check the request, and call
+//!    [`ReadBarrier::wait_linearizable`](server::read_barrier::ReadBarrier::wait_linearizable).
 //! 2. The barrier gets the read index from the leader, which first confirms its leadership with a majority
-//!    ([`ReadIndexBatcher::read_index`](raft::read_index::ReadIndexBatcher::read_index)), and waits until this member has applied that entry.
-//! 3. [`Server::read_as`](server::Server::read_as) checks the permissions, and [`Reader::encoded_range`](state::Reader::encoded_range) reads a
-//!    [`View`](mvcc::View) of the store, without a lock.
+//!    ([`ReadIndexBatcher::read_index`](raft::read_index::ReadIndexBatcher::read_index)), and waits until
+//!    this member has applied that entry.
+//! 3. [`Server::read_as`](server::Server::read_as) checks the permissions, and
+//!    [`Reader::encoded_range`](state::Reader::encoded_range) reads a [`View`](mvcc::View) of the store,
+//!    without a lock.
 //!
 //! **A watch event**, after step 5 of the put:
 //!
 //! 1. The state machine puts the changes into the [`ChangeFeed`](raft::apply::change_feed::ChangeFeed).
-//! 2. A thread of [`Watches`](server::watches::Watches) receives them, and [`Hub::dispatch`](server::watches::hub::Hub::dispatch) adds each event to the
-//!    `SendQueue` of every stream with a matching watcher. Watchers that lag behind are served from the store, by
+//! 2. A thread of [`Watches`](server::watches::Watches) receives them, and
+//!    [`Hub::dispatch`](server::watches::hub::Hub::dispatch) adds each event to the `SendQueue` of every
+//!    stream with a matching watcher. Watchers that lag behind are served from the store, by
 //!    [`Hub::catch_up`](server::watches::hub::Hub::catch_up).
 //! 3. `api::watch` writes the queued events to the client.
 //!

@@ -108,9 +108,7 @@ impl Client {
         };
         let text = String::from_utf8_lossy(&text.all().await?).trim().to_string();
         let why = match status {
-            http::StatusCode::NOT_FOUND => {
-                "it does not offer this endpoint: is it a member of pontoon?".to_string()
-            }
+            http::StatusCode::NOT_FOUND => "no such endpoint: is the server a Pontoon member?".to_string(),
             status => format!("{status}: {text}"),
         };
         Err(Status::unavailable(format!("{}: {why}", self.endpoints()[at])).into())

@@ -31,7 +31,7 @@ impl Identity {
         let statement = statement(cluster_id, &self.user, signed_at);
         let signed = self.sign(statement.as_bytes()).await.and_then(|armored| {
             let proof = LoginProof::new(signed_at, &armored);
-            proof.ok_or_else(|| "ssh-keygen made no signature".to_string())
+            proof.ok_or_else(|| "ssh-keygen produced no signature".to_string())
         });
         let failed = |why| Status::unauthenticated(format!("cannot sign with {}: {why}", self.key.display()));
         signed.map(|proof| proof.to_string()).map_err(failed)
@@ -50,7 +50,7 @@ impl Identity {
             .spawn()
             .map_err(|error| match error.kind() {
                 std::io::ErrorKind::NotFound => {
-                    "ssh-keygen is not there: install OpenSSH's client".to_string()
+                    "ssh-keygen not found: install the OpenSSH client".to_string()
                 }
                 _ => error.to_string(),
             })?;

@@ -308,5 +308,5 @@ async fn stopped_raft_reports_no_changes() {
     let raft = &cluster.members[0].raft;
     raft.shutdown().await.expect("it stops");
     let changed = next_change(raft.server_metrics());
-    assert!(changed.now_or_never().is_none(), "who retries would spin");
+    assert!(changed.now_or_never().is_none(), "a retry loop would spin");
 }

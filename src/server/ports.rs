@@ -109,7 +109,7 @@ impl Ports {
         }
         let finished = join_all(ports.map(|port| port.task));
         if tokio::time::timeout(DRAIN_TIMEOUT, finished).await.is_err() {
-            tracing::warn!("requests still in flight are cut off");
+            tracing::warn!("aborted the requests still in flight");
         }
     }
 }

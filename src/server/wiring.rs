@@ -126,7 +126,7 @@ impl Member {
             ),
             members: Members::new(replica.clone(), membership_requests.clone(), timeout),
             backups: Backups::new(data_dir.join("spool"), replica.clone(), quota_guard.clone())
-                .context("cannot empty the directory for backups")?,
+                .context("cannot empty the backup directory")?,
             quota_guard,
             watches: watches(config, &replica),
             cluster_monitor: ClusterMonitor::start(replica.clone()),

@@ -233,7 +233,7 @@ fn send_outcomes(resolved: Vec<(OutcomeSender, ProposalOutcome)>) {
 }
 
 fn not_proposed() -> ProposeError {
-    ProposeError::NotProposed("another leader's entries were applied without it".to_string())
+    ProposeError::NotProposed("the leader changed before the command was committed".to_string())
 }
 
 #[cfg(test)]

@@ -259,6 +259,6 @@ impl Replica {
             triggered.map_err(|fatal| Status::unavailable(fatal.to_string()))?;
             sleep(BUILD_POLL_INTERVAL).await;
         }
-        Err(Status::deadline_exceeded("it took no snapshot in time"))
+        Err(Status::deadline_exceeded("it timed out taking a snapshot"))
     }
 }
