@@ -32,11 +32,12 @@ const CHUNK: usize = 1 << 20;
 pub enum OpenError {
     /// The file has no checksum, so it is not a snapshot.
     #[error(
-        "it carries no checksum: a file copied out of an etcd's data directory has none (--skip-hash-check takes it)"
+        "it has no checksum, as is normal for a file copied from an etcd data directory: use \
+         --skip-hash-check to accept it"
     )]
     NoChecksum,
     /// The contents do not match the checksum.
-    #[error("its checksum is wrong: the file is damaged, or cut short")]
+    #[error("its checksum is wrong: the file is damaged or truncated")]
     Checksum,
     /// The file cannot be read, or is not a valid database.
     #[error("{0}")]
@@ -144,9 +145,7 @@ impl Backup {
     /// All versions of all keys, in revision order.
     pub fn versions(&self) -> io::Result<impl Iterator<Item = io::Result<Version>> + '_> {
         if !self.buckets.contains_key(KEY.as_bytes()) {
-            return Err(corrupt(
-                "there is no bucket of keys: this is not a database of etcd",
-            ));
+            return Err(corrupt("the key bucket is missing: this is not an etcd database"));
         }
         // `etcdutl snapshot restore --bump-revision` leaves a revision whose value is empty and has no key.
         let is_bump = |key: &Bytes| parse_revision_key(key).is_some_and(|(_, tombstone)| !tombstone);
@@ -264,7 +263,7 @@ fn version(key: &Bytes, value: Bytes) -> io::Result<Version> {
             kv,
         }),
         false => Err(corrupt(format_args!(
-            "the version at revision {}.{} contradicts itself",
+            "the version at revision {}.{} is inconsistent",
             revision.main, revision.sub
         ))),
     }

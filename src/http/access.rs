@@ -8,10 +8,10 @@ use http::{HeaderMap, HeaderValue, Request, header};
 use crate::config::HttpOptions;
 use crate::transport::tls::Encrypted;
 
-pub(super) const ORIGIN_REFUSED: &str = "The Origin header of the request is none of those that --cors allows.\n\
-    Start this member with that origin in --cors, if its pages may change keys.\n";
-pub(super) const HOST_REFUSED: &str = "The Host header of the request is none of those that --host-whitelist allows.\n\
-    Call this member by one of them, or start it with --host-whitelist='*'.\n";
+pub(super) const ORIGIN_REFUSED: &str = "The request's Origin header is not allowed by --cors.\nIf pages \
+     from that origin may change keys, add the origin to this member's --cors.\n";
+pub(super) const HOST_REFUSED: &str = "The request's Host header is not allowed by --host-whitelist.\nUse \
+     an allowed host name, or start this member with --host-whitelist='*'.\n";
 
 /// The request's target host, including the port if present.
 pub(super) fn host_of<B>(request: &Request<B>) -> &str {

@@ -33,12 +33,12 @@ impl Query {
             if !known.contains(&name.as_str()) {
                 let known = known.join(", ");
                 return Err(Status::invalid_argument(format!(
-                    "{name}= is no parameter here; there are {known}"
+                    "unknown parameter {name}=; supported parameters: {known}"
                 )));
             }
             let is_switch = SWITCHES.contains(&name.as_str());
             if is_switch && !matches!(value.as_str(), "" | "true" | "1" | "false" | "0") {
-                return Err(Status::invalid_argument(format!("{name}= is true or false")));
+                return Err(Status::invalid_argument(format!("{name}= must be true or false")));
             }
         }
         Ok(())

@@ -20,7 +20,7 @@ pub(super) async fn read_body(body: Incoming, limit: usize) -> Result<Bytes, Sta
             "received message larger than max ({limit} bytes)"
         ))),
         Ok(Err(error)) => Err(Status::invalid_argument(error.to_string())),
-        Err(_) => Err(Status::cancelled("the request's body did not come in time")),
+        Err(_) => Err(Status::cancelled("timed out reading the request body")),
     }
 }
 

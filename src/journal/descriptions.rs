@@ -1,4 +1,4 @@
-//! The texts for an event: one line for readers who know Raft, and an explanation for those who do not.
+//! Event texts: a one-line description, and an explanation for readers who are new to Raft.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,14 +48,14 @@ fn role(role: Role) -> &'static str {
 fn refusal_reason(refusal: Option<VoteRefusal>, names: &Names) -> String {
     match refusal {
         None => String::new(),
-        Some(VoteRefusal::LaterTerm { voter_term }) => format!(": it knows of term {voter_term}"),
+        Some(VoteRefusal::LaterTerm { voter_term }) => format!(": it is already in term {voter_term}"),
         Some(VoteRefusal::Voted { voted_for }) => {
             format!(": it has voted for {} in this term", name(voted_for, names))
         }
         Some(VoteRefusal::LongerLog {
             voter_last,
             candidate_last,
-        }) => format!(": its log goes on to entry {voter_last}, the candidate's to {candidate_last}"),
+        }) => format!(": it has entries up to {voter_last}, the candidate up to {candidate_last}"),
         Some(VoteRefusal::HasLeader) => ": it has a leader".to_string(),
     }
 }
@@ -67,31 +67,31 @@ pub fn describe(event: &Event, names: &Names) -> String {
         Event::Started { name, version, left } => {
             let after = match left {
                 PreviousExit::First => "for the first time",
-                PreviousExit::Clean => "after a clean stop",
+                PreviousExit::Clean => "after a graceful shutdown",
                 PreviousExit::Killed => "after it was killed",
                 PreviousExit::PowerCut => "after the machine stopped",
             };
-            format!("{name} starts {after}, version {version}")
+            format!("{name} started {after}, version {version}")
         }
         Event::Serving {} => "serves clients".to_string(),
         Event::Stopping {} => "is shutting down".to_string(),
-        Event::Failed { why } => format!("must stop: {why}"),
+        Event::Failed { why } => format!("stopping after a fatal error: {why}"),
         Event::Damaged { what } => format!("found damaged data: {what}"),
         Event::Repaired { source, took_ms, .. } => {
             format!("repaired damaged data from {source} in {}", format_ms(*took_ms))
         }
-        // Raft begins every member as a learner.
+        // Every member starts as a learner in Raft.
         Event::Role {
             from: Role::Learner,
             to,
             term: 0 | 1,
-        } => format!("is now {} in term 1", role(*to)),
+        } => format!("became {} in term 1", role(*to)),
         Event::Role { from, to, term } => {
-            format!("is now {} in term {term}, was {}", role(*to), role(*from))
+            format!("became {} in term {term}, was {}", role(*to), role(*from))
         }
-        Event::Term { from, to } => format!("enters term {to}, was in {from}"),
-        Event::Campaign { term, pre: true } => format!("asks whether it could lead in term {term}"),
-        Event::Campaign { term, pre: false } => format!("asks for votes in term {term}"),
+        Event::Term { from, to } => format!("entered term {to}, was in {from}"),
+        Event::Campaign { term, pre: true } => format!("started pre-vote for term {term}"),
+        Event::Campaign { term, pre: false } => format!("started election for term {term}"),
         Event::Vote { .. } => vote(event, names),
         Event::Asked {
             candidate,
@@ -101,13 +101,13 @@ pub fn describe(event: &Event, names: &Names) -> String {
             refusal,
         } => {
             let asks = match pre {
-                true => format!("{} asks whether it could lead in term {term}", name(candidate)),
-                false => format!("{} asks for a vote in term {term}", name(candidate)),
+                true => format!("{} requested a pre-vote for term {term}", name(candidate)),
+                false => format!("{} requested a vote in term {term}", name(candidate)),
             };
             match granted {
-                true => format!("{asks}: yes"),
+                true => format!("{asks}: granted"),
                 false => format!(
-                    "{asks}: no{}",
+                    "{asks}: refused{}",
                     refusal_reason(*refusal, names).replacen(": it", ", this member", 1)
                 ),
             }
@@ -130,14 +130,14 @@ pub fn describe(event: &Event, names: &Names) -> String {
                     "is superseded by a later term, {} after its last message",
                     format_ms(*silent_ms)
                 ),
-                LeaderLossReason::NoMajority => "has lost contact to the majority".to_string(),
+                LeaderLossReason::NoMajority => "has lost contact with the majority".to_string(),
                 LeaderLossReason::SteppedDown => "has stepped down".to_string(),
             };
             format!("{}, leader of term {term}, {what}", name(leader))
         }
         Event::HandingOver { to, why } => {
             format!(
-                "transfers the leadership to {}: {}",
+                "started leadership transfer to {}: {}",
                 name(to),
                 transfer_reason(*why)
             )
@@ -206,10 +206,10 @@ pub fn describe(event: &Event, names: &Names) -> String {
             };
             let before = match more {
                 0 => String::new(),
-                more => format!("; so were {more} before it"),
+                more => format!("; {more} earlier syncs were also slow"),
             };
             format!(
-                "the disk was slow: {} until {what} was durable{before}",
+                "the disk was slow: it took {} to sync {what}{before}",
                 format_ms(*took_ms)
             )
         }
@@ -260,18 +260,18 @@ fn vote(event: &Event, names: &Names) -> String {
     };
     let voter = name(*voter, names);
     match (answer, pre) {
-        (VoteOutcome::Granted, true) => format!("{voter} would vote for it in term {term}"),
-        (VoteOutcome::Granted, false) => format!("{voter} votes for it in term {term}"),
+        (VoteOutcome::Granted, true) => format!("{voter} granted its pre-vote for term {term}"),
+        (VoteOutcome::Granted, false) => format!("{voter} granted its vote in term {term}"),
         (VoteOutcome::Refused, true) => format!(
-            "{voter} would not vote for it in term {term}{}",
+            "{voter} refused its pre-vote for term {term}{}",
             refusal_reason(*refusal, names)
         ),
         (VoteOutcome::Refused, false) => format!(
-            "{voter} refuses its vote in term {term}{}",
+            "{voter} refused its vote in term {term}{}",
             refusal_reason(*refusal, names)
         ),
         (VoteOutcome::None, _) => {
-            let why = why.as_deref().unwrap_or("no answer");
+            let why = why.as_deref().unwrap_or("no response");
             format!("no vote from {voter} in term {term}: {why}")
         }
     }
@@ -281,24 +281,28 @@ fn vote(event: &Event, names: &Names) -> String {
 pub fn explain(event: &Event) -> &'static str {
     match event {
         Event::Started { left, .. } => match left {
-            PreviousExit::First => "A new member has an empty disk: it gets all data from the others.",
+            PreviousExit::First => {
+                "A new member has an empty disk and receives all data from the other members."
+            }
             PreviousExit::Clean => {
-                "It continues with the data on its disk, and gets the entries that it missed from the leader."
+                "The member resumes from the data on its disk, and the leader sends the entries that it \
+                 missed."
             }
             PreviousExit::Killed => {
-                "Being killed costs nothing that was acknowledged: the log on its disk is read again, and the rest \
-                 comes from the leader."
+                "No acknowledged write is lost: the member replays the log on its disk, and the leader \
+                 sends the rest."
             }
             PreviousExit::PowerCut => {
-                "After a power cut only what was synced to the disk counts: what is applied is built anew from \
-                 snapshot and log."
+                "Only data synced to disk survives a power failure, so the applied state is rebuilt from \
+                 the snapshot and the log."
             }
         },
         Event::Serving {} => {
-            "It has joined its cluster and accepts requests. Writes are forwarded to the leader."
+            "The member has joined its cluster and accepts requests. Writes are forwarded to the leader."
         }
         Event::Stopping {} => {
-            "A leader that is shut down cleanly transfers its leadership first, so that no election timeout has to pass."
+            "A leader that shuts down gracefully transfers leadership first, so the cluster does not wait \
+             for an election timeout."
         }
         Event::Failed { .. } => {
             "A member that can't trust its disk or its state stops, rather than return wrong data."
@@ -310,29 +314,35 @@ pub fn explain(event: &Event) -> &'static str {
             "No data was lost, but the disk may be failing: check it, and replace it if so."
         }
         Event::Role { to, .. } => match to {
-            Role::Learner => "A learner gets all data but has no vote.",
-            Role::Follower => "A follower copies the leader's log, and votes when there is none.",
-            Role::Candidate => "A candidate has lost contact to the leader, and asks the others to elect it.",
-            Role::Leader => "All writes go through the leader's log, in one order for everybody.",
-            Role::Stopped => "Raft does not run on this member any more.",
+            Role::Learner => "A learner receives all data but does not vote.",
+            Role::Follower => "A follower replicates the leader's log and votes in elections.",
+            Role::Candidate => {
+                "A candidate has lost contact with the leader and requests votes from the other members."
+            }
+            Role::Leader => {
+                "All writes go through the leader's log, so every member applies them in the same order."
+            }
+            Role::Stopped => "Raft is no longer running on this member.",
         },
         Event::Term { .. } => {
-            "Terms number the attempts to elect a leader: each has one leader at most, and whoever hears of a later \
-             term leaves the earlier one behind."
+            "Each election starts a new term, which has at most one leader. A member that sees a later term \
+             moves to that term."
         }
         Event::Campaign { pre: true, .. } => {
-            "Before it disturbs anybody it asks whether it would win: a member that was merely cut off thus can't \
+            "A pre-vote checks whether the member could win an election, so a partitioned member cannot \
              depose a healthy leader."
         }
         Event::Campaign { pre: false, .. } => {
-            "It opens a new term, votes for itself, and needs a majority to lead."
+            "The candidate starts a new term, votes for itself, and needs a majority to become leader."
         }
         Event::Vote { answer, .. } => match answer {
             VoteOutcome::Granted => {
-                "With votes of more than half of the members, its own included, it leads."
+                "A candidate becomes leader with the votes of more than half of the voters, including its \
+                 own."
             }
             VoteOutcome::Refused => {
-                "A member gives one vote in a term, and only to a log that holds all that its own does."
+                "A member votes once per term, and only for a candidate whose log is at least as up to date \
+                 as its own."
             }
             VoteOutcome::None => {
                 "Without a response there is no vote: the candidate needs a majority from the other members."
@@ -342,20 +352,24 @@ pub fn explain(event: &Event) -> &'static str {
             granted: true,
             pre: true,
             ..
-        } => "It promises nothing yet: a real vote would have to be asked for, in a term of its own.",
+        } => "A pre-vote is not binding: the candidate must still request a real vote in a new term.",
         Event::Asked { granted: true, .. } => {
-            "It keeps its vote on its disk before it answers, so it can't give another one in this term, even after a crash."
+            "The member persists its vote before it responds, so it cannot vote twice in this term, even \
+             after a crash."
         }
         Event::Asked { granted: false, .. } => {
             "A vote is refused if the candidate lacks entries that may be committed, or if there is a healthy leader."
         }
         Event::LeaderElected { .. } => {
-            "A majority voted for it; their logs hold every acknowledged write, and so does its own."
+            "A majority voted for it. Their logs contain every acknowledged write, and so does the leader's."
         }
-        Event::LeaderBack { .. } => "It was only late or cut off, and nobody else was elected meanwhile.",
+        Event::LeaderBack { .. } => {
+            "The leader was only slow or partitioned, and no other member was elected in the meantime."
+        }
         Event::LeaderLost { why, .. } => match why {
             LeaderLossReason::Silent => {
-                "A leader calls every heartbeat interval; one that is silent for an election timeout counts as dead."
+                "A leader sends a heartbeat every heartbeat interval. After an election timeout without \
+                 one, it is presumed dead."
             }
             LeaderLossReason::Crashed => {
                 "The kernel closes the connections of a dead process, so the election starts without a timeout."
@@ -364,13 +378,15 @@ pub fn explain(event: &Event) -> &'static str {
                 "Another voter is better placed, so the followers stop supporting this leader and elect a new one."
             }
             LeaderLossReason::Superseded => {
-                "Once a member has promised its vote in a later term it follows no leader of an earlier one."
+                "Once a member has voted in a later term, it no longer follows the leader of an earlier \
+                 term."
             }
             LeaderLossReason::NoMajority => {
-                "A leader that reaches no majority can acknowledge nothing: the others may have elected another one."
+                "A leader that cannot reach a majority cannot acknowledge requests: the other members may \
+                 have elected a new leader."
             }
             LeaderLossReason::SteppedDown => {
-                "There is a later term, with a leader of its own or about to have one."
+                "A later term has started, which has or will soon have a new leader."
             }
         },
         Event::HandingOver { .. } => {
@@ -383,19 +399,27 @@ pub fn explain(event: &Event) -> &'static str {
             "Leadership stays where it is, unless --leader-priority prefers another member."
         }
         Event::Unavailable { .. } => {
-            "It fails /readyz and fails requests quickly, so that clients use another member."
+            "The member fails /readyz and rejects requests quickly, so that clients use another member."
         }
-        Event::Available {} => "It passes /readyz and serves requests again.",
-        Event::Membership { .. } => "Voters make the majority; learners only get copies.",
-        Event::SnapshotTaken { .. } => "With the state on disk the log before it can go.",
+        Event::Available {} => "The member passes /readyz and serves requests again.",
+        Event::Membership { .. } => "Only voters count toward the quorum; learners only replicate the data.",
+        Event::SnapshotTaken { .. } => {
+            "Once a snapshot is on disk, the log entries that it covers can be purged."
+        }
         Event::SnapshotSent { why: None, .. } | Event::SnapshotReceived { why: None, .. } => {
-            "A member that is further behind than the log reaches gets the whole state, then the entries after it."
+            "A member that needs entries already purged from the log receives a snapshot, then the entries \
+             after it."
         }
-        Event::SnapshotSent { .. } | Event::SnapshotReceived { .. } => "It is sent again, from the start.",
+        Event::SnapshotSent { .. } | Event::SnapshotReceived { .. } => {
+            "The snapshot is sent again from the beginning."
+        }
         Event::LinkUp { .. } => "Requests to it succeed, and so do its responses.",
-        Event::LinkDown { .. } => "It may be dead, paused or cut off. From here these look the same.",
+        Event::LinkDown { .. } => {
+            "The peer may be down, paused or partitioned. This member cannot distinguish these cases."
+        }
         Event::SlowSync { .. } => {
-            "Nothing is acknowledged before it is safe on a majority's disks, so a slow disk makes slow writes."
+            "A write is acknowledged only once it is durable on a majority, so a slow disk slows down \
+             writes."
         }
     }
 }
@@ -405,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_names_members_reasons_and_times() {
+    fn description_includes_names_reasons_and_durations() {
         let names = Names::from([(1, "node1".to_string()), (3, "node3".to_string())]);
         let asked = Event::Asked {
             candidate: Id(3),
@@ -416,7 +440,7 @@ mod tests {
         };
         assert_eq!(
             describe(&asked, &names),
-            "node3 asks for a vote in term 7: no, this member has voted for node1 in this term"
+            "node3 requested a vote in term 7: refused, this member has voted for node1 in this term"
         );
         let unanswered = Event::Vote {
             voter: Id(0xff),
@@ -455,7 +479,7 @@ mod tests {
         };
         assert_eq!(
             describe(&longer, &names),
-            "node3 refuses its vote in term 7: its log goes on to entry 12, the candidate's to 9"
+            "node3 refused its vote in term 7: it has entries up to 12, the candidate up to 9"
         );
     }
 

@@ -1,6 +1,7 @@
 //! The events of the journal.
 //!
-//! They are serialised as JSON for `/ui/journal` and `pontoon events --save`, so the names of variants and fields are part of a format.
+//! They are serialized as JSON for `/ui/journal` and `pontoon events --save`, so variant and field names
+//! are part of a stable format.
 
 use std::fmt;
 
@@ -46,13 +47,13 @@ pub enum Role {
     Follower,
     /// Requests votes.
     Candidate,
-    /// Leads.
+    /// Is the leader.
     Leader,
     /// Raft has stopped.
     Stopped,
 }
 
-/// Why a leader counts as lost.
+/// Why a leader is considered lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LeaderLossReason {
@@ -60,11 +61,11 @@ pub enum LeaderLossReason {
     Silent,
     /// Its connections closed, and it accepts no new ones.
     Crashed,
-    /// It is sick, and did not transfer leadership.
+    /// It is unhealthy and did not transfer leadership.
     Unfit,
     /// A candidate requests votes in a later term.
     Superseded,
-    /// This member is the leader, and has lost contact to the majority.
+    /// This member is the leader, and has lost contact with the majority.
     NoMajority,
     /// This member was the leader, and has stepped down.
     SteppedDown,
@@ -136,9 +137,9 @@ pub struct Problem {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VoteOutcome {
-    /// Yes.
+    /// The vote was granted.
     Granted,
-    /// No.
+    /// The vote was refused.
     Refused,
     /// There was no response.
     None,
@@ -148,24 +149,24 @@ pub enum VoteOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "refusal")]
 pub enum VoteRefusal {
-    /// The voter knows of a later term.
+    /// The voter is in a later term.
     LaterTerm {
-        /// Which.
+        /// The voter's term.
         voter_term: u64,
     },
     /// It has already voted in this term.
     Voted {
-        /// For whom.
+        /// The candidate that it voted for.
         voted_for: Id,
     },
     /// Its log is longer.
     LongerLog {
         /// The voter's last entry.
         voter_last: u64,
-        /// The candidate's.
+        /// The candidate's last entry.
         candidate_last: u64,
     },
-    /// It has contact to a leader.
+    /// It is in contact with a leader.
     HasLeader,
 }
 
@@ -179,10 +180,10 @@ pub enum SyncTarget {
     Snapshot,
 }
 
-/// What happened. Numbers that end in `_ms` are milliseconds.
+/// What happened. Fields that end in `_ms` are milliseconds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[allow(missing_docs, reason = "the fields say it")]
+#[allow(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Event {
     /// The process started.
     Started {
@@ -208,7 +209,7 @@ pub enum Event {
     Role { from: Role, to: Role, term: u64 },
     /// The term increased.
     Term { from: u64, to: u64 },
-    /// The member requests votes; `pre`: it is a pre-vote.
+    /// The member requests votes; `pre` is set for a pre-vote.
     Campaign { term: u64, pre: bool },
     /// The response of one voter.
     Vote {
@@ -242,15 +243,15 @@ pub enum Event {
         why: LeaderLossReason,
         silent_ms: u64,
     },
-    /// This leader transfers the leadership to another member.
+    /// This leader transfers leadership to another member.
     HandingOver { to: Id, why: TransferReason },
-    /// A member, this one or another, has a lasting problem.
+    /// A member, this one or another, has a persistent problem.
     Problem(Problem),
     /// The problem is gone.
     ProblemCleared(Problem),
     /// This member cannot serve writes and linearizable reads, and fails them quickly.
     Unavailable { why: &'static str },
-    /// It can serve them again.
+    /// This member can serve requests again.
     Available {},
     /// The membership changed.
     Membership { voters: Vec<Id>, learners: Vec<Id> },
@@ -278,7 +279,7 @@ pub enum Event {
     LinkUp { peer: Id },
     /// Another member does not respond.
     LinkDown { peer: Id, why: String },
-    /// A sync to disk was slow; `more`: further slow ones since the last record.
+    /// A sync to disk was slow; `more` counts the other slow syncs since the last record.
     SlowSync { of: SyncTarget, took_ms: u64, more: u64 },
 }
 
@@ -337,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kind_equals_that_in_json() {
+    fn kind_matches_the_json_tag() {
         let refused = Event::Vote {
             voter: Id(3),
             term: 7,

@@ -1,22 +1,26 @@
-//! The journal: notable events of a member, such as elections, leader changes, membership changes, broken links, snapshots and slow disks.
+//! The journal: a member's notable events, such as elections, leader changes, membership changes, broken
+//! links, snapshots and slow disks.
 //!
-//! Each event is recorded once. The log output, the web page, `pontoon events` and the tests all read that record, so they always agree.
+//! Each event is recorded once. The log output, the web page, `pontoon events` and the tests all read that
+//! record, so they always agree.
 //!
 //! ```text
 //! 41  leader-lost     node1, leader of term 6, has been silent for 1.0 s
-//! 42  campaign        asks whether it could lead in term 7
+//! 42  campaign        started pre-vote for term 7
 //! 43  vote            no vote from node1 in term 7: Connection refused
-//! 44  vote            node3 would vote for it in term 7
+//! 44  vote            node3 granted its pre-vote for term 7
 //! ```
 //!
-//! * **Bounded.** The newest [`CAPACITY`] records are kept. Callers report a persistent condition once, and not at each attempt.
-//! * **Not on a hot path.** Events happen a few times an hour, and during an election some dozen times a second. Positions in the Raft log and rates are
-//!   no events; they are polled instead.
-//! * **Ordered in time.** The times are the wall clock at the start of the process plus the elapsed monotonic time, so they never go
-//!   backwards. Each start of a member begins a new `run`, with records from 1 on.
+//! * **Bounded.** The newest [`CAPACITY`] records are kept. Callers report a persistent condition once, not
+//!   on every attempt.
+//! * **Not on a hot path.** Events occur a few times an hour, and a few dozen times a second during an
+//!   election. Raft log positions and rates are not events; they are polled instead.
+//! * **Ordered in time.** A timestamp is the wall-clock time at process start plus the elapsed monotonic
+//!   time, so timestamps never go backwards. Each start of a member begins a new `run`, whose records are
+//!   numbered from 1.
 //! * **Public.** Records contain no keys and no values.
 //!
-//! Files: [`event`] the events · [`descriptions`] their texts.
+//! [`event`] defines the events, and [`descriptions`] their texts.
 
 mod descriptions;
 pub mod event;
@@ -38,16 +42,16 @@ pub const CAPACITY: usize = 4096;
 pub struct Record {
     /// A random id for the run of the process.
     pub run: u64,
-    /// Counts from 1 on in each run.
+    /// The sequence number, starting at 1 in each run.
     pub seq: u64,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     pub at: u64,
     /// What happened.
     #[serde(flatten)]
     pub event: Event,
     /// A one-line description.
     pub says: String,
-    /// What this means, for readers who do not know Raft.
+    /// An explanation for readers who are new to Raft.
     pub explain: &'static str,
 }
 
@@ -72,7 +76,7 @@ impl Default for Journal {
     fn default() -> Self {
         let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         Journal {
-            // Within what a browser's numbers hold.
+            // Small enough for a JavaScript number to represent exactly.
             run: rand::random::<u32>().into(),
             started: Instant::now(),
             started_at: since_1970.map_or(0, |since| since.as_millis() as u64),
@@ -96,7 +100,7 @@ impl Journal {
         self.started_at + self.started.elapsed().as_millis() as u64
     }
 
-    /// Sets the names of members for further records. Removed members keep theirs.
+    /// Sets the member names used in later records. The names of removed members are kept.
     pub fn set_member_names(&self, names: impl IntoIterator<Item = (u64, String)>) {
         let named = names.into_iter().filter(|(_, name)| !name.is_empty());
         self.lock().names.extend(named);
@@ -107,7 +111,7 @@ impl Journal {
         descriptions::describe_problem(problem, &self.lock().names)
     }
 
-    /// Records an event, here and in the log.
+    /// Records an event in the journal and logs it.
     pub fn record(&self, event: Event) {
         let mut journal = self.lock();
         let record = Record {
@@ -172,11 +176,11 @@ mod tests {
         assert_eq!(seqs(newest - 2, 10), [newest - 1, newest]);
         assert_eq!(seqs(0, 1), [newest]);
         assert_eq!(seqs(newest, 10), [0; 0]);
-        assert_eq!(seqs(newest + 5, 10), [0; 0], "as of another run");
+        assert_eq!(seqs(newest + 5, 10), [0; 0], "a sequence number from another run");
     }
 
     #[test]
-    fn members_are_called_by_their_names_as_soon_as_they_are_known() {
+    fn records_use_member_names_once_set() {
         let journal = Journal::default();
         let up = || Event::LinkUp { peer: Id(0xa1) };
         journal.record(up());
@@ -191,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_flat_json_with_ids_as_clients_print_them() {
+    fn record_serializes_as_flat_json_with_hex_ids() {
         let journal = Journal::default();
         journal.record(Event::LeaderLost {
             leader: Id(u64::MAX),

@@ -262,7 +262,7 @@ impl Write<'_> {
             assert_eq!(
                 self.inner.recent.newest(),
                 Some(last),
-                "a command makes exactly one revision"
+                "a command creates exactly one revision"
             );
             self.inner.revision = self.main;
         }

@@ -24,7 +24,7 @@ const DEFAULT_TXN_OPS: u32 = 128;
 fn unknown(position: EntryPosition) -> ApplyError {
     let index = position.index;
     ApplyError::Local(storage::Error::Newer(format!(
-        "entry {index} has a command of a newer version: upgrade this member, as the others have been"
+        "entry {index} has a command from a newer version: upgrade this member to match the others"
     )))
 }
 

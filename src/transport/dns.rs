@@ -36,7 +36,7 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
     /// The name is not valid.
-    #[error("{0:?} is not a domain's name")]
+    #[error("{0:?} is not a valid domain name")]
     Name(String),
     /// No name server gave a valid response.
     #[error("cannot look up {name}: {server}: {cause}")]
@@ -164,7 +164,7 @@ async fn query(server: SocketAddr, question: &[u8], id: u16) -> io::Result<Vec<S
     let silent = |_| {
         io::Error::new(
             io::ErrorKind::TimedOut,
-            format!("no answer within {RESPONSE_TIMEOUT:?}"),
+            format!("no response within {RESPONSE_TIMEOUT:?}"),
         )
     };
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, query_udp(server, question, id)).await;
@@ -213,7 +213,7 @@ async fn query_tcp(server: SocketAddr, question: &[u8], id: u16) -> io::Result<D
     let length = stream.read_u16().await?;
     let mut answer = vec![0; usize::from(length)];
     stream.read_exact(&mut answer).await?;
-    parse_response(&answer, id)?.ok_or_else(|| io::Error::other("it answers something else"))
+    parse_response(&answer, id)?.ok_or_else(|| io::Error::other("its response does not match the query"))
 }
 
 /// Parses a message. Returns None if it is not the response to the query with this id.
@@ -232,7 +232,7 @@ fn parse_response(message: &[u8], id: u16) -> io::Result<Option<DnsAnswer>> {
     }
     match packet.rcode() {
         RCODE::NoError | RCODE::NameError => Ok(Some(DnsAnswer::Records(srv_records(&packet)))),
-        refusal => Err(io::Error::other(format!("it answers {refusal:?}"))),
+        refusal => Err(io::Error::other(format!("it returned {refusal:?}"))),
     }
 }
 

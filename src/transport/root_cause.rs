@@ -7,16 +7,16 @@ use tonic::Status;
 
 /// A peer that rejects a certificate records the reason only in its own log.
 const CLOSED: &str =
-    "the other side closed the connection: it ended, wants https://, or did not accept our certificate";
+    "the other side closed the connection: it exited, expects https://, or did not accept our certificate";
 /// Substrings of error messages, and their explanations.
 const MEANINGS: &[(&str, &str)] = &[
     (
         "received corrupt message",
-        "one side speaks TLS, the other does not: check http:// and https://",
+        "one side uses TLS, the other does not: check http:// and https://",
     ),
     (
         "peer sent no certificates",
-        "the other side showed no certificate, and one is required",
+        "the other side presented no certificate, but one is required",
     ),
     (
         "fatal alert: CertificateRequired",
@@ -24,27 +24,27 @@ const MEANINGS: &[(&str, &str)] = &[
     ),
     (
         "fatal alert: UnknownCA",
-        "the other side does not know the authority of the certificate that it was shown",
+        "the other side does not trust the CA of the certificate presented to it",
     ),
     (
         "fatal alert: BadCertificate",
-        "the other side refused the certificate that it was shown",
+        "the other side refused the certificate presented to it",
     ),
     (
         "fatal alert: CertificateUnknown",
-        "the other side refused the certificate that it was shown",
+        "the other side refused the certificate presented to it",
     ),
     (
         "fatal alert: DecryptError",
-        "the other side refused the certificate that it was shown",
+        "the other side refused the certificate presented to it",
     ),
     (
         "fatal alert: CertificateExpired",
-        "the certificate that the other side was shown has expired",
+        "the certificate presented to the other side has expired",
     ),
     (
         "fatal alert: ProtocolVersion",
-        "the two sides have no version of TLS in common",
+        "the two sides have no TLS version in common",
     ),
     (
         "fatal alert: HandshakeFailure",
@@ -52,15 +52,15 @@ const MEANINGS: &[(&str, &str)] = &[
     ),
     (
         "peer is incompatible",
-        "the two sides have no version or cipher suite of TLS in common",
+        "the two sides have no TLS version or cipher suite in common",
     ),
     (
         "UnknownIssuer",
-        "no trusted authority has signed the certificate of the other side",
+        "the certificate of the other side is not signed by a trusted CA",
     ),
     (
         "frame with invalid size",
-        "the other side speaks no HTTP/2 here: does it want https://?",
+        "the other side did not respond with HTTP/2: it may expect https://",
     ),
     ("stream closed because of a broken pipe", CLOSED),
     ("without sending TLS close_notify", CLOSED),
@@ -106,7 +106,7 @@ mod tests {
         let said = root_cause(&io::Error::new(io::ErrorKind::InvalidData, unknown));
         assert_eq!(
             said,
-            "no trusted authority has signed the certificate of the other side (invalid peer certificate: UnknownIssuer)"
+            "the certificate of the other side is not signed by a trusted CA (invalid peer certificate: UnknownIssuer)"
         );
     }
 

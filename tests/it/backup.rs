@@ -427,7 +427,7 @@ async fn a_bumped_revision_is_above_what_clients_have_seen() {
     }
     assert_eq!(client.put("next", "").await.expect("written"), bumped + 1);
     let half = complains(&["snapshot", "restore", text(&file), "--bump-revision", "5"]);
-    assert!(half.contains("go together"), "{half}");
+    assert!(half.contains("must be used together"), "{half}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -457,10 +457,10 @@ async fn damaged_files_and_used_directories_are_refused() {
     assert!(refused(&flipped, &[]).contains("its checksum is wrong"));
     assert!(refused(&whole[..whole.len() / 1024 * 512 + 32], &[]).contains("its checksum is wrong"));
     assert!(refused(&whole[..whole.len() - 32], &[]).contains("--skip-hash-check"));
-    assert!(refused(&whole[..8192], &["--skip-hash-check"]).contains("cut short"));
-    assert!(refused(b"PK\x03\x04", &["--skip-hash-check"]).contains("does not begin as a bbolt file"));
+    assert!(refused(&whole[..8192], &["--skip-hash-check"]).contains("truncated"));
+    assert!(refused(b"PK\x03\x04", &["--skip-hash-check"]).contains("has no valid bbolt header"));
     let said = complains(&["snapshot", "status", text(&damaged)]);
-    assert!(said.contains("does not begin as a bbolt file"), "{said}");
+    assert!(said.contains("has no valid bbolt header"), "{said}");
     let said = complains(&["snapshot", "restore", "/no/such/file"]);
     assert!(said.contains("No such file"), "{said}");
 
@@ -480,7 +480,7 @@ async fn damaged_files_and_used_directories_are_refused() {
     assert!(said.contains("was restored with"), "{said}");
     std::fs::write(used.join("member/pontoon/restoring"), "").expect("written");
     let said = starts(&cluster);
-    assert!(said.contains("a restore into it was broken off"), "{said}");
+    assert!(said.contains("a restore was interrupted"), "{said}");
 }
 
 /// Killed, or cut off, at any moment: FILE is not there, or it is whole.
@@ -678,7 +678,7 @@ async fn a_live_etcd_is_imported_and_followed_until_clients_go_over() {
     let ended = tokio::time::timeout(PATIENCE, await_exit(&mut following)).await;
     kill_and_reap(&mut following);
     assert!(ended.expect("it ends").success(), "{}", tail(&log));
-    assert!(tail(&log).contains("clients may go over"), "{}", tail(&log));
+    assert!(tail(&log).contains("clients can now switch"), "{}", tail(&log));
     same_pairs(from, to).await;
 }
 

@@ -102,7 +102,7 @@ async fn a_cluster_is_founded_found_and_come_back_to_by_dns() {
     // They wait for records, and say so.
     let log = cluster.members[0].log_file();
     wait_for(PATIENCE, "a member that says what it waits for", || async {
-        let said = "DNS has no SRV record of _etcd-server-ssl-blue._tcp.example.test";
+        let said = "DNS has no SRV record for _etcd-server-ssl-blue._tcp.example.test";
         tail(&log).contains(said).then_some(())
     })
     .await;
@@ -172,7 +172,7 @@ async fn a_cluster_is_founded_found_and_come_back_to_by_dns() {
         .expect("a pair");
     assert_eq!(value, "green");
     let log = tail(&cluster.members[2].log_file());
-    assert!(log.contains("goes on without --discovery-srv"), "{log}");
+    assert!(log.contains("skipped --discovery-srv"), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -161,7 +161,10 @@ async fn curl_reads_and_writes_without_json() {
     assert_eq!(get(url, "/kv/colour").await.text(), "green");
     assert_eq!(get(url, "/kv/colour?rev=4").await.text(), "blue");
     assert_eq!(get(url, "/kv/colour?rev=99").await.status, 400);
-    assert_eq!(get(url, "/kv/colour?rev=x").await.text(), "rev= is a number\n");
+    assert_eq!(
+        get(url, "/kv/colour?rev=x").await.text(),
+        "rev= must be a number\n"
+    );
     assert_eq!(
         ask(url, "GET", "/kv/colour", &[("If-None-Match", "\"5\"")], b"")
             .await

@@ -362,9 +362,9 @@ async fn keys_that_are_no_use_are_named() {
     let mut useless = Vec::new();
     if let Some(keys) = Keys::make(dir.path()) {
         let two = keys.flag("ES256", "ec").replace("ec.pub", "ec-old.pub");
-        useless.push((two, "priv-key and pub-key are no pair"));
-        useless.push((keys.flag("ES256", "ec384"), "priv-key is no key for ES256"));
-        useless.push((keys.flag("RS256", "ed"), "priv-key is no key for RS256"));
+        useless.push((two, "priv-key and pub-key do not match"));
+        useless.push((keys.flag("ES256", "ec384"), "priv-key is not a valid ES256 key"));
+        useless.push((keys.flag("RS256", "ed"), "priv-key is not a valid RS256 key"));
     }
     useless.extend([
         (
@@ -377,9 +377,9 @@ async fn keys_that_are_no_use_are_named() {
         ),
         (
             format!("jwt,sign-method=ES256,pub-key={noise}"),
-            "pub-key is no key for ES256",
+            "pub-key is not a valid ES256 key",
         ),
-        ("jwt,sign-method=HS256".to_string(), "priv-key is needed"),
+        ("jwt,sign-method=HS256".to_string(), "priv-key is required"),
         ("jwt,what=x".to_string(), "unknown option \"what=x\""),
         ("jwt".to_string(), "--auth-token"),
         ("kerberos".to_string(), "--auth-token"),

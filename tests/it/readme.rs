@@ -175,7 +175,7 @@ async fn every_shell_block_of_the_readme_does_what_it_says() {
                 if kind == "events" {
                     for part in [
                         "node3",
-                        "starts for the first time",
+                        "started for the first time",
                         "serves clients",
                         " leads in term ",
                     ] {

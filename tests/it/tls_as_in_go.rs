@@ -70,7 +70,7 @@ async fn certificates_are_taken_that_go_takes() {
         ..Files::default()
     };
     assert!(put(&connect(&encrypted, nobody)).await.is_err());
-    for reason in ["no trusted authority has signed", "showed no certificate"] {
+    for reason in ["not signed by a trusted CA", "presented no certificate"] {
         wait_for(PATIENCE, reason, || async {
             tail(&member.1).contains(reason).then_some(())
         })

@@ -172,7 +172,7 @@ async fn what_cannot_be_spoken_is_named_at_the_start() {
     for (flags, said) in [
         (
             &["--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA"][..],
-            "--cipher-suites \"TLS_RSA_WITH_AES_128_CBC_SHA\": unknown, or not safe",
+            "--cipher-suites \"TLS_RSA_WITH_AES_128_CBC_SHA\": unknown or insecure",
         ),
         (
             &["--tls-min-version=TLS1.0"],

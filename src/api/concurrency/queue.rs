@@ -97,7 +97,7 @@ impl Drop for QueuePosition {
         let (caller, key, put_at) = (self.caller.clone(), self.key.clone(), self.put_at);
         tokio::spawn(async move {
             if let Err(status) = caller.delete_if(modified_at(&key, put_at), &key).await {
-                tracing::debug!(%status, "cannot delete a queue key: it stays until its lease expires");
+                tracing::debug!(%status, "cannot delete a queue key: it remains until its lease expires");
             }
         });
     }

@@ -221,7 +221,8 @@ impl Service for Api {
         if !state::is_in_key_order(&request) {
             // Clients fall back to Range.
             return Err(Status::unimplemented(
-                "/etcdserverpb.KV/RangeStream streams in key order: it takes no other order and no revision filters",
+                "/etcdserverpb.KV/RangeStream streams in key order: other sort orders and revision filters \
+                 are not supported",
             ));
         }
         if !request.serializable {

@@ -79,7 +79,7 @@ fn receive(from: mpsc::Receiver<Chunk>) -> impl Stream<Item = Chunk> {
         let chunk = from.recv().await.unwrap_or_else(|| {
             let seconds = MAX_STALL.as_secs();
             Err(Status::aborted(format!(
-                "pontoon: the client took none of the data for {seconds} s"
+                "pontoon: the client read no data for {seconds} s"
             )))
         });
         let rest = (!is_last(&chunk)).then_some(from);

@@ -90,10 +90,10 @@ impl<S: Source> Database<S> {
                 newest = Some(meta);
             }
         }
-        let meta = newest.ok_or_else(|| corrupt("it does not begin as a bbolt file does"))?;
+        let meta = newest.ok_or_else(|| corrupt("it has no valid bbolt header"))?;
         match meta.pages.checked_mul(meta.page_size) {
             Some(used) if used <= source.size() => Ok(Database { source, meta }),
-            _ => Err(corrupt("it is cut short")),
+            _ => Err(corrupt("it is truncated")),
         }
     }
 
@@ -230,7 +230,7 @@ impl Page {
         // These are 32-bit numbers, so their sum cannot overflow.
         let start = PAGE_HEAD + at * ELEMENT + position;
         if start + key + value > self.bytes.len() || key == 0 {
-            return Err(corrupt("a pair lies outside its page"));
+            return Err(corrupt("a key-value pair lies outside its page"));
         }
         let middle = start + key;
         Ok((
@@ -315,7 +315,7 @@ impl<S: Source> Iterator for Pairs<'_, S> {
     fn next(&mut self) -> Option<Self::Item> {
         let pair = self.0.next()?.and_then(|(flags, key, value)| match flags {
             0 => Ok((key, value)),
-            _ => Err(corrupt("a pair is marked as a bucket")),
+            _ => Err(corrupt("a key-value pair is marked as a bucket")),
         });
         self.0.failed |= pair.is_err();
         Some(pair)

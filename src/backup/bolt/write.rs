@@ -215,7 +215,7 @@ impl Tree {
     ) -> io::Result<()> {
         if key.is_empty() || key.len() > MAX_KEY || value.len() > MAX_VALUE {
             let text = format!(
-                "a key of {} bytes with {} bytes has no place in a bbolt file",
+                "a key of {} bytes with a value of {} bytes cannot be stored in a bbolt file",
                 key.len(),
                 value.len()
             );

@@ -299,7 +299,8 @@ fn restore(matches: &ArgMatches) -> Result<(), CommandError> {
     let mark_compacted = matches.get_flag("mark-compacted");
     if (bump > 0) != mark_compacted {
         return Err(CommandError::bad_arguments(
-            "--bump-revision and --mark-compacted go together: clients that have seen later revisions must start over",
+            "--bump-revision and --mark-compacted must be used together: clients that have seen later \
+             revisions must start over",
         ));
     }
     let name = text("name");

@@ -282,7 +282,7 @@ async fn requests(
     .fuse();
     let first = tokio::time::timeout(FIRST_OBJECT, messages.next())
         .await
-        .map_err(|_| Status::cancelled("the request's body did not come in time"))?
+        .map_err(|_| Status::cancelled("timed out reading the request body"))?
         .transpose()?;
     let rest = messages
         .map(Result::ok)

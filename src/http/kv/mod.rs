@@ -227,7 +227,7 @@ impl KvEndpoint {
             }
             Some(_) if is_prefix => {
                 return Err(Status::invalid_argument(
-                    "a condition is on one key, not on a prefix",
+                    "a precondition applies to a single key, not to a prefix",
                 ));
             }
             Some(condition) => match self
@@ -265,7 +265,7 @@ impl KvEndpoint {
     async fn lease(&self, request: &KvRequest) -> Result<i64, Status> {
         if let Some(id) = request.query.get("lease") {
             return i64::from_str_radix(id, 16)
-                .map_err(|_| Status::invalid_argument("lease= is a lease's id, in hexadecimal"));
+                .map_err(|_| Status::invalid_argument("lease= must be a hexadecimal lease ID"));
         }
         let Some(ttl) = request.number("ttl")? else {
             return Ok(0);

@@ -38,7 +38,7 @@ impl KvRequest {
 
     pub(super) fn number(&self, name: &str) -> Result<Option<i64>, Status> {
         let number = self.query.get(name).map(str::parse).transpose();
-        number.map_err(|_| Status::invalid_argument(format!("{name}= is a number")))
+        number.map_err(|_| Status::invalid_argument(format!("{name}= must be a number")))
     }
 
     /// The range request for the key, with the parameters of the query.
@@ -56,7 +56,7 @@ impl KvRequest {
     pub(super) fn condition(&self) -> Result<Option<Compare>, Status> {
         let is_new = match self.header(header::IF_NONE_MATCH) {
             Some("*") => Some(TargetUnion::ModRevision(0)),
-            Some(_) => return Err(Status::invalid_argument("a write knows If-None-Match: * only")),
+            Some(_) => return Err(Status::invalid_argument("writes support only If-None-Match: *")),
             None => None,
         };
         let is_at = match self.header(header::IF_MATCH) {
@@ -69,8 +69,8 @@ impl KvRequest {
             }
             Some(tag) => {
                 let revision = tag.trim().trim_matches('"').parse();
-                let revision =
-                    revision.map_err(|_| Status::invalid_argument("If-Match is an ETag, such as \"7\""))?;
+                let revision = revision
+                    .map_err(|_| Status::invalid_argument("If-Match must be an ETag, such as \"7\""))?;
                 Some(TargetUnion::ModRevision(revision))
             }
         };

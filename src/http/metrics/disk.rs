@@ -18,57 +18,57 @@ pub fn write(page: &mut MetricsText, metrics: &Metrics) {
     for (name, help, histogram) in [
         (
             "etcd_disk_wal_fsync_duration_seconds",
-            "How long a sync of the log to disk took.",
+            "Latency of WAL fsync calls.",
             &metrics.wal_syncs,
         ),
         (
             "etcd_disk_wal_write_duration_seconds",
-            "How long a write to the log took, without its sync.",
+            "Latency of WAL writes, excluding fsync.",
             &metrics.wal_writes,
         ),
         (
             "etcd_disk_backend_commit_duration_seconds",
-            "How long it took to save a batch of applied changes; no request waits for it.",
+            "Latency of persisting a batch of applied changes. Requests do not wait for it.",
             &metrics.backend_commits,
         ),
         (
             "etcd_disk_backend_snapshot_duration_seconds",
-            "How long it took to write a backup.",
+            "Time taken to write a backup.",
             &metrics.backups,
         ),
         (
             "etcd_disk_backend_defrag_duration_seconds",
-            "How long defragmenting took; the member serves meanwhile.",
+            "Time taken to defragment. The member keeps serving during defragmentation.",
             &metrics.defragmentations,
         ),
         (
             "etcd_mvcc_hash_duration_seconds",
-            "How long a hash of the whole store took.",
+            "Time taken to hash the whole store.",
             &metrics.hashes,
         ),
         (
             "etcd_mvcc_hash_rev_duration_seconds",
-            "How long a hash of all keys at a revision took.",
+            "Time taken to hash all keys at a revision.",
             &metrics.revision_hashes,
         ),
         (
             "etcd_snap_fsync_duration_seconds",
-            "How long a sync of a snapshot file to disk took.",
+            "Latency of snapshot file fsync calls.",
             &metrics.snapshot_syncs,
         ),
         (
             "etcd_snap_db_fsync_duration_seconds",
-            "The same: there is one kind of snapshot.",
+            "Latency of snapshot file fsync calls. Pontoon has only one kind of snapshot.",
             &metrics.snapshot_syncs,
         ),
         (
             "etcd_debugging_snap_save_total_duration_seconds",
-            "How long it took to make a snapshot and sync it to disk.",
+            "Time taken to create a snapshot and sync it to disk.",
             &metrics.snapshots_taken,
         ),
         (
             "etcd_snap_db_save_total_duration_seconds",
-            "How long it took to receive a snapshot and sync it to disk.",
+            "Time taken to receive a snapshot and sync it to disk.",
             &metrics.snapshots_received,
         ),
     ] {

@@ -22,20 +22,20 @@ fn build(page: &mut MetricsText, server: &Server) {
     );
     page.info(
         "etcd_server_version",
-        "The version of etcd that this member answers as.",
+        "The etcd version that this member reports.",
         "server_version",
         ETCD_VERSION,
     );
     page.info(
         "etcd_cluster_version",
-        "The version of etcd that the whole cluster answers as.",
+        "The etcd version that the cluster reports.",
         "cluster_version",
         // Unlike `/version`, etcd's label has no patch number.
         CLUSTER_VERSION.trim_end_matches(".0"),
     );
     page.info(
         "pontoon_version",
-        "The version of this program.",
+        "The Pontoon version.",
         "version",
         env!("CARGO_PKG_VERSION"),
     );
@@ -43,7 +43,11 @@ fn build(page: &mut MetricsText, server: &Server) {
 
 fn feature_gates(page: &mut MetricsText, options: &HttpOptions) {
     let name = "etcd_server_feature_enabled";
-    page.head("gauge", name, "Whether a gate of --feature-gates is on.");
+    page.head(
+        "gauge",
+        name,
+        "Whether a feature gate (--feature-gates) is enabled.",
+    );
     for (gate, is_on) in &options.feature_gates {
         let stage = if *gate == "TxnModeWriteWithSharedBuffer" {
             "BETA"
@@ -59,7 +63,7 @@ fn certificates(page: &mut MetricsText, server: &Server) {
     page.head(
         "gauge",
         name,
-        "When the certificate of this port expires, in seconds since 1970.",
+        "Expiry time of this port's certificate, in seconds since the Unix epoch.",
     );
     for (port, tls) in server.certificates() {
         page.sample(name, &[("port", port)], tls.not_after());
@@ -85,9 +89,13 @@ fn process(page: &mut MetricsText) {
     let limits = read("/proc/self/limits");
     let most = field(&limits, "Max open files").unwrap_or(0);
     page.gauge("process_open_fds", "File descriptors in use.", open);
-    page.gauge("process_max_fds", "File descriptors that may be used.", most);
+    page.gauge(
+        "process_max_fds",
+        "Maximum number of open file descriptors.",
+        most,
+    );
     page.gauge("os_fd_used", "File descriptors in use.", open);
-    page.gauge("os_fd_limit", "File descriptors that may be used.", most);
+    page.gauge("os_fd_limit", "Maximum number of open file descriptors.", most);
     let stat = read("/proc/self/stat");
     let ticks = ticks(&stat);
     page.counter(
@@ -98,7 +106,7 @@ fn process(page: &mut MetricsText) {
     let booted = field(&read("/proc/stat"), "btime").unwrap_or(0) as f64;
     page.gauge(
         "process_start_time_seconds",
-        "When the process was started, in seconds since 1970.",
+        "Start time of the process, in seconds since the Unix epoch.",
         ticks.map_or(0.0, |(_, started)| booted + started),
     );
 }

@@ -11,32 +11,32 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     let leads = leader == Some(server.member_id());
     page.gauge(
         "etcd_server_has_leader",
-        "Whether this member knows a leader.",
+        "Whether this member has a leader.",
         u8::from(leader.is_some()),
     );
     page.gauge(
         "etcd_server_is_leader",
-        "Whether this member leads.",
+        "Whether this member is the leader.",
         u8::from(leads),
     );
     page.gauge(
         "etcd_server_is_learner",
-        "Whether this member has no vote.",
+        "Whether this member is a learner.",
         u8::from(status.is_learner),
     );
     page.counter(
         "etcd_server_leader_changes_seen_total",
-        "Changes of the leader that this member saw.",
+        "Leader changes seen by this member.",
         metrics.leader_changes.get(),
     );
     page.gauge(
         "etcd_server_proposals_committed_total",
-        "Index of the last entry that this member knows to be committed.",
+        "Index of the last committed entry known to this member.",
         status.committed,
     );
     page.gauge(
         "etcd_server_proposals_applied_total",
-        "Index of the last entry that is applied here.",
+        "Index of the last entry applied by this member.",
         status.applied,
     );
     page.gauge(
@@ -46,7 +46,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     );
     page.counter(
         "etcd_server_proposals_failed_total",
-        "Proposals that failed: no leader, a timeout, or too many at once.",
+        "Proposals that failed because of a missing leader, a timeout, or too many pending proposals.",
         metrics.proposals_failed.get(),
     );
     page.counter(
@@ -56,33 +56,25 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     );
     page.counter(
         "etcd_server_slow_read_indexes_total",
-        "Requests for the read index, for linearizable reads, that had to be repeated.",
+        "Read index requests, made for linearizable reads, that had to be retried.",
         metrics.read_indexes_slow.get(),
     );
     page.counter(
         "etcd_server_heartbeat_send_failures_total",
-        "Heartbeats of this member, as the leader, that were not answered in time.",
+        "Heartbeats sent by this member as leader that got no response in time.",
         metrics.heartbeats_failed.get(),
     );
     let name = "etcd_server_apply_duration_seconds";
-    page.head(
-        "histogram",
-        name,
-        "How long it took to apply a batch of log entries.",
-    );
+    page.head("histogram", name, "Time taken to apply a batch of log entries.");
     let labels = [("op", "Batch"), ("success", "true"), ("version", "v3")];
     page.buckets(name, &labels, &metrics.applies);
     page.counter(
         "etcd_server_learner_promote_successes",
-        "Learners that got a vote on request.",
+        "Learner promotion requests that succeeded.",
         metrics.promotions[0].get(),
     );
     let name = "etcd_server_learner_promote_failures";
-    page.head(
-        "counter",
-        name,
-        "Requests for a vote of a learner that were refused.",
-    );
+    page.head("counter", name, "Learner promotion requests that were rejected.");
     page.sample(name, &[("Reason", "refused")], metrics.promotions[1].get());
     page.counter(
         "etcd_server_slow_apply_total",
@@ -91,22 +83,23 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     );
     page.histogram(
         "pontoon_consensus_delay_seconds",
-        "How late the tasks of consensus ran, measured 20 times a second. Clients can't delay them; a machine without free CPU time does.",
+        "Scheduling delay of consensus tasks, sampled 20 times a second. CPU starvation of the machine \
+         increases it; client requests do not.",
         &metrics.consensus_delays,
     );
     page.gauge(
         "pontoon_feature_level",
-        "Which kinds of commands all members know.",
+        "The feature level: the set of commands that all members support.",
         server.reader().feature_level(),
     );
     page.gauge("pontoon_raft_term", "Raft's term.", status.term);
     page.gauge(
         "pontoon_raft_last_index",
-        "Index of the last entry in the log here.",
+        "Index of the last entry in this member's log.",
         status.last_index,
     );
     let members = server.members();
     let voters = members.iter().filter(|member| !member.is_learner).count();
     page.gauge("pontoon_members", "Members of the cluster.", members.len());
-    page.gauge("pontoon_voters", "Members that vote.", voters);
+    page.gauge("pontoon_voters", "Voting members of the cluster.", voters);
 }

@@ -10,16 +10,18 @@ type Operation = (&'static str, &'static str, fn(&Metrics) -> &Counter);
 const OPERATIONS: [Operation; 4] = [
     (
         "range_total",
-        "Ranges read, by reads served here and by commands applied here.",
+        "Ranges read on this member, by read requests and by applied commands.",
         |metrics| &metrics.ranges,
     ),
-    ("put_total", "Puts applied here.", |metrics| &metrics.puts),
-    ("delete_total", "Deletes applied here.", |metrics| {
+    ("put_total", "Puts applied by this member.", |metrics| {
+        &metrics.puts
+    }),
+    ("delete_total", "Deletes applied by this member.", |metrics| {
         &metrics.deletes
     }),
     (
         "txn_total",
-        "Reads and writes of more than one range, put or delete at once.",
+        "Transactions with more than one range, put or delete.",
         |metrics| &metrics.txns,
     ),
 ];
@@ -34,27 +36,31 @@ pub fn write(page: &mut MetricsText, metrics: &Metrics) {
     }
     page.counter(
         "etcd_server_health_success",
-        "Successful answers of /health.",
+        "Successful /health checks.",
         metrics.health_successes.get(),
     );
     page.counter(
         "etcd_server_health_failures",
-        "Failed answers of /health.",
+        "Failed /health checks.",
         metrics.health_failures.get(),
     );
     checks(page, metrics);
     page.counter(
         "etcd_network_client_grpc_received_bytes_total",
-        "Bytes of messages from clients.",
+        "Bytes of messages received from clients.",
         metrics.client_received_bytes.get(),
     );
     page.counter(
         "etcd_network_client_grpc_sent_bytes_total",
-        "Bytes of messages to clients.",
+        "Bytes of messages sent to clients.",
         metrics.client_sent_bytes.get(),
     );
     let name = "etcd_server_client_requests_total";
-    page.head("counter", name, "Calls, by the version that the client reports.");
+    page.head(
+        "counter",
+        name,
+        "Client requests, by the version that the client reports.",
+    );
     for (version, [unary, streams]) in metrics.versions() {
         for (kind, count) in [("unary", unary), ("stream", streams)] {
             page.sample(name, &[("client_api_version", &version), ("type", kind)], count);
@@ -78,12 +84,12 @@ fn durations(page: &mut MetricsText, all: &[&MethodCalls]) {
         })
     };
     let name = "etcd_server_request_duration_seconds";
-    page.head("histogram", name, "How long requests for keys and leases took.");
+    page.head("histogram", name, "Latency of key and lease requests.");
     for (calls, took, ok) in timed() {
         page.buckets(name, &[("success", ok), ("type", &calls.method)], took);
     }
     let name = "etcd_server_range_duration_seconds";
-    page.head("histogram", name, "How long ranges took.");
+    page.head("histogram", name, "Latency of range requests.");
     for (_, took, ok) in timed().filter(|(calls, _, _)| calls.method == "Range") {
         page.buckets(name, &[("success", ok)], took);
     }
@@ -95,7 +101,7 @@ fn checks(page: &mut MetricsText, metrics: &Metrics) {
     page.head(
         "gauge",
         name,
-        "Whether a check of /livez or /readyz succeeded last.",
+        "Whether the last run of a /livez or /readyz check succeeded.",
     );
     for ((kind, check), results) in &all {
         page.sample(
@@ -105,7 +111,7 @@ fn checks(page: &mut MetricsText, metrics: &Metrics) {
         );
     }
     let name = "etcd_server_healthchecks_total";
-    page.head("counter", name, "Results of the checks of /livez and /readyz.");
+    page.head("counter", name, "Results of /livez and /readyz checks.");
     for ((kind, check), results) in &all {
         for (status, count) in [("success", results.successes), ("error", results.failures)] {
             page.sample(
@@ -127,12 +133,14 @@ fn calls(page: &mut MetricsText, all: &[&MethodCalls]) {
         }),
         (
             "grpc_server_msg_received_total",
-            "Messages from clients.",
+            "Messages received from clients.",
             |calls| &calls.received,
         ),
-        ("grpc_server_msg_sent_total", "Messages to clients.", |calls| {
-            &calls.sent
-        }),
+        (
+            "grpc_server_msg_sent_total",
+            "Messages sent to clients.",
+            |calls| &calls.sent,
+        ),
     ];
     for (name, help, counter) in kinds {
         page.head("counter", name, help);
@@ -141,7 +149,7 @@ fn calls(page: &mut MetricsText, all: &[&MethodCalls]) {
         }
     }
     let name = "grpc_server_handled_total";
-    page.head("counter", name, "Calls ended, by their code.");
+    page.head("counter", name, "RPCs completed, by status code.");
     for calls in all {
         for (code, count) in GRPC_CODES.iter().zip(&calls.handled) {
             let labels = [&[("grpc_code", *code)][..], &labels(calls)].concat();
@@ -157,7 +165,7 @@ fn calls(page: &mut MetricsText, all: &[&MethodCalls]) {
         page.head(
             "histogram",
             name,
-            "How long calls took, streams until their end; with --metrics=extensive.",
+            "Latency of RPCs; streams are measured until they end. Requires --metrics=extensive.",
         );
     }
     for (calls, handling) in timed {

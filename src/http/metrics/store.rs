@@ -14,7 +14,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     leases(page, server.metrics());
     page.counter(
         "pontoon_bulk_read_pauses_total",
-        "Pauses of bulk reads, which were over --bulk-read-cpu-percent.",
+        "Number of times bulk reads were paused for exceeding --bulk-read-cpu-percent.",
         server.long_work().throttle().pauses(),
     );
 }
@@ -33,12 +33,12 @@ fn sizes(page: &mut MetricsText, server: &Server) {
     );
     page.gauge(
         "etcd_debugging_mvcc_keys_total",
-        "Keys that exist.",
+        "Number of keys.",
         reader.key_count(),
     );
     page.gauge(
         "etcd_server_quota_backend_bytes",
-        "Quota of the database's size; 0: none.",
+        "Database size quota, or 0 if there is none.",
         server.quota_guard().quota(),
     );
     // Export both of the names that etcd has used for this metric.
@@ -55,17 +55,17 @@ fn sizes(page: &mut MetricsText, server: &Server) {
     );
     page.gauge(
         "etcd_debugging_auth_revision",
-        "Revision of users and roles.",
+        "Revision of the auth store (users and roles).",
         reader.auth().revision(),
     );
     page.gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "Size of all keys and values that are kept, of every revision.",
+        "Size of all retained keys and values, across all revisions.",
         reader.size_in_use(),
     );
     page.gauge(
         "etcd_mvcc_db_open_read_transactions",
-        "Open read views of the store: what they see is not reclaimed.",
+        "Open read views of the store. Data visible to a view is not reclaimed.",
         reader.open_views(),
     );
     page.counter(
@@ -77,7 +77,7 @@ fn sizes(page: &mut MetricsText, server: &Server) {
 
 fn caches(page: &mut MetricsText, server: &Server) {
     let name = "pontoon_cache_bytes";
-    page.head("gauge", name, "Bytes that a cache holds.");
+    page.head("gauge", name, "Size of a cache in bytes.");
     let store = server.reader().cache_usage();
     for (cache, bytes) in [
         ("log", server.replica().cached_log_bytes()),
@@ -105,7 +105,7 @@ fn watches(page: &mut MetricsText, server: &Server) {
     let counts = server.watches().counts();
     page.gauge(
         "etcd_debugging_mvcc_watch_stream_total",
-        "Open streams of watches.",
+        "Open watch streams.",
         counts.streams,
     );
     page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", counts.watchers);
@@ -116,7 +116,7 @@ fn watches(page: &mut MetricsText, server: &Server) {
     );
     page.gauge(
         "etcd_debugging_mvcc_pending_events_total",
-        "Events that are still to be sent to watchers.",
+        "Events waiting to be sent to watchers.",
         counts.pending,
     );
     page.counter(
@@ -135,17 +135,17 @@ fn leases(page: &mut MetricsText, metrics: &Metrics) {
         ),
         (
             "etcd_debugging_lease_revoked_total",
-            "Leases that ended: revoked by clients, or expired.",
+            "Leases that were revoked by clients or expired.",
             &metrics.leases_revoked,
         ),
         (
             "etcd_debugging_lease_renewed_total",
-            "Lease renewals that this member answered as the leader.",
+            "Lease renewals handled by this member as leader.",
             &metrics.leases_renewed,
         ),
         (
             "etcd_debugging_server_lease_expired_total",
-            "Leases that this member ended as the leader, because they had expired.",
+            "Expired leases revoked by this member as leader.",
             &metrics.leases_expired,
         ),
     ] {

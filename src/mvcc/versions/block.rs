@@ -164,7 +164,8 @@ impl Block {
                 .split_at_checked(HEADER_LEN)
                 .ok_or_else(truncated)?;
             let (main, sub) = (header.get_i64_le(), header.get_u32_le());
-            let pair = pair::decode_ref(pair).ok_or_else(|| corrupt("a version has no valid pair"))?;
+            let pair =
+                pair::decode_ref(pair).ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
             Ok((Revision { main, sub }, pair))
         })
     }

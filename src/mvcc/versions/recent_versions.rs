@@ -66,7 +66,7 @@ impl RecentVersions {
             self.first_main = main;
         }
         let next = self.first_main + self.starts.len() as i64;
-        assert!(main <= next, "no main revision is left out");
+        assert!(main <= next, "main revisions are contiguous");
         if main == next {
             let total = self.evicted.wrapping_add(self.versions.len() as u32);
             self.starts.push_back(total.wrapping_sub(sub));

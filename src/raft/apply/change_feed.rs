@@ -47,7 +47,7 @@ impl NewRevisions {
             assert_eq!(
                 revision,
                 self.last + 1,
-                "each entry that changes keys makes the next revision"
+                "each entry that changes keys creates the next revision"
             );
         }
         self.last = revision;

@@ -51,7 +51,7 @@ impl PersistThread {
             persister,
             wake,
             failure,
-            thread: Some(thread.expect("the system has room for one more thread at start")),
+            thread: Some(thread.expect("a thread can be spawned at startup")),
         }
     }
 

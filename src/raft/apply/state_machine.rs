@@ -86,7 +86,7 @@ impl StateMachine {
         Thread::start("apply", async move {
             run(&applier, queue, &unfinished, &failure).await;
         })
-        .expect("the system has room for one more thread at start");
+        .expect("a thread can be spawned at startup");
         machine
     }
 
@@ -247,7 +247,8 @@ impl RaftStateMachine<Types> for StateMachine {
         tracing::warn!(
             total,
             exclusive,
-            "skipped a snapshot, as the disk is too full: free space, or give this member a larger disk"
+            "skipped a snapshot because the disk is too full: free some space, or give this member a larger \
+             disk"
         );
         None
     }

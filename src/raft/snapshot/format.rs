@@ -272,7 +272,9 @@ impl FrameReader {
         }
         let format = preamble.get_u32_le();
         if !(OLDEST_FORMAT..=FORMAT).contains(&format) {
-            let text = format!("the snapshot has format {format}, this version of pontoon knows {FORMAT}");
+            let text = format!(
+                "the snapshot has format {format}, but this version of pontoon supports format {FORMAT}"
+            );
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
         let mut frames = FrameReader {

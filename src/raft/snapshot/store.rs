@@ -324,7 +324,8 @@ impl SnapshotStore {
         let needed = 2 * size + self.budget.log_floor();
         match self.fs.free_bytes(&self.dir) {
             Ok(free) if free < needed => Err(Status::resource_exhausted(format!(
-                "no room for a snapshot of {size} bytes: it needs {needed} bytes of the disk, and {free} are free"
+                "no room for a snapshot of {size} bytes: it needs {needed} bytes of disk space, and {free} \
+                 are free"
             ))),
             // If the free space is unknown, it is not checked.
             _ => Ok(()),

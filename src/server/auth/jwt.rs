@@ -71,7 +71,7 @@ impl Jwt {
             .transpose()?;
         let (sign, verify) = match is_symmetric(algorithm) {
             true => {
-                let secret = private.context("priv-key is needed: the secret that is shared")?;
+                let secret = private.context("priv-key is required: it holds the shared secret")?;
                 let sign = EncodingKey::from_secret(&secret);
                 (Some(sign), DecodingKey::from_secret(&secret))
             }
@@ -83,7 +83,7 @@ impl Jwt {
                 let verify = match (public, private) {
                     (Some(public), _) => parse_verifying_key(algorithm, &public)?,
                     (None, Some(private)) => public_half(algorithm, &private)?,
-                    (None, None) => bail!("pub-key or priv-key is needed"),
+                    (None, None) => bail!("pub-key or priv-key is required"),
                 };
                 (sign, verify)
             }
@@ -103,10 +103,10 @@ impl Jwt {
         let Some(sign) = &self.sign else { return Ok(()) };
         let claims = json!({"username": "", "revision": 0});
         let token = jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign);
-        let token = token.with_context(|| format!("priv-key is no key for {:?}", self.algorithm))?;
+        let token = token.with_context(|| format!("priv-key is not a valid {:?} key", self.algorithm))?;
         self.verify(&token)
             .map(drop)
-            .context("priv-key and pub-key are no pair")
+            .context("priv-key and pub-key do not match")
     }
 
     /// Issues a token for a user at an auth revision. Fails if this member has only the public key.
@@ -165,11 +165,11 @@ fn parse(text: &str) -> anyhow::Result<Options> {
                 let ttl = humantime::parse_duration(ttl).with_context(|| format!("ttl={ttl:?}"))?;
                 options.ttl = Some(ttl);
             }
-            _ => bail!("{option:?} is none of sign-method=, pub-key=, priv-key=, ttl="),
+            _ => bail!("unknown option {option:?}: expected sign-method=, pub-key=, priv-key= or ttl="),
         }
     }
     if options.method.is_empty() {
-        bail!("sign-method= is needed");
+        bail!("sign-method= is required");
     }
     Ok(options)
 }
@@ -185,7 +185,7 @@ fn parse_signing_key(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<Encodin
         Algorithm::EdDSA => EncodingKey::from_ed_pem(pem),
         _ => EncodingKey::from_rsa_pem(pem),
     };
-    key.with_context(|| format!("priv-key is no key for {algorithm:?}"))
+    key.with_context(|| format!("priv-key is not a valid {algorithm:?} key"))
 }
 
 /// DER object identifiers for an elliptic-curve public key and for the curves.
@@ -225,7 +225,7 @@ fn der(tag: u8, content: &[u8]) -> Vec<u8> {
 
 /// Derives the public key from a private key.
 fn public_half(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<DecodingKey> {
-    let context = || format!("priv-key is no key for {algorithm:?}");
+    let context = || format!("priv-key is not a valid {algorithm:?} key");
     let curve = match algorithm {
         Algorithm::ES384 => P384,
         _ => P256,
@@ -259,7 +259,7 @@ fn parse_verifying_key(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<Decod
         Algorithm::EdDSA => DecodingKey::from_ed_pem(pem),
         _ => DecodingKey::from_rsa_pem(pem),
     };
-    key.with_context(|| format!("pub-key is no key for {algorithm:?}"))
+    key.with_context(|| format!("pub-key is not a valid {algorithm:?} key"))
 }
 
 #[cfg(test)]

@@ -52,16 +52,16 @@ pub(super) async fn discover_peers(
             }
             if !is_expected {
                 bail!(
-                    "--initial-cluster says that {name:?} is at {url}, but {:?} answers there: give all members the \
-                     same --initial-cluster",
+                    "--initial-cluster lists {name:?} at {url}, but the member there is {:?}: give all \
+                     members the same --initial-cluster",
                     reply.name
                 );
             }
             let earlier = peers.named.insert(reply.name.clone(), (url.clone(), reply));
             if let Some((other, reply)) = earlier {
                 bail!(
-                    "{:?} is the --name of who answers at {other}, and at {url}: give each member a name of its own, \
-                     and one record",
+                    "--name {:?} is used by the members at both {other} and {url}: give each member a \
+                     unique name and a single SRV record",
                     reply.name
                 );
             }

@@ -33,7 +33,7 @@ pub async fn members(
         true => match tokio::time::timeout(LOOKUP_TIMEOUT, urls(discovery)).await {
             Ok(Ok(urls)) => urls,
             Ok(Err(problem)) => continue_without_dns(&problem),
-            Err(_) => continue_without_dns(&format!("no answer within {LOOKUP_TIMEOUT:?}")),
+            Err(_) => continue_without_dns(&format!("no response within {LOOKUP_TIMEOUT:?}")),
         },
     };
     found.into_iter().map(|url| (url.clone(), vec![url])).collect()
@@ -47,7 +47,7 @@ async fn wait_for_records(discovery: &Discovery, status: &StartupStatus) -> Vec<
                 tracing::info!(
                     domain = discovery.domain,
                     urls = urls.join(","),
-                    "DNS names the members"
+                    "discovered members through DNS"
                 );
                 return urls;
             }
@@ -60,7 +60,7 @@ async fn wait_for_records(discovery: &Discovery, status: &StartupStatus) -> Vec<
 fn continue_without_dns(problem: &str) -> Vec<String> {
     tracing::warn!(
         problem,
-        "goes on without --discovery-srv: this member belongs to a cluster already"
+        "skipped --discovery-srv: this member already belongs to a cluster"
     );
     Vec::new()
 }
@@ -82,7 +82,7 @@ async fn urls(discovery: &Discovery) -> Result<Vec<String>, String> {
                 format!("-{name}")
             };
             Err(format!(
-                "--discovery-srv: DNS has no SRV record of _{SERVICE}-ssl{suffix}._tcp.{domain} or \
+                "--discovery-srv: DNS has no SRV record for _{SERVICE}-ssl{suffix}._tcp.{domain} or \
                  _{SERVICE}{suffix}._tcp.{domain}"
             ))
         }

@@ -81,7 +81,7 @@ async fn request_membership(
     config: &BootstrapConfig,
     request: &peer::JoinRequest,
 ) -> Result<peer::JoinReply, String> {
-    let mut problem = "no address of a member was given".to_string();
+    let mut problem = "no member address was given".to_string();
     for url in config.known_peer_urls() {
         match join(peers, &url, request).await {
             Ok(joined) => return Ok(joined),
@@ -128,7 +128,7 @@ pub(super) async fn join(
         let mut client = peers
             .client_at(&url, ChannelKind::Control)
             .map_err(|status| status.message().to_string())?;
-        tracing::debug!(%url, "asking to join");
+        tracing::debug!(%url, "requesting to join");
         let reply = with_timeout(JOIN_TIMEOUT, client.join(request.clone()))
             .await
             .map_err(|status| format!("{url}: {}", root_cause(&status)))?;
@@ -140,5 +140,5 @@ pub(super) async fn join(
         }
         url = reply.leader_url;
     }
-    Err("the cluster's leader changed during the request to join".to_string())
+    Err("the cluster's leader changed during the join request".to_string())
 }

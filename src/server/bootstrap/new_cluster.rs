@@ -30,39 +30,40 @@ pub(super) fn check_can_bootstrap(
         .collect();
     if !missing.is_empty() {
         return Err(format!(
-            "waiting for {}: a new cluster starts when all its members have met",
+            "waiting for {}: a new cluster starts once all its initial members are reachable",
             missing.join(", ")
         ));
     }
     if config.is_discovered && !peers.named.contains_key(&me.name) {
         return Err(format!(
-            "no record that --discovery-srv finds leads to this member, which is reached at {}",
+            "no --discovery-srv record points to this member, which advertises {}",
             config.peer_urls.join(",")
         ));
     }
     for (name, (url, reply)) in &peers.named {
         if name == &me.name && reply.member_id != identity.member_id() {
             return Err(format!(
-                "another process answers at {url}, where this member is to be reached"
+                "another process responds at {url}, which this member advertises"
             ));
         }
         if reply.initial_cluster != me.initial_cluster {
             return Err(format!(
-                "{name} has another --initial-cluster: give all members the same"
+                "{name} has a different --initial-cluster: give all members the same value"
             ));
         }
         if reply.cluster_id != 0 && reply.cluster_id != mine {
             return Err(format!(
-                "{name} at {url} belongs to cluster {:x}, and this member began to found {mine:x}: if the other one \
-                 serves, empty this member's --data-dir and start it again; if none does, those of all members",
+                "{name} at {url} belongs to cluster {:x}, but this member began to bootstrap {mine:x}: if \
+                 the other cluster is serving, empty this member's --data-dir and restart it; if neither \
+                 is, do so on all members",
                 reply.cluster_id
             ));
         }
         let listens = !config.founding_wait.is_zero();
         if listens && reply.sought_by != 0 && reply.sought_by != mine {
             return Err(format!(
-                "cluster {:x} looks for a member at {url}, whose disk was lost: start that member with --join and the \
-                 URL of another one of that cluster; or, if a new cluster is to be founded all the same, with \
+                "cluster {:x} expects a member at {url}, whose disk was lost: start that member with --join \
+                 and the URL of another member of that cluster; or, to bootstrap a new cluster anyway, with \
                  --founding-wait 0",
                 reply.sought_by
             ));
@@ -70,7 +71,7 @@ pub(super) fn check_can_bootstrap(
     }
     match choose_founder(&peers.named)? == me.name {
         true => Ok(()),
-        false => Err("waiting for the founder".to_string()),
+        false => Err("waiting for the bootstrapping member".to_string()),
     }
 }
 
@@ -131,7 +132,7 @@ pub(super) async fn bootstrap_with(
     tracing::info!(
         cluster_id = format!("{:x}", identity.bootstrap_cluster_id()),
         members = members.len(),
-        "founding a new cluster"
+        "bootstrapping a new cluster"
     );
     identity
         .adopt(identity.bootstrap_cluster_id())

@@ -59,8 +59,9 @@ pub(super) async fn describe_wait(replica: &Replica) -> String {
         format!("waiting for the leader of cluster {cluster_id:x}")
     } else {
         format!(
-            "waiting for the leader of cluster {cluster_id:x}; if that has never served, its founder's disk was lost \
-             before it began: then empty the --data-dir of all its members and start them again"
+            "waiting for the leader of cluster {cluster_id:x}; if that cluster has never served requests, \
+             the member that bootstrapped it lost its disk: empty the --data-dir of all its members and \
+             restart them"
         )
     }
 }
@@ -91,7 +92,7 @@ impl QuietPeriod {
             return objection;
         }
         match now.saturating_duration_since(*self.since.get_or_insert(now)) < wait {
-            true => Err("listening for a cluster that lost a member here".to_string()),
+            true => Err("checking whether an existing cluster lost a member at this address".to_string()),
             false => Ok(()),
         }
     }
@@ -139,8 +140,8 @@ async fn rejoin(replica: &Replica, config: &BootstrapConfig, clustered: &[&PeerR
         // An old cluster is still running, and joining it would discard the restored backup.
         if config.restored.is_some() && reply.restored != config.peer_info.restored {
             problem = format!(
-                "this member was restored for a new cluster, but {url} belongs to one that has another state: stop \
-                 that one, or restore and start with an --initial-cluster-token of its own"
+                "this member was restored for a new cluster, but {url} belongs to a cluster with different \
+                 data: stop that cluster, or restore and start with a unique --initial-cluster-token"
             );
             continue;
         }
@@ -159,7 +160,7 @@ async fn rejoin(replica: &Replica, config: &BootstrapConfig, clustered: &[&PeerR
             }
             Err(why) => {
                 let cluster_id = reply.cluster_id;
-                problem = format!("asked {url} to join cluster {cluster_id:x}: {why}");
+                problem = format!("requested to join cluster {cluster_id:x} through {url}: {why}");
             }
         }
     }

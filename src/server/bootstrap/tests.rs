@@ -97,13 +97,17 @@ fn bootstrap_requires_all_members_and_no_conflict() {
         (
             0,
             vec![reply("a", 9), b.clone()],
-            "another process answers at http://a",
+            "another process responds at http://a",
         ),
-        (0, vec![a.clone(), restored], "waiting for the founder"),
+        (
+            0,
+            vec![a.clone(), restored],
+            "waiting for the bootstrapping member",
+        ),
         (
             0,
             vec![a.clone(), sought(5)],
-            "cluster 5 looks for a member at http://b",
+            "cluster 5 expects a member at http://b",
         ),
         // The bootstrapping member was interrupted earlier, and other members have already adopted its id.
         (mine, vec![a.clone(), of_cluster(mine)], ""),
@@ -201,7 +205,10 @@ async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     assert!(!a.is_initialized().await, "nothing has begun");
     // If that bootstrapping member is lost before its cluster starts, `b` reports how to recover.
     let said = describe_wait(&b).await;
-    assert!(said.contains("cluster 5; if that has never served"), "{said}");
+    assert!(
+        said.contains("cluster 5; if that cluster has never served"),
+        "{said}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -216,7 +223,7 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
         .await
         .err()
         .expect("the flags are wrong");
-    assert!(wrong.to_string().contains("\"d\" answers there"), "{wrong}");
+    assert!(wrong.to_string().contains("the member there is \"d\""), "{wrong}");
 
     b.identity().adopt(5).expect("adopted");
     d.identity().adopt(5).expect("adopted");

@@ -82,7 +82,7 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
                 cluster_id = format!("{:x}", data_dir.cluster_id()?),
                 left_behind = findings.members.len().saturating_sub(1),
                 uncertain_entries = findings.possibly_uncommitted(),
-                "this member is a new cluster of its own from now on"
+                "forced a new cluster with this member as its only member"
             );
         }
     }

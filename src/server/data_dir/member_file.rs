@@ -124,7 +124,8 @@ impl MemberFile {
         let Format { format } = toml::from_str(&text).with_context(damaged)?;
         if format > FORMAT {
             bail!(
-                "--data-dir {} has format {format}, this version of pontoon knows up to {FORMAT}: use the newer version",
+                "--data-dir {} has format {format}, but this version of pontoon supports up to {FORMAT}: \
+                 use the newer version",
                 dir.display()
             );
         }
@@ -160,5 +161,5 @@ pub fn random_id() -> u64 {
 }
 
 pub(super) fn parse_id(text: &str) -> anyhow::Result<u64> {
-    u64::from_str_radix(text, 16).with_context(|| format!("member.toml holds no id but {text:?}"))
+    u64::from_str_radix(text, 16).with_context(|| format!("member.toml has an invalid id: {text:?}"))
 }

@@ -81,7 +81,7 @@ impl DataDir {
         lock.add_lock_file(&path)?;
         if path.join(RESTORE_MARKER).exists() {
             bail!(
-                "--data-dir {} is not complete: a restore into it was broken off; empty it and restore again",
+                "--data-dir {} is incomplete because a restore was interrupted: empty it and restore again",
                 root.display()
             );
         }

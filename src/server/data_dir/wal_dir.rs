@@ -45,7 +45,7 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
     }
     ensure!(
         !has_log(&dir),
-        "{}: it has the log of another member: empty it, or choose another directory",
+        "{}: it contains the log of another member: empty it, or choose another directory",
         context()
     );
     let target = link_target(root, own, &dir).with_context(context)?;

@@ -160,7 +160,7 @@ impl Server {
 
 /// Only a leader of a newer version could send a reply of another kind. Whether it did what was asked is unknown.
 fn unexpected<T>(reply: &Response) -> Result<T, Error> {
-    tracing::warn!(?reply, "the leader answered with an unknown reply");
+    tracing::warn!(?reply, "the leader sent an unexpected reply");
     Err(Error::LeaderChanged)
 }
 

@@ -111,7 +111,7 @@ impl PrimaryLessor {
                 self.replica.failure().report(reason.clone());
                 Refused(reason)
             })?;
-            tracing::info!(term, leases = leases.len(), "the lease clock starts");
+            tracing::info!(term, leases = leases.len(), "started the lease clock");
             let time = ServingTime::new(self.replica.timing().link_timeout() + TICK);
             *clock = Some((Clock::new(term, self.settings, leases, time.now()), time));
         }
@@ -191,7 +191,7 @@ impl PrimaryLessor {
             if self.is_due()
                 && let Err(Refused(why)) = self.expire_leases().await
             {
-                tracing::debug!(%why, "the lease clock waits");
+                tracing::debug!(%why, "deferred lease expiry");
             }
         }
     }

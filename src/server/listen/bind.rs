@@ -60,7 +60,7 @@ impl BoundListener {
             {
                 tracing::warn!(
                     url = plain.url,
-                    "not encrypted, and open to any client: certificates only apply to https://"
+                    "not encrypted, and open to any client: certificates apply only to https:// URLs"
                 );
             }
         }
@@ -73,7 +73,7 @@ impl BoundListener {
             (false, _) => Encryption::Off,
             (true, Some(tls)) if self.has_both_schemes => Encryption::Optional(tls.clone()),
             (true, Some(tls)) => Encryption::On(tls.clone()),
-            (true, None) => bail!("{}: there are no certificates for it", self.url),
+            (true, None) => bail!("{}: no certificates are configured for it", self.url),
         };
         Ok(Socket {
             listener: self.listener,
@@ -115,7 +115,7 @@ async fn bind_one(url: &str, flag: &str) -> anyhow::Result<Vec<Listener>> {
         return match Listener::unix(path) {
             Ok(listener) => Ok(vec![listener]),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                bail!("{flag}: {url}: the file is in use by another process, or is no socket")
+                bail!("{flag}: {url}: the file is in use by another process, or is not a socket")
             }
             Err(error) => bail!("{flag}: cannot listen on {url}: {error}"),
         };
@@ -183,7 +183,7 @@ mod tests {
     async fn https_without_certificates_is_rejected() {
         let error = BoundListener::encrypt(bound(&["https://127.0.0.1:0"]).await, None).err();
         let error = error.expect("refused").to_string();
-        assert!(error.contains("there are no certificates for it"), "{error}");
+        assert!(error.contains("no certificates are configured for it"), "{error}");
     }
 
     #[tokio::test]

@@ -226,8 +226,8 @@ async fn connection_permit(permits: &Arc<Semaphore>, warnings: &Warnings) -> Opt
     {
         tracing::warn!(
             repeated,
-            "as many clients are connected as the limit of open files allows: the next waits until one goes; raise \
-             LimitNOFILE or ulimit -Hn"
+            "client connections reached the open file limit, so new connections wait until one closes: \
+             raise LimitNOFILE or ulimit -Hn"
         );
     }
     permits.clone().acquire_owned().await.ok()
@@ -263,7 +263,7 @@ async fn open_in_time(
                 ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset
             ) =>
         {
-            tracing::debug!(%error, %remote, "a connection was not opened");
+            tracing::debug!(%error, %remote, "failed to establish a connection");
             None
         }
         Err(error) => {

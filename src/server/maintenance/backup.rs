@@ -75,7 +75,8 @@ impl Backups {
         if !self.quota_guard.has_disk_space_for(size) {
             return Err(BackupError::Disk(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "it passes through --data-dir, whose disk has no room for it beside --disk-reserve-bytes: make room, or ask another member",
+                "the backup is staged in --data-dir, whose disk has no room for it in addition to \
+                 --disk-reserve-bytes: free some space, or use another member",
             )));
         }
         let started = Instant::now();

@@ -116,7 +116,7 @@ pub async fn run(server: Server, retention: Retention) {
                 schedule.record_compaction(began.elapsed(), revision);
             }
             Err(error) => {
-                tracing::warn!(%error, revision, "cannot compact automatically now; trying again soon")
+                tracing::warn!(%error, revision, "automatic compaction failed; retrying soon")
             }
         }
     }

@@ -102,7 +102,7 @@ pub async fn run_periodic_check(server: Server, every: Duration) {
             }
         };
         match verdict {
-            Verdict::Consistent => tracing::debug!("no member differs"),
+            Verdict::Consistent => tracing::debug!("found no data mismatch between members"),
             Verdict::Corrupt(wrong) => raise_alarm(&server, wrong).await,
             Verdict::NoMajority => raise_alarm(&server, vec![0]).await,
         }
@@ -113,8 +113,8 @@ async fn raise_alarm(server: &Server, wrong: Vec<u64>) {
     for member_id in wrong {
         tracing::error!(
             member = format!("{member_id:x}"),
-            "data differs from that of other members: raising CORRUPT; replace the member by one with an empty data \
-             directory, then disarm the alarm"
+            "data differs from that of other members: raising CORRUPT; replace the member with one that has \
+             an empty data directory, then disarm the alarm"
         );
         let alarm = AlarmMember {
             member_id,
@@ -137,8 +137,9 @@ pub async fn check_own(server: &Server) -> anyhow::Result<()> {
     let me = server.member_id();
     match compare_checksums(&own, &others, me, members) {
         Verdict::Corrupt(wrong) if wrong.contains(&me) => bail!(
-            "--initial-corrupt-check: this member's data at revision {} differs from that of the majority: do not serve \
-             from it; remove --data-dir, and it comes back with a copy of theirs",
+            "--initial-corrupt-check: this member's data at revision {} differs from that of the majority \
+             and must not be served: remove --data-dir, and the member rejoins with a copy of the \
+             majority's data",
             own.revision
         ),
         // Without a majority, there is no evidence that this member is the corrupt one.

@@ -39,7 +39,7 @@ pub async fn raise(server: Server, peer_info: PeerInfo) {
             {
                 Ok(_) => tracing::info!(
                     feature_level = level,
-                    "all members know the commands of this feature level"
+                    "raised the feature level, which all members support"
                 ),
                 Err(error) => tracing::debug!(%error, "cannot raise the feature level yet"),
             }

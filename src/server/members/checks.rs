@@ -167,8 +167,8 @@ impl MemberTable {
         match request.add {
             true => Ok(JoinDecision::AddNew),
             false => Err(format!(
-                "the cluster has no member named {:?}, and none was added for {}: `member add` one first, or \
-                 use --join",
+                "the cluster has no member named {:?}, and none was added for {}: run `member add` first, \
+                 or use --join",
                 request.name,
                 request.peer_urls.join(",")
             )),

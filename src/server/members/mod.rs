@@ -163,7 +163,7 @@ impl Members {
         match reply.await {
             Ok(reply) => reply
                 .result
-                .unwrap_or_else(|| Outcome::Unknown("the leader's answer is empty".to_string())),
+                .unwrap_or_else(|| Outcome::Unknown("the leader's response is empty".to_string())),
             Err(error) => failed_outcome(error),
         }
     }

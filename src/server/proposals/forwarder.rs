@@ -88,7 +88,7 @@ async fn stream_to_leader(
     loop {
         let (leader, node) = replica.leader_and_term().ok_or("no leader is known")?;
         if leader.node_id == replica.identity().member_id() {
-            return Err("this member leads now");
+            return Err("this member is now the leader");
         }
         let stream = match in_use.take().filter(|stream| stream.is_open_to(leader)) {
             Some(stream) => stream,

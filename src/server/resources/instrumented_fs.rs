@@ -210,7 +210,7 @@ mod tests {
         assert_eq!(records.len(), 1);
         assert_eq!(
             records[0].says,
-            "the disk was slow: 100 ms until the log was durable"
+            "the disk was slow: it took 100 ms to sync the log"
         );
         assert_eq!(slow.last_report.lock().expect("not poisoned").1, 2);
     }

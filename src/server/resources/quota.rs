@@ -265,15 +265,15 @@ impl QuotaGuard {
     fn log_disk_space(&self, space: DiskSpace, free_bytes: u64) {
         let (data_dir, reserve_bytes) = (self.inner.limits.data_dir.display(), self.inner.limits.reserve);
         match space {
-            DiskSpace::Enough => tracing::info!(%data_dir, free_bytes, "the disk has room again"),
+            DiskSpace::Enough => tracing::info!(%data_dir, free_bytes, "the disk has free space again"),
             DiskSpace::Low => {
-                tracing::warn!(%data_dir, free_bytes, reserve_bytes, "the disk is nearly full: make room");
+                tracing::warn!(%data_dir, free_bytes, reserve_bytes, "the disk is nearly full: free some space");
             }
             DiskSpace::Critical | DiskSpace::Full => tracing::warn!(
                 %data_dir,
                 free_bytes,
                 reserve_bytes,
-                "the disk is full: this member falls behind until there is room"
+                "the disk is full: this member falls behind until space is freed"
             ),
         }
     }
@@ -299,12 +299,13 @@ impl QuotaGuard {
             true => tracing::warn!(
                 free_bytes = self.inner.limits.free_bytes().unwrap_or(0),
                 reserve_bytes = self.inner.limits.reserve,
-                "the disk is nearly full: raising NOSPACE; make room, and disarm the alarm to go on"
+                "the disk is nearly full: raising NOSPACE; free some space, then disarm the alarm to resume \
+                 writes"
             ),
             false => tracing::warn!(
                 size_bytes = self.inner.size.load(Ordering::Relaxed),
                 quota_bytes = self.quota(),
-                "no space: raising NOSPACE; compact, defragment, and disarm the alarm to go on"
+                "no space: raising NOSPACE; compact, defragment, then disarm the alarm to resume writes"
             ),
         }
         let request = AlarmRequest {

@@ -146,7 +146,7 @@ impl Message {
         };
         let mut out = BytesMut::new();
         self.encode(&EncodedHeader::new(&header), &mut out);
-        WatchResponse::decode(out.freeze()).expect("what was encoded here can be decoded")
+        WatchResponse::decode(out.freeze()).expect("a message encoded here can be decoded")
     }
 }
 

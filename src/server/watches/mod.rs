@@ -103,7 +103,7 @@ impl Watches {
                     failure.report(format!("cannot read the applied state for a watch: {error}"));
                 }
             };
-            Thread::start(name, run).expect("the system has room for one more thread at start")
+            Thread::start(name, run).expect("a thread can be spawned at startup")
         };
         let tick = (options.progress_interval / TICKS_PER_INTERVAL).clamp(SHORTEST_TICK, LONGEST_TICK);
         let threads = vec![

@@ -100,7 +100,7 @@ impl Auth {
         if let Some(status) = store.record(&keys::auth_status()) {
             // Ignoring a corrupt record would disable authentication.
             let status = AuthStatus::decode(status)
-                .map_err(|error| storage::Error::Corrupt(format!("the status of access control: {error}")))?;
+                .map_err(|error| storage::Error::Corrupt(format!("the auth status: {error}")))?;
             auth.enabled = status.enabled;
             auth.revision = status.revision;
         }

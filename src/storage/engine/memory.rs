@@ -96,7 +96,7 @@ impl Engine for MemoryEngine {
     fn adopt_values(&self, pairs: Vec<(Bytes, ValuePointer)>) -> Result<()> {
         match pairs.is_empty() {
             true => Ok(()),
-            false => Err(Error::Engine("the engine in memory has no files".to_string())),
+            false => Err(Error::Engine("the in-memory engine has no files".to_string())),
         }
     }
 

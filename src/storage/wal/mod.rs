@@ -112,13 +112,14 @@ impl Default for WalOptions {
 pub enum WalError {
     /// Acknowledged data is corrupt. The member must neither serve nor vote.
     #[error(
-        "the log is corrupt: {what} ({file}, offset {offset}); do not delete anything by hand: \
-         replace this member by one with an empty data directory, it catches up from the others"
+        "the log is corrupt: {what} ({file}, offset {offset}); do not delete anything by hand: replace this \
+         member with one that has an empty data directory, which then catches up from the others"
     )]
     Corrupt { file: String, offset: u64, what: String },
     /// The log was written by a newer version.
     #[error(
-        "the log has format {found}, this version of pontoon knows format {known}: use the newer version"
+        "the log has format {found}, but this version of pontoon supports format {known}: use the newer \
+         version"
     )]
     Format { found: u32, known: u32 },
     #[error("cannot read or write the log: {0}")]
@@ -274,7 +275,7 @@ impl Wal {
         let bytes = file.read_at(location.offset, location.length as usize)?;
         match Record::decode(&bytes, location.chain) {
             Ok((Record::Entry(found, entry), _, _)) if found == index => Ok(Some(entry)),
-            Ok(_) => Err(self.corrupt(location, "another record is there")),
+            Ok(_) => Err(self.corrupt(location, "found a different record at that position")),
             Err(what) => Err(self.corrupt(location, what)),
         }
     }

@@ -309,7 +309,7 @@ impl Replay {
             segment = segment.number,
             offset = end,
             bytes = last + 1,
-            "cutting off the torn end of the log"
+            "truncating the torn end of the log"
         );
         file.write_at(end, &vec![0; last + 1])?;
         Ok(file.sync_data()?)

@@ -203,7 +203,8 @@ impl Migration {
             )));
         }
         output::line(format!(
-            "imported {source_keys} keys and {} leases, up to revision {revision} of the source; clients may go over",
+            "imported {source_keys} keys and {} leases, up to revision {revision} of the source; \
+             clients can now switch to the new cluster",
             self.leases.count()
         ))?;
         Ok(Followed::UpTo(revision))

@@ -32,12 +32,12 @@ impl Admission {
     pub(crate) fn check_name(&self, certificate: Option<&CertificateDer<'_>>) -> io::Result<()> {
         let is_called = |name: &String| certificate.and_then(common_name).as_ref() == Some(name);
         if !self.common_names.is_empty() && !self.common_names.iter().any(is_called) {
-            return Err(refused("has another common name than those allowed"));
+            return Err(refused("has a common name that is not allowed"));
         }
         let is_its_host =
             |host: &String| certificate.is_some_and(|certificate| is_valid_for_host(certificate, host));
         if !self.hosts.is_empty() && !self.hosts.iter().any(is_its_host) {
-            return Err(refused("is for another host than those allowed"));
+            return Err(refused("is not valid for any allowed host name"));
         }
         Ok(())
     }
@@ -58,7 +58,7 @@ impl Admission {
         if names.is_empty() || names.addresses.contains(&address) || names.resolve_to(address).await {
             return Ok(());
         }
-        Err(refused("is not for this address"))
+        Err(refused("is not valid for this address"))
     }
 }
 

@@ -93,7 +93,7 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     let read: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     let read = read.with_context(|| format!("{}: no certificate can be read from it", path.display()))?;
     if read.is_empty() {
-        bail!("{}: there is no certificate in it", path.display());
+        bail!("{}: the file contains no certificate", path.display());
     }
     Ok(read)
 }
@@ -158,7 +158,7 @@ pub fn self_signed(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Files> {
         return Ok(files);
     }
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let made = rcgen::generate_simple_self_signed(hosts).context("cannot make a certificate")?;
+    let made = rcgen::generate_simple_self_signed(hosts).context("cannot generate a certificate")?;
     write_private(&files.key, &made.signing_key.serialize_pem())?;
     std::fs::write(&files.cert, made.cert.pem())
         .with_context(|| format!("cannot write {}", files.cert.display()))?;

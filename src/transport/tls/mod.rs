@@ -164,10 +164,14 @@ fn server_config(files: &Files, protocol: &Protocol) -> anyhow::Result<Arc<Serve
 fn certified_key(files: &Files, provider: &CryptoProvider) -> anyhow::Result<SingleCertAndKey> {
     let chain = files.chain()?;
     let key = provider.key_provider.load_private_key(files.private_key()?);
-    let key = key.with_context(|| format!("{}: no key that can be used", files.key.display()))?;
+    let key = key.with_context(|| format!("{}: no usable private key", files.key.display()))?;
     let public_key = verifier::public_key(&chain[0])?;
     if key.public_key().is_some_and(|own| own != public_key) {
-        bail!("{} and {} do not fit", files.cert.display(), files.key.display());
+        bail!(
+            "{} and {} do not match",
+            files.cert.display(),
+            files.key.display()
+        );
     }
     Ok(SingleCertAndKey::from(CertifiedKey::new(chain, key)))
 }

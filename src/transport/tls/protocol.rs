@@ -45,7 +45,7 @@ impl Protocol {
         let mut chosen = choose(all.suites, suites)?;
         chosen.retain(|suite| is_enabled(suite.version().version));
         if chosen.is_empty() {
-            bail!("--cipher-suites: none of them is of {max}, the --tls-max-version");
+            bail!("--cipher-suites: none of them supports {max}, the --tls-max-version");
         }
         let mut versions = all.versions;
         versions.retain(|version| chosen.iter().any(|suite| suite.version() == *version));
@@ -72,7 +72,7 @@ fn parse_version(flag: &str, text: &str, default: ProtocolVersion) -> anyhow::Re
         "" => Ok(default),
         "TLS1.2" => Ok(ProtocolVersion::TLSv1_2),
         "TLS1.3" => Ok(ProtocolVersion::TLSv1_3),
-        _ => bail!("{flag} {text:?}: TLS1.2 or TLS1.3"),
+        _ => bail!("{flag} {text:?}: expected TLS1.2 or TLS1.3"),
     }
 }
 
@@ -101,7 +101,7 @@ fn choose(all: Vec<SupportedCipherSuite>, names: &[String]) -> anyhow::Result<Ve
 fn not_served(given: &str, all: &[SupportedCipherSuite]) -> anyhow::Error {
     let known: Vec<String> = all.iter().map(name).collect();
     anyhow::anyhow!(
-        "--cipher-suites {given:?}: unknown, or not safe; supported are {}",
+        "--cipher-suites {given:?}: unknown or insecure; supported suites: {}",
         known.join(", ")
     )
 }
@@ -223,15 +223,15 @@ mod tests {
                 "",
                 "TLS1.2",
                 &["TLS_AES_128_GCM_SHA256"],
-                "none of them is of TLS1.2, the --tls-max-version",
+                "none of them supports TLS1.2, the --tls-max-version",
             ),
             (
                 "",
                 "",
                 &["TLS_RSA_WITH_RC4_128_SHA"],
-                "unknown, or not safe; supported are TLS_",
+                "unknown or insecure; supported suites: TLS_",
             ),
-            ("", "", &["TLS_AES_256_GCM"], "unknown, or not safe"),
+            ("", "", &["TLS_AES_256_GCM"], "unknown or insecure"),
         ] {
             let error = protocol(min, max, suites).expect_err("refused").to_string();
             assert!(error.contains(said), "{said:?} is not in {error}");

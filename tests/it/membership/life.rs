@@ -149,7 +149,7 @@ async fn a_founder_that_lost_its_disk_does_not_found_its_cluster_again() {
     let log = cluster.members[0].log_file();
     wait_for(PATIENCE, "the founder to hear of its old cluster", || async {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
-        log.contains("looks for a member at").then_some(())
+        log.contains("expects a member at").then_some(())
     })
     .await;
     assert!(cluster.status(0).await.is_none(), "it does not serve");

@@ -40,7 +40,7 @@ pub(super) const OTHERS: &[Other] = &[
         code: "not-grpc",
         texts: &[
             "h2 protocol error",
-            "speaks no HTTP/2 here",
+            "did not respond with HTTP/2",
             "is this the port for clients?",
         ],
         grpc: "none",
@@ -51,14 +51,14 @@ pub(super) const OTHERS: &[Other] = &[
     Other {
         code: "tls",
         texts: &[
-            "one side speaks TLS, the other does not",
-            "showed no certificate, and one is required",
+            "one side uses TLS, the other does not",
+            "presented no certificate, but one is required",
             "the other side requires a certificate",
-            "does not know the authority of the certificate",
-            "refused the certificate that it was shown",
-            "the certificate that the other side was shown has expired",
+            "does not trust the CA of the certificate",
+            "refused the certificate presented to it",
+            "the certificate presented to the other side has expired",
             "the two sides have no",
-            "no trusted authority has signed",
+            "not signed by a trusted CA",
             "invalid peer certificate",
             "the certificate has expired",
             "the certificate is not valid yet",
@@ -96,13 +96,13 @@ pub(super) const OTHERS: &[Other] = &[
     Other {
         code: "bad-parameter",
         texts: &[
-            "is no parameter here",
-            "= is true or false",
-            "= is a number",
-            "= is a lease's id",
-            "a write knows If-None-Match",
-            "If-Match is an ETag",
-            "a condition is on one key",
+            "; supported parameters: ",
+            "= must be true or false",
+            "= must be a number",
+            "= must be a hexadecimal lease ID",
+            "writes support only If-None-Match",
+            "If-Match must be an ETag",
+            "a precondition applies to a single key",
         ],
         grpc: "InvalidArgument",
         meaning: "A request to /kv/ has an unknown or invalid parameter or header. The request \
@@ -129,7 +129,7 @@ pub(super) const OTHERS: &[Other] = &[
     },
     Other {
         code: "slow-client",
-        texts: &["did not come in time", "took none of the data"],
+        texts: &["timed out reading the request body", "the client read no data"],
         grpc: "Cancelled",
         meaning: "The client was too slow to send its request or to read the response, so the \
              member canceled \

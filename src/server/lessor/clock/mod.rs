@@ -221,7 +221,7 @@ impl Clock {
                 break;
             }
             self.due.remove(&(due, id));
-            let timed = self.leases.get_mut(&id).expect("every entry is of a lease");
+            let timed = self.leases.get_mut(&id).expect("every entry belongs to a lease");
             if timed.deadline <= now {
                 timed.revoking = true;
                 timed.due = now + REVOKE_RETRY_INTERVAL;

@@ -142,7 +142,7 @@ impl MembershipManager {
 
     /// Confirms leadership with a read barrier, so that the following checks see the latest state.
     async fn confirm_leadership(&self) -> Result<(), Refusal> {
-        let not_leading = || ProposeError::NotProposed("this member does not lead".to_string());
+        let not_leading = || ProposeError::NotProposed("this member is not the leader".to_string());
         if !self.replica.is_leader() {
             return Err(not_leading().into());
         }

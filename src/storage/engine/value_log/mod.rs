@@ -276,7 +276,7 @@ impl ValueLog {
     pub(crate) fn remove_live(&self, key: &[u8], pointer: &ValuePointer) {
         if let Some(file) = self.lock().get_mut(&pointer.file) {
             let live = file.live.checked_sub(record_bytes(key, pointer));
-            file.live = live.expect("a value dies once");
+            file.live = live.expect("a value is released only once");
         }
     }
 
