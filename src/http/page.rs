@@ -42,6 +42,7 @@ files! {
     "/ui/log.js", "log.js", SCRIPT;
     "/ui/members.js", "members.js", SCRIPT;
     "/ui/model.js", "model.js", SCRIPT;
+    "/ui/problems.js", "problems.js", SCRIPT;
     "/ui/replay.js", "replay.js", SCRIPT;
     "/ui/timeline.js", "timeline.js", SCRIPT;
 }
@@ -113,7 +114,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 100_000, "{size} bytes");
+        assert!(size < 120_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");

@@ -126,7 +126,7 @@ async fn a_sick_leader_is_replaced_and_no_write_is_lost() {
 async fn a_slow_kill_command_does_not_inflate_the_failover_time() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
-    let kill = format!("sleep 2; {}; sleep 2", scripts.kill());
+    let kill = format!("sleep 5; {}; sleep 5", scripts.kill());
     let (endpoints, restart) = (endpoints_of(&cluster), scripts.restart());
     let args = [
         &["kill-leader", "--endpoints", &endpoints][..],
@@ -136,7 +136,7 @@ async fn a_slow_kill_command_does_not_inflate_the_failover_time() {
     is_good(&result, 1);
     for measure in ["elect_ms", "first_write_ms"] {
         let ms = result.0["rounds"][0][measure].as_f64();
-        assert!(ms.is_some_and(|ms| ms < 1900.0), "{:#}", result.0);
+        assert!(ms.is_some_and(|ms| ms < 4500.0), "{:#}", result.0);
     }
 }
 

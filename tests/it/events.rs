@@ -5,8 +5,9 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 
-use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::http::{Http, ask, get};
+use crate::support::playground::Playground;
 use crate::support::process::{kill_and_reap, wait_for};
 use crate::support::rpc::enable_auth;
 
@@ -134,6 +135,50 @@ async fn a_dead_leader_is_lost_and_followed_with_every_vote_told() {
     })
     .await;
     assert_eq!(lost["why"], "superseded", "{lost}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_name_the_sick_leader_and_why_leadership_moved() {
+    let _machine = machine().await;
+    let playground = Playground::start();
+    let sick = playground.leader().await;
+    let name = format!("node{sick}");
+    playground.set(sick, "disk", "hung").await;
+    let run = |args: &[&str]| tokio::task::block_in_place(|| playground.pontoon(args));
+    let headline = wait_for(PATIENCE, "a failover with its cause", || async {
+        // A hung disk only shows once there is something to sync.
+        run(&["put", "key", "value", "--command-timeout", "1s"]);
+        let headline = run(&["events"]).lines().next()?.to_string();
+        headline.contains("); node").then_some(headline)
+    })
+    .await;
+    assert!(headline.starts_with(&name), "{headline}");
+
+    playground.set(sick, "disk", "ok").await;
+    let events = wait_for(PATIENCE, "the problem to be cleared", || async {
+        let text = run(&["events", "-w", "json"]);
+        let events: Vec<Value> = text
+            .lines()
+            .map(|line| serde_json::from_str(line).expect("JSON"))
+            .collect();
+        events
+            .iter()
+            .any(|event| event["kind"] == "problem-cleared")
+            .then_some(events)
+    })
+    .await;
+    let id = &events
+        .iter()
+        .find(|event| event["name"] == name)
+        .expect("its events")["member"];
+    // Another member's report keeps that member's id.
+    let is_report = |event: &Value| {
+        event["kind"] == "problem"
+            && event["problem"] == "slow-log"
+            && event["subject"] == *id
+            && event["member"] != *id
+    };
+    assert!(events.iter().any(is_report), "{events:#?}");
 }
 
 struct Follower(Child);

@@ -26,6 +26,19 @@ fn button(name: &str, act: &str) -> String {
     format!("article[aria-label={name}] button[data-act={act}]")
 }
 
+/// A script that chooses an option of a `<select>`.
+fn choose(selector: &str, value: &str) -> String {
+    format!(
+        "const select = document.querySelector('{selector}'); select.value = '{value}'; \
+         select.dispatchEvent(new Event('change')); return true"
+    )
+}
+
+/// A script that returns the share of the close-up's width that is shaded as the pause.
+const SHADED_SHARE: &str = "const canvas = document.getElementById('close-up'); \
+    const row = canvas.getContext('2d').getImageData(0, 0, canvas.width, 1).data; \
+    return row.filter((alpha, at) => at % 4 === 3 && alpha > 30 && alpha < 42).length / canvas.width";
+
 /// Keeps a picture, if they are wanted.
 async fn picture(browser: &Browser, name: &str) {
     if let Some(dir) = std::env::var_os("PONTOON_PICTURES") {
@@ -46,7 +59,7 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     browser
         .wait(
             "the page to show a leader",
-            "return document.title.includes(' leads ')",
+            "return document.title.startsWith('leader ')",
         )
         .await;
     browser
@@ -107,10 +120,13 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     browser
         .run("document.getElementById('explain').checked || document.getElementById('explain').click()")
         .await;
-    // On a picture they should be seen.
+    // A picture needs enough of them to fill the timeline.
     let writes = match std::env::var_os("PONTOON_PICTURES") {
-        Some(_) => 100,
-        None => 4,
+        Some(_) => {
+            browser.run(&choose("#window", "10")).await;
+            800
+        }
+        None => 50,
     };
     let script =
         format!("return parseInt(document.getElementById('canary-says').textContent, 10) >= {writes}");
@@ -122,7 +138,7 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     browser
         .wait(
             "another leader",
-            "return /^node[23] leads/.test(document.title) && document.getElementById('banner').hidden",
+            "return /^leader node[23]/.test(document.title) && document.getElementById('banner').hidden",
         )
         .await;
     browser
@@ -142,8 +158,18 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
         .await;
     let said = said.as_str().unwrap_or_default();
     assert!(
-        said.contains("first acknowledged write") && !said.contains("of 0 looked for"),
+        said.contains("longest gap between writes") && !said.contains("of 0 checked"),
         "{said}"
+    );
+    assert!(
+        said.contains(") crashed.") && said.contains("Before the failover, writes were"),
+        "{said}"
+    );
+    // However short the failover was, it takes up a good part of the close-up.
+    let share = browser.run(SHADED_SHARE).await;
+    assert!(
+        share.as_f64().is_some_and(|share| share > 0.1 && share < 0.6),
+        "{share}"
     );
     for (dark, kind) in [(false, "light"), (true, "dark")] {
         browser.prefer_dark(dark).await;
@@ -208,7 +234,7 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     let heal = cut.replace("'cut'", "'up'");
     browser.run(&heal).await;
     browser
-        .wait("a leader", "return document.title.includes(' leads ')")
+        .wait("a leader", "return document.title.startsWith('leader ')")
         .await;
     browser.click(&button("node3", "pause")).await;
     browser
@@ -243,6 +269,44 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
             said.contains("Failed to load resource") || said.contains("net::ERR_"),
             "{said}"
         );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn faults_injected_on_the_page_are_diagnosed_and_healed() {
+    let _machine = machine().await;
+    let Some(browser) = Browser::open(1300, 1240).await else {
+        return;
+    };
+    let playground = Playground::start();
+    browser.go(playground.page()).await;
+    let selectors = "return document.querySelectorAll('.devices select').length === 6";
+    browser.wait("the fault selectors", selectors).await;
+    for (device, mode, healed, label) in [
+        ("firewall", "outbound", "open", "outbound blocked"),
+        ("firewall", "inbound", "open", "inbound blocked"),
+        ("disk", "hung", "ok", "slow disk"),
+    ] {
+        let name = format!("node{}", playground.leader().await);
+        let selector = format!("article[aria-label={name}] select[data-act={device}]");
+        browser.run(&choose(&selector, mode)).await;
+        let diagnosed = format!(
+            "return {}.querySelector('.problems').textContent.includes('{label}') \
+             && document.getElementById('problems').textContent.includes('{name}')",
+            card(&name)
+        );
+        browser.wait(label, &diagnosed).await;
+        let explained = format!(
+            r"return /{name} \(term \d+\) [a-z ]+ \(.+\)\. node\d was elected/.test(document.getElementById('failover').textContent)"
+        );
+        browser.wait("the cause of the failover", &explained).await;
+        if mode == "outbound" {
+            picture(&browser, "sick-leader").await;
+        }
+        browser.run(&choose(&selector, healed)).await;
+        let healthy = "return document.getElementById('problems').hidden \
+                       && document.querySelectorAll('.member:not(.gone):not(.sick)').length === 3";
+        browser.wait("a healthy cluster", healthy).await;
     }
 }
 
@@ -289,7 +353,7 @@ async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
         return;
     };
     browser.go(&cluster.members[0].client_url).await;
-    let live = "return document.title.includes(' leads ') && document.getElementById('replay').hidden \
+    let live = "return document.title.startsWith('leader ') && document.getElementById('replay').hidden \
                 && document.querySelectorAll('.member').length === 1";
     browser.wait("the cluster that lives", live).await;
 
@@ -312,7 +376,7 @@ async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
         browser
             .wait(
                 "the cluster behind it",
-                "return document.title.includes(' leads ')",
+                "return document.title.startsWith('leader ')",
             )
             .await;
     }
@@ -341,9 +405,15 @@ async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
     assert_eq!(text("head-leader").await, new);
     let failover = text("failover").await;
     assert!(
-        failover.contains("from the last word to the new leader")
-            && failover.contains(&format!("{old} (term")),
+        failover.contains("until the new leader")
+            && failover.contains(&format!("{old} (term"))
+            && failover.contains(") crashed."),
         "{failover}"
+    );
+    let share = browser.run(SHADED_SHARE).await;
+    assert!(
+        share.as_f64().is_some_and(|share| share > 0.02 && share < 0.6),
+        "{share}"
     );
     let told = text("events").await;
     assert!(
@@ -417,7 +487,7 @@ async fn with_access_control_keys_are_for_those_who_log_in() {
     browser
         .wait(
             "the page",
-            "return document.title.includes(' leads ') && !document.getElementById('login-open').hidden",
+            "return document.title.startsWith('leader ') && !document.getElementById('login-open').hidden",
         )
         .await;
     browser.click("#search button").await;

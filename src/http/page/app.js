@@ -2,7 +2,7 @@
 // switches to another one.
 
 import { $, formatTime, el, formatNumber, setText, formatDuration, sync } from "./dom.js";
-import { Feed, GatewayClient } from "./feed.js";
+import { Feed, GatewayClient, withoutSlash } from "./feed.js";
 import { Model } from "./model.js";
 import { Members } from "./members.js";
 import { Timeline } from "./timeline.js";
@@ -12,6 +12,7 @@ import { Events } from "./events.js";
 import { Log } from "./log.js";
 import { Keys } from "./keys.js";
 import { Faults } from "./faults.js";
+import { reportedProblems } from "./problems.js";
 import { Incident } from "./incident.js";
 
 const announce = (text) => setText($("announce"), text);
@@ -20,9 +21,10 @@ const gateway = new GatewayClient(feed);
 const model = new Model();
 const faults = new Faults(announce);
 const members = new Members();
-const canary = new Canary(gateway, model);
-const timeline = new Timeline(model, canary, (time) => seek(time));
-const failover = new Failover(model, canary, announce);
+const canary = new Canary(gateway);
+const timeline = new Timeline($("lanes"), $("lanes-hint"), seek);
+timeline.setModel(model, canary);
+const failover = new Failover(new Timeline($("close-up"), $("close-up-hint"), seek), announce);
 const events = new Events(model);
 const log = new Log();
 const keys = new Keys(gateway);
@@ -32,9 +34,11 @@ new Incident(showIncident);
 let replay = null;
 /** The time that is shown, or null for now. */
 let selectedTime = null;
-/** The length of the time line; 0 for everything. */
+/** The length of the timeline; 0 for everything. */
 let windowSeconds = 60;
 let wasConnected = false;
+/** Members that the page has left because of their current network problem. */
+const avoided = new Set();
 
 const currentModel = () => replay ?? model;
 
@@ -47,12 +51,12 @@ function draw() {
   drawHeadline(sample, leader);
   members.draw(sample, leader, faults);
   drawTimeline(now.now, now.members);
-  failover.draw(Model.leader(now), model.now());
+  failover.draw(model, canary, now.members, model.now());
   events.draw(selectedTime ?? Infinity);
   log.draw(sample, leader);
-  const { all, good } = canary.share(model.now() - 60_000);
-  setText($("canary-says"), !canary.on && all === 0 ? "Canary writes measure it: small real writes, below pontoon/canary/, only while the switch above is on."
-    : `${good} of ${all} canary writes of the last minute were acknowledged within 0.9 s. ${canary.lastError}`);
+  const { all, good } = canary.lastMinute();
+  setText($("canary-says"), !canary.on && all === 0 ? "Switch on canary writes to measure it: up to 100 small writes a second, below pontoon/canary/."
+    : `${good} of ${all} canary writes in the last minute were acknowledged within 0.9 s. ${canary.lastError}`);
 }
 
 function drawReplay() {
@@ -61,9 +65,7 @@ function drawReplay() {
   drawHeadline(sample, leader);
   members.draw(sample, leader, null);
   drawTimeline(replay.now(), replay.everybody);
-  const failover = new Failover(replay);
-  failover.addRecords(replay.records.filter((record) => record.at <= selectedTime), false);
-  failover.draw(leader, selectedTime);
+  failover.draw(replay, null, replay.everybody, selectedTime);
   events.draw(selectedTime);
 }
 
@@ -76,13 +78,14 @@ function showIncident(saved) {
   seek(replay ? replay.initialTime() : model.now());
 }
 
-/** Draws the part of the time line around the selected time. */
+/** Draws the part of the timeline around the selected time. */
 function drawTimeline(now, everybody) {
   const begin = currentModel().startTime();
   const all = Math.max(5000, now - begin);
-  // A short incident fills the whole width; the live time line is never stretched.
+  // A short incident fills the whole width; the live timeline is never stretched.
   timeline.window = !windowSeconds || (replay && all < windowSeconds * 1000) ? all : windowSeconds * 1000;
   const end = selectedTime ? Math.min(now, Math.max(selectedTime + timeline.window / 2, begin + timeline.window)) : now;
+  $("waiting").hidden = true;
   timeline.draw(end, everybody, selectedTime);
 }
 
@@ -94,13 +97,14 @@ function drawHeadline(sample, leader) {
   setText($("head-rate"), `${formatNumber(sample.members.reduce((sum, member) => sum + (member.alive ? member.rate : 0), 0))}/s`);
   // A saved incident of an earlier version has neither.
   const { spare, alarms = [], warnings = [] } = sample;
-  setText($("head-spare"), spare === undefined ? "–" : spare === null ? "no majority" : spare);
+  setText($("head-spare"), spare === undefined ? "–" : spare === null ? "no quorum" : spare);
   $("head-spare").classList.toggle("wrong", spare === null);
-  for (const [id, texts] of [["alarms", alarms], ["warnings", warnings]]) {
+  const problems = reportedProblems(sample).map((problem) => problem.says);
+  for (const [id, texts] of [["alarms", alarms], ["problems", problems], ["warnings", warnings]]) {
     $(id).hidden = texts.length === 0;
     setText($(id), texts.join(" · "));
   }
-  document.title = replay ? `${replay.file} – Pontoon` : `${leader ? `${leader.name} leads` : "no leader"} – Pontoon`;
+  document.title = replay ? `${replay.file} – Pontoon` : `${leader ? `leader ${leader.name}` : "no leader"} – Pontoon`;
 }
 
 feed.addEventListener("hello", ({ detail }) => {
@@ -117,9 +121,22 @@ feed.addEventListener("members", ({ detail }) => {
   model.addSample(detail);
   feed.addUrls(detail.members.flatMap((member) => member.urls));
   const here = detail.members.find((member) => member.here);
+  const cannotServe = detail.members.filter((member) => !member.alive || !member.voter);
+  canary.excluded = new Set(cannotServe.flatMap((member) => member.urls.map(withoutSlash)));
   drawMemberSelect(detail.members, here);
+  avoidIsolatedMember(detail, here);
   if (!replay) draw();
 });
+
+/** A member that cannot reach its peers cannot show them either, so the page tries another one, once. */
+function avoidIsolatedMember(sample, here) {
+  const problems = reportedProblems(sample);
+  if (problems.length === 0) avoided.clear();
+  const isIsolated = problems.some(({ member, problem }) => member === here?.id && ["outbound-blocked", "partitioned"].includes(problem));
+  if (!isIsolated || avoided.has(here.id) || sample.members.some((member) => member.alive && !member.here)) return;
+  avoided.add(here.id);
+  feed.switchTo(feed.bases[(feed.at + 1) % feed.bases.length]);
+}
 
 /** Lists the members that the page can connect to. */
 function drawMemberSelect(all, here) {
@@ -131,8 +148,7 @@ function drawMemberSelect(all, here) {
 $("through").addEventListener("change", (event) => feed.switchTo(event.target.value));
 
 feed.addEventListener("journal", ({ detail }) => {
-  const live = model.records.length > 0;
-  failover.addRecords(model.addRecords(detail), live);
+  model.addRecords(detail);
   if (!replay) draw();
 });
 
@@ -158,7 +174,7 @@ function seek(time) {
   $("live").hidden = selectedTime === null || replay !== null;
   $("scrub").value = selectedTime === null ? 1000 : (1000 * (selectedTime - begin)) / Math.max(1, now - begin);
   $("scrub").setAttribute("aria-valuetext", selectedTime === null ? "now" : replay ? formatTime(selectedTime) : `${formatDuration(now - selectedTime)} ago`);
-  setText($("scrub-at"), selectedTime === null ? "now" : `${formatTime(selectedTime).slice(0, 10)}`);
+  setText($("scrub-at"), selectedTime === null ? "now" : formatTime(selectedTime));
   draw();
 }
 

@@ -1,29 +1,44 @@
-// Canary writes: small puts at a regular interval, which show whether the cluster is available to clients and whether it keeps what it
-// acknowledged.
+// Canary writes: small, frequent puts, which show whether the cluster is available to clients and whether it
+// keeps what it acknowledged.
 //
-// Each write is one put through the JSON gateway of the current member, while the switch is on. There are at most 512 keys, below
-// pontoon/canary/, attached to a lease, so that they are deleted after the page is closed. After each failover all keys are read back:
-// a key with an older number than the one acknowledged is a lost write.
+// The writes go through the JSON gateways of all members in turn, at most one at a time to each. So the gap
+// between acknowledgements measures the cluster, not the time that the page needs to find another member.
+//
+// There are at most 512 keys, below pontoon/canary/, attached to a lease, so that they are deleted after the
+// page is closed. After each failover all keys are read back to look for lost writes.
 
 import { decode, encode } from "./dom.js";
+import { localTime } from "./model.js";
 
-const WRITE_INTERVAL_MS = 250;
+/** Short enough to resolve a failover of some tens of milliseconds. */
+const FAST_INTERVAL_MS = 10;
+/** Every write adds a revision, so a page that nobody watches writes less often. */
+const IDLE_INTERVAL_MS = 250;
+const IDLE_AFTER_MS = 600_000;
+/** A write that takes longer is drawn as slow. */
+const SLOW_MS = 100;
 /** A write without a response by then counts as not acknowledged. */
 const WRITE_TIMEOUT_MS = 900;
+/** How long a member is skipped after the connection to it failed. */
+const BACKOFF_MS = 1000;
 const KEYS = 512;
 const LEASE_SECONDS = 60;
-/** Ten minutes of writes are kept. */
-const MAX_WRITES = 2400;
+const HISTORY_MS = 600_000;
 
-export class Canary extends EventTarget {
-  constructor(gateway, model) {
-    super();
+export class Canary {
+  constructor(gateway) {
     this.gateway = gateway;
-    this.model = model;
+    /** Oldest first: {at, done, state, term, interval, lane}, in local time. */
     this.writes = [];
+    /** By client URL: {url, lane, isBusy, hasWorked, retryAt, usedAt}. */
+    this.targets = new Map();
+    /** The client URLs of members that must get no writes. */
+    this.excluded = new Set();
     this.on = false;
     this.number = 0;
     this.lastError = "";
+    this.activeAt = localTime();
+    for (const kind of ["pointermove", "keydown", "focus"]) addEventListener(kind, () => (this.activeAt = localTime()));
     this.reset();
   }
 
@@ -34,14 +49,27 @@ export class Canary extends EventTarget {
     this.lease = null;
   }
 
+  get interval() {
+    return document.hidden || localTime() - this.activeAt > IDLE_AFTER_MS ? IDLE_INTERVAL_MS : FAST_INTERVAL_MS;
+  }
+
   set(on) {
     this.on = on;
     clearInterval(this.timer);
     clearInterval(this.keepAliveTimer);
     if (!on) return;
-    this.timer = setInterval(() => this.write(), WRITE_INTERVAL_MS);
+    this.timer = setInterval(() => this.tick(), FAST_INTERVAL_MS);
     this.keepAliveTimer = setInterval(() => this.keepAlive(), (LEASE_SECONDS * 1000) / 4);
-    this.write();
+  }
+
+  tick() {
+    const now = localTime();
+    if (this.interval > FAST_INTERVAL_MS && now - this.writes.at(-1)?.at < this.interval) return;
+    const { bases, base } = this.gateway.feed;
+    for (const url of bases) if (!this.targets.has(url)) this.targets.set(url, { url, lane: this.targets.size, retryAt: 0, usedAt: 0 });
+    const isUsable = ({ url, isBusy, retryAt }) => !isBusy && now >= retryAt && (url === base || !this.excluded.has(url));
+    const [target] = [...this.targets.values()].filter(isUsable).sort((a, b) => a.usedAt - b.usedAt);
+    if (target) this.write(target);
   }
 
   async ensureLease(signal) {
@@ -60,30 +88,54 @@ export class Canary extends EventTarget {
     }
   }
 
-  async write() {
+  async write(target) {
     const number = (this.number += 1);
-    const write = { at: this.model.now(), slot: WRITE_INTERVAL_MS, state: "pending", took: 0 };
+    const write = { at: localTime(), state: "pending", interval: this.interval, lane: target.lane };
+    Object.assign(target, { isBusy: true, usedAt: write.at });
     this.writes.push(write);
-    if (this.writes.length > MAX_WRITES) this.writes.shift();
-    const began = performance.now();
+    if (this.writes[0].at < write.at - HISTORY_MS - 10_000) this.writes = this.since(write.at - HISTORY_MS);
     const [prefix, slot] = [this.prefix, number % KEYS];
     try {
       const signal = AbortSignal.timeout(WRITE_TIMEOUT_MS);
       await this.ensureLease(signal);
       const put = { key: encode(prefix + slot), value: encode(String(number)), lease: this.lease };
-      await this.gateway.call("/v3/kv/put", put, signal);
-      write.took = performance.now() - began;
-      write.done = this.model.now();
-      write.state = write.took < WRITE_INTERVAL_MS ? "good" : "slow";
+      const { header } = await this.gateway.call("/v3/kv/put", put, signal, target.url);
+      write.done = localTime();
+      write.term = Number(header.raft_term);
+      write.state = write.done - write.at < SLOW_MS ? "good" : "slow";
+      target.hasWorked = true;
       this.lastError = "";
-      if (prefix === this.prefix) this.acknowledged.set(slot, Math.max(number, this.acknowledged.get(slot) ?? 0));
-      this.dispatchEvent(new CustomEvent("acknowledged", { detail: write }));
+      if (prefix === this.prefix) this.acknowledged.set(slot, { number, revision: Number(header.revision) });
     } catch (error) {
-      write.state = "failed";
-      write.took = performance.now() - began;
+      write.done = localTime();
+      // `fetch` reports network errors as a TypeError.
+      if (error instanceof TypeError) target.retryAt = write.done + BACKOFF_MS;
+      // The browser may be unable to reach a member's advertised URL, which is not the cluster's failure.
+      write.state = target.hasWorked || target.url === this.gateway.feed.base ? "failed" : "skipped";
       if (/lease not found/.test(error.message)) this.reset();
-      this.lastError = error.name === "TimeoutError" ? "" : error.message;
+      if (write.state === "failed") this.lastError = error.name === "TimeoutError" ? "" : error.message;
     }
+    target.isBusy = false;
+  }
+
+  /** The writes that started at or after a local time. */
+  since(time) {
+    return this.writes.slice(this.writes.findLastIndex((write) => write.at < time) + 1);
+  }
+
+  /** The longest gap between acknowledgements from the local time `from` until the first one in `term`, as
+   * {from, to, usual}, where `usual` is the average gap before that. Null if the canary
+   * was not writing throughout, or if writes have not resumed. */
+  gap(from, term) {
+    const writes = this.since(from - 2 * WRITE_TIMEOUT_MS);
+    const acks = writes.filter((write) => write.term).sort((a, b) => a.done - b.done);
+    const [first, last] = [acks.findLastIndex((ack) => ack.done <= from), acks.findIndex((ack) => ack.term >= term && ack.at > from)];
+    if (first < 0 || last <= first) return null;
+    const isPause = (write, at) => at > 0 && write.at < acks[last].done && write.at - writes[at - 1].at > 2 * WRITE_TIMEOUT_MS;
+    if (writes.some(isPause)) return null;
+    const gaps = acks.slice(first + 1, last + 1).map((ack, at) => ({ from: acks[first + at].done, to: ack.done }));
+    const longest = gaps.reduce((a, b) => (b.to - b.from > a.to - a.from ? b : a));
+    return { ...longest, usual: first > 0 ? (acks[first].done - acks[0].done) / first : null };
   }
 
   /** Reads all keys back: how many acknowledged writes were checked, and how many are lost. */
@@ -91,17 +143,19 @@ export class Canary extends EventTarget {
     const [prefix, expected] = [this.prefix, new Map(this.acknowledged)];
     const end = prefix.slice(0, -1) + "0";
     const answer = await this.gateway.call("/v3/kv/range", { key: encode(prefix), range_end: encode(end), limit: KEYS }, AbortSignal.timeout(8000));
-    const found = new Map((answer.kvs ?? []).map((kv) => [Number(decode(kv.key).slice(prefix.length)), Number(decode(kv.value))]));
+    const found = new Map((answer.kvs ?? []).map((kv) => [Number(decode(kv.key).slice(prefix.length)), kv]));
     // The lease expired meanwhile, and its keys with it: this proves nothing.
     if (prefix !== this.prefix) return null;
-    const lost = [...expected].filter(([slot, number]) => !(found.get(slot) >= number));
+    // An older write that timed out may have been applied later, at a higher revision.
+    const isKept = (kv, { number, revision }) => kv && (Number(decode(kv.value)) >= number || Number(kv.mod_revision) > revision);
+    const lost = [...expected].filter(([slot, write]) => !isKept(found.get(slot), write));
     return { checked: expected.size, lost: lost.length };
   }
 
-  /** How many writes since `since` have finished, and how many of them were acknowledged. */
-  share(since) {
-    const recent = this.writes.filter((write) => write.at >= since && write.state !== "pending");
-    const good = recent.filter((write) => write.state !== "failed");
-    return { all: recent.length, good: good.length };
+  /** How many writes of the last minute have finished, and how many of them were acknowledged. */
+  lastMinute() {
+    const recent = this.since(localTime() - 60_000);
+    const good = recent.filter((write) => write.term).length;
+    return { all: good + recent.filter((write) => write.state === "failed").length, good };
   }
 }

@@ -1,106 +1,120 @@
-// Measures the last failover: from the old leader's last heartbeat to the first write that the new leader acknowledged.
+// The last failover: its cause, how long the election took, and the longest gap between acknowledged writes.
+//
+// The rules for its start and cause follow those of `pontoon events` (headline.rs).
 
 import { $, el, formatDuration } from "./dom.js";
+import { lossTime } from "./model.js";
+
+/** The clocks of members may differ this much before their records are no longer related to each other. */
+const CLOCK_SLACK_MS = 2000;
+/** A problem may be recorded this long after the failover that it caused. */
+const PROBLEM_DELAY_MS = 1000;
+/** Why a leader transferred leadership, for when no problem gives the details. */
+const TRANSFER_REASONS = {
+  requested: "on request", priority: "another member has a higher priority", stalled: "it was stalled",
+  connectivity: "another member was better connected", slow: "it was slower than another member",
+  "packet-loss": "it was losing packets",
+};
+
+/** The last failover in `records`, as {old, term, at, cause, elected}. `elected` is the first record of the
+ * next leader, if there is one. Null if no leader was lost. */
+export function lastFailover(records) {
+  const ofKind = (kind) => records.filter((record) => record.kind === kind);
+  const [elections, returns] = [ofKind("leader-elected"), ofKind("leader-back")];
+  const isFinal = (loss) => !returns.some((back) => back.member === loss.member && back.term === loss.term && back.at >= loss.at);
+  const all = ofKind("leader-lost").filter(isFinal);
+  if (all.length === 0) return null;
+  const term = Math.max(...all.map((loss) => loss.term));
+  const losses = all.filter((loss) => loss.term === term);
+  const { leader: old, at: noticed } = losses[0];
+  const since = elections.find((record) => record.term === term)?.at ?? 0;
+  const own = (kind) => ofKind(kind).findLast((record) => record.member === old && record.at >= since && Math.abs(record.at - noticed) < CLOCK_SLACK_MS);
+  const transfer = own("handing-over");
+  const has = (why) => losses.some((loss) => loss.why === why);
+  // A partitioned leader notices the loss later than the others.
+  const followers = losses.filter((loss) => loss.member !== old).map(lossTime);
+  const at = transfer ? Math.min(transfer.at, noticed) : has("crashed") || has("unfit") || followers.length === 0 ? noticed : Math.max(...followers);
+
+  const isCleared = (problem) => ofKind("problem-cleared").some((record) => record.subject === old && record.problem === problem.problem && record.at >= problem.at && record.at < at);
+  const problem = ofKind("problem").findLast((record) => record.subject === old && record.at < noticed + PROBLEM_DELAY_MS && !isCleared(record))?.says;
+  const because = (what, why) => (why ? `${what} (${why})` : what);
+  const cause = () => {
+    if (transfer?.why === "shutdown" || (!transfer?.why && own("stopping"))) return "was shut down";
+    if (transfer) return because("transferred leadership", (["requested", "priority"].includes(transfer.why) ? null : problem) ?? TRANSFER_REASONS[transfer.why]);
+    if (has("crashed")) return "crashed";
+    if (has("unfit")) return because("was replaced", problem ?? "it was unhealthy");
+    return problem ? because("lost leadership", problem) : "stopped responding";
+  };
+  return { old, term, at, cause: cause(), elected: elections.find((record) => record.term > term) };
+}
 
 export class Failover {
-  /** `canary` supplies the write measurement; absent in a replay, which has no writes. */
-  constructor(model, canary, announce) {
-    this.model = model;
-    this.canary = canary;
+  /** `closeUp` is the timeline that shows the failover at its own scale. */
+  constructor(closeUp, announce) {
+    this.closeUp = closeUp;
     this.announce = announce;
-    /** The loss of the last leader: {leader, term, at}. */
-    this.lost = null;
-    this.last = null;
-    canary?.addEventListener("acknowledged", (event) => this.onAcknowledged(event.detail));
+    /** What the canary found about the last live failover: {term, gap, check}. */
+    this.measured = {};
   }
 
-  /** Adds new records; `live`: they happened while the page was open. */
-  addRecords(records, live) {
-    for (const record of records) {
-      if (record.kind === "leader-lost") this.onLeaderLost(record);
-      if (record.kind === "leader-elected") this.onLeaderElected(record, live);
-    }
-  }
-
-  onLeaderLost(record) {
-    // The followers' time counts: a leader that is partitioned away notices the loss only later.
-    const at = record.at - (record.leader === record.member ? 0 : record.silent_ms);
-    if (this.last && record.term < this.last.term) return;
-    if (this.lost && record.term < this.lost.term) return;
-    const isRepeated = this.lost?.term === record.term;
-    if (isRepeated && record.leader === record.member) return;
-    this.lost = { leader: record.leader, term: record.term, at: isRepeated ? Math.max(at, this.lost.at) : at };
-    if (this.last && this.last.from.term === record.term) this.last.from = this.lost;
-  }
-
-  onLeaderElected(record, live) {
-    if (!this.lost || record.term <= this.lost.term) return;
-    if (this.last && record.term <= this.last.term) return;
-    this.last = { from: this.lost, leader: record.leader, term: record.term, at: record.at, firstWrite: null, check: null, live };
-    const name = this.model.name(record.leader);
-    if (live) this.announce(`${name} leads in term ${record.term}`);
-  }
-
-  onAcknowledged(write) {
-    const last = this.last;
-    if (!last || last.firstWrite || write.done < last.at) return;
-    // The page did not see the election live: the first write that it sees may have come long after.
-    if (!last.live) return;
-    last.firstWrite = write.done;
-    this.check();
-  }
-
-  /** Checks that no acknowledged write is lost, once the pending ones have finished. */
-  check() {
-    const last = this.last;
-    last.check = "…";
-    setTimeout(async () => {
-      for (let attempt = 0; attempt < 10 && last === this.last; attempt += 1) {
-        try {
-          last.check = (await this.canary.check()) ?? null;
-          return;
-        } catch {
-          await new Promise((done) => setTimeout(done, 500));
-        }
-      }
-    }, 300);
-  }
-
-  draw(leader, now) {
+  /** Draws the last failover of `model` up to `now`. A replay has no canary. */
+  draw(model, canary, members, now) {
+    const failover = lastFailover(canary ? model.records : model.records.filter((record) => record.at <= now));
+    const measured = canary && failover?.elected ? this.measure(model, canary, failover) : {};
+    const parts = describe(model, failover, measured, now, canary !== null);
     const box = $("failover");
-    const parts = this.parts(leader, now);
-    const text = JSON.stringify(parts.map((part) => part.outerHTML));
-    if (box.dataset.drawn === text) return;
+    const text = parts.map((part) => part.outerHTML).join("");
+    if (box.dataset.drawn !== text) box.replaceChildren(...parts);
     box.dataset.drawn = text;
-    box.replaceChildren(...parts);
+
+    $("close-up-box").hidden = !failover?.elected;
+    if (!failover?.elected) return;
+    const gap = measured.gap && { from: measured.gap.from + model.skew, to: measured.gap.to + model.skew };
+    const [from, to] = [Math.min(failover.at, gap?.from ?? Infinity), Math.max(failover.elected.at, gap?.to ?? 0)];
+    const margin = Math.max(25, (to - from) * 0.6);
+    this.closeUp.setModel(model, canary);
+    Object.assign(this.closeUp, { window: to - from + 2 * margin, origin: failover.at, highlight: gap ?? { from, to } });
+    this.closeUp.draw(to + margin, members, canary ? null : now);
   }
 
-  parts(leader, now) {
-    const big = (value, what, kind = "") => el("div", {}, el("span", { class: `big ${kind}` }, value), el("small", {}, what));
-    if (!leader && this.lost && (!this.last || this.lost.term >= this.last.term)) {
-      const old = this.model.name(this.lost.leader);
-      return [el("div", { class: "watch" }, big(formatDuration(Math.max(0, now - this.lost.at)), `without a leader, since the last word of ${old}`, "running"))];
+  measure(model, canary, failover) {
+    const { term, leader } = failover.elected;
+    if (this.measured.term !== term) {
+      this.measured = { term };
+      this.announce(`${model.name(leader)} is the leader in term ${term}`);
     }
-    const last = this.last;
-    if (!last) return [el("p", { class: "quiet" }, this.canary ? "None yet. Kill or pause the leader to measure one." : "None up to this moment.")];
-    const elected = Math.max(0, last.at - last.from.at);
-    const total = last.firstWrite ? Math.max(elected, last.firstWrite - last.from.at) : null;
-    const from = `${this.model.name(last.from.leader)} (term ${last.from.term}) → ${this.model.name(last.leader)} (term ${last.term})`;
-    const watch = el("div", { class: "watch" },
-      big(formatDuration(total ?? elected), total === null ? "from the last word to the new leader" : "from the last word to the first acknowledged write"));
-    const check = last.check;
-    if (check && check !== "…") {
-      watch.append(big(String(check.lost), `acknowledged writes lost, of ${check.checked} looked for`, check.lost ? "bad" : "good"));
+    const measured = this.measured;
+    // The start may still move as late records arrive. The last result outlives the canary's history.
+    measured.gap = canary.gap(failover.at - model.skew, term) ?? measured.gap;
+    if (measured.gap) measured.checking ??= this.check(canary, measured);
+    return measured;
+  }
+
+  /** Checks that no acknowledged write is lost. */
+  async check(canary, measured) {
+    for (let attempt = 0; attempt < 10 && measured === this.measured; attempt += 1) {
+      try {
+        measured.check = await canary.check();
+        return;
+      } catch {
+        await new Promise((done) => setTimeout(done, 500));
+      }
     }
-    const phases = el("div", { class: "phases", "aria-hidden": "true" }, phase("p1", elected, formatDuration(elected)));
-    if (total !== null) phases.append(phase("p2", total - elected, `+${formatDuration(total - elected)}`));
-    const summary = `${formatDuration(elected)} until a new leader was elected` + (total === null ? "" : `, ${formatDuration(total - elected)} more until it acknowledged a write`);
-    return [watch, phases, el("p", { class: "quiet" }, `${from}: ${summary}.`)];
   }
 }
 
-function phase(kind, length, text) {
-  const part = el("span", { class: kind }, text);
-  part.style.flexGrow = Math.max(1, Math.round(length));
-  return part;
+function describe(model, failover, { gap, check }, now, isLive) {
+  if (!failover) return [el("p", { class: "quiet" }, isLive ? "None yet. Kill or pause the leader to measure one." : "None up to this moment.")];
+  const big = (value, what, kind = "") => el("div", {}, el("span", { class: `big ${kind}` }, value), el("small", {}, what));
+  const { elected } = failover;
+  const cause = `${model.name(failover.old)} (term ${failover.term}) ${failover.cause}.`;
+  if (!elected) {
+    return [el("div", { class: "watch" }, big(formatDuration(Math.max(0, now - failover.at)), "without a leader", "running")), el("p", {}, cause)];
+  }
+  const watch = el("div", { class: "watch" });
+  if (gap) watch.append(big(formatDuration(gap.to - gap.from), "longest gap between writes", "gap"));
+  watch.append(big(formatDuration(Math.max(0, elected.at - failover.at)), "until the new leader"));
+  if (check) watch.append(big(String(check.lost), `writes lost, of ${check.checked} checked`, check.lost ? "bad" : "good"));
+  const resolution = gap?.usual ? ` Before the failover, writes were ${formatDuration(gap.usual)} apart.` : "";
+  return [watch, el("p", {}, `${cause} ${model.name(elected.leader)} was elected in term ${elected.term}.`, el("span", { class: "quiet" }, resolution))];
 }

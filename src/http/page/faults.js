@@ -3,6 +3,12 @@
 
 import { $, el, setText, sync } from "./dom.js";
 
+/** The faults of a member that have modes: the control API's name, a label, and the modes, healthy first. */
+const DEVICES = [
+  ["firewall", "Firewall", [["open", "open"], ["inbound", "block in"], ["outbound", "block out"]]],
+  ["disk", "Disk", [["ok", "healthy"], ["slow", "slow"], ["hung", "hung"]]],
+];
+
 export class Faults {
   constructor(announce) {
     this.announce = announce;
@@ -46,7 +52,7 @@ export class Faults {
       const text = await response.text();
       this.announce(response.ok ? text : `refused: ${text}`);
     } catch (error) {
-      this.announce(`pontoon cluster does not answer: ${error.message}`);
+      this.announce(`pontoon cluster does not respond: ${error.message}`);
     }
     this.refresh();
   }
@@ -61,6 +67,21 @@ export class Faults {
       : [["start", "Start"], ["wipe", "Wipe its disk", "harm"]];
     sync(box, acts, ([act]) => act, ([act, name, kind]) =>
       el("button", { type: "button", class: kind, "data-act": act, "aria-label": `${name}: ${member.name}`, click: () => this.request(act, { member: member.name }) }, name));
+  }
+
+  /** Shows a selector for a member's firewall and one for its disk. */
+  devices(box, member) {
+    const process = this.state?.members.find((one) => one.name === member.name);
+    sync(box, process ? DEVICES : [], ([act]) => act, ([act, label, modes]) => {
+      const change = (event) => this.request(act, { member: member.name, mode: event.target.value });
+      const options = modes.map(([value, name]) => el("option", { value }, name));
+      return el("label", {}, `${label} `, el("select", { "data-act": act, "aria-label": `${label} of ${member.name}`, change }, ...options));
+    }, (label, [act, , [[healthy]]]) => {
+      const select = label.querySelector("select");
+      // Set only on a change, which leaves an open list alone.
+      if (select.dataset.mode !== process[act]) select.value = select.dataset.mode = process[act];
+      label.classList.toggle("injected", process[act] !== healthy);
+    });
   }
 
   /** Handles a key pressed on a member's card; returns whether it is a shortcut. */

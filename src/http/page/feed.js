@@ -89,24 +89,24 @@ export class Feed extends EventTarget {
   }
 }
 
-const withoutSlash = (url) => url.replace(/\/$/, "");
+export const withoutSlash = (url) => url.replace(/\/$/, "");
 
-/** Calls the JSON gateway of the member that the feed is connected to. */
+/** Calls a member's JSON gateway: by default, that of the member that the feed is connected to. */
 export class GatewayClient {
   constructor(feed) {
     this.feed = feed;
     this.token = null;
   }
 
-  async fetch(path, body, signal) {
-    const headers = { "content-type": "application/json" };
-    if (this.token) headers.authorization = this.token;
-    return fetch(this.feed.base + path, { method: "POST", headers, body: JSON.stringify(body), signal });
+  async fetch(path, body, signal, base = this.feed.base) {
+    // The gateway needs no content type, and without one a request to another member needs no CORS preflight.
+    const headers = this.token ? { authorization: this.token } : {};
+    return fetch(base + path, { method: "POST", headers, body: JSON.stringify(body), signal });
   }
 
   /** Resolves to the response; an error response is thrown. */
-  async call(path, body, signal) {
-    const response = await this.fetch(path, body, signal);
+  async call(path, body, signal, base) {
+    const response = await this.fetch(path, body, signal, base);
     const message = await response.json().catch(() => ({}));
     if (!response.ok) throw new Error(message.message || message.error || response.statusText);
     return message;

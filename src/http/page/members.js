@@ -1,6 +1,7 @@
 // The members as cards, and as a ring with the links between them.
 
 import { $, el, formatBytes, formatNumber, formatTime, setTermColour, setText, formatDuration, svg, sync } from "./dom.js";
+import { problemLabel, reportedProblems } from "./problems.js";
 
 /** A symbol for each role, so that it does not depend on colour. */
 const ROLE_SYMBOLS = { leader: "★", follower: "●", candidate: "?", learner: "◇", stopped: "■" };
@@ -19,8 +20,10 @@ export class Members {
   draw(sample, leader, faults) {
     this.faults = faults;
     const head = Math.max(...sample.members.map((member) => member.figures?.last ?? 0), 0);
+    const problems = reportedProblems(sample);
     sync($("members"), sample.members, (member) => member.id, (member) => this.card(member), (card, member) => {
       this.update(card, member, leader, head);
+      drawProblems(card, member, problems.filter((problem) => problem.member === member.id));
     });
     drawRing(sample, leader);
   }
@@ -30,9 +33,11 @@ export class Members {
     const card = el("article", { class: "member", tabindex: 0, "aria-label": member.name || member.id });
     card.append(
       el("header", {}, el("h3", {}, member.name || member.id), el("span", { class: "role" }), el("span", { class: "chip" })),
+      el("ul", { class: "problems" }),
       el("div", { class: "bars" }, ...bar("Log"), ...bar("Committed"), ...bar("Applied")),
       el("p", { class: "facts" }, ...Array.from({ length: 7 }, () => el("span"))),
       el("div", { class: "acts" }),
+      el("div", { class: "acts devices" }),
     );
     return card;
   }
@@ -63,12 +68,26 @@ export class Members {
     setText(facts[3], figures?.snapshot !== undefined ? `snapshot at entry ${formatNumber(figures.snapshot)}` : "");
     const { bytes, quota, free_disk: free, certificate_expires: expires } = figures ?? {};
     setText(facts[4], bytes === undefined ? "" : `${formatBytes(bytes)}${quota ? ` of ${formatBytes(quota)}` : ""}`);
-    setText(facts[5], free ? `${formatBytes(free)} of the disk free` : "");
+    setText(facts[5], free ? `${formatBytes(free)} free on disk` : "");
     setText(facts[6], expires ? `certificate until ${new Date(expires * 1000).toISOString().slice(0, 10)}` : "");
-    const acts = card.querySelector(".acts");
-    if (this.faults) this.faults.buttons(acts, member);
-    else acts.replaceChildren();
+    const [acts, devices] = card.querySelectorAll(".acts");
+    if (this.faults) {
+      this.faults.buttons(acts, member);
+      this.faults.devices(devices, member);
+    } else {
+      acts.replaceChildren();
+      devices.replaceChildren();
+    }
   }
+}
+
+/** Lists a member's problems on its card, and the reason if it cannot serve. */
+function drawProblems(card, member, problems) {
+  const lines = problems.map((problem) => [problemLabel(problem), problem.says]);
+  if (member.alive && member.figures.unavailable) lines.push(["cannot serve", member.figures.unavailable]);
+  card.classList.toggle("sick", lines.length > 0);
+  sync(card.querySelector(".problems"), lines, ([label]) => label, ([label]) => el("li", {}, el("strong", {}, `${label}: `), el("span")),
+    (item, [, text]) => setText(item.lastChild, text));
 }
 
 function lastContact(member) {
@@ -86,7 +105,7 @@ function ringPosition(at, count) {
 function linkState(a, b) {
   const reported = (from, to) => (from.alive ? from.figures.links[to.id]?.up : undefined);
   const reports = [reported(a, b), reported(b, a)].filter((report) => report === true || report === false);
-  if (reports.includes(false)) return "down";
+  if (reports.includes(false)) return reports.includes(true) ? "one-way" : "down";
   if (reports.length > 0) return "up";
   return a.alive && b.alive ? "" : "down";
 }

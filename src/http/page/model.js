@@ -5,6 +5,17 @@ const MAX_SAMPLES = 2400;
 const MAX_RECORDS = 4000;
 /** A member whose last status is older than this counts as not responding. */
 export const STALE_MS = 1600;
+/** Samples that the clock offset is estimated from. */
+const SKEW_SAMPLES = 240;
+/** Clocks that differ by less are treated as equal. */
+const MIN_CLOCK_DIFFERENCE_MS = 500;
+
+/** The browser's monotonic clock, in milliseconds since 1970. */
+export const localTime = () => performance.timeOrigin + performance.now();
+
+/** When the leader of a `leader-lost` record failed. After a crash its connections close at once, while its last
+ * message may be a whole heartbeat interval older. */
+export const lossTime = (record) => record.at - (record.why === "crashed" ? 0 : record.silent_ms);
 
 export class Model {
   constructor() {
@@ -13,12 +24,14 @@ export class Model {
     this.known = new Set();
     this.names = new Map();
     this.electionMs = 1000;
+    /** How far the connected member's clock is ahead of `localTime`. */
     this.skew = 0;
+    this.skews = [];
   }
 
   /** The time by the clock of the member that the page is connected to. */
   now() {
-    return Date.now() + this.skew;
+    return localTime() + this.skew;
   }
 
   name(id) {
@@ -26,7 +39,10 @@ export class Model {
   }
 
   addSample(sample) {
-    this.skew = sample.now - Date.now();
+    // Latency only lowers the estimate, so the highest one is the best, unless the clock itself has changed.
+    const skew = sample.now - localTime();
+    this.skews = Math.abs(skew - this.skew) > MIN_CLOCK_DIFFERENCE_MS ? [skew] : [...this.skews.slice(-SKEW_SAMPLES), skew];
+    this.skew = Math.max(...this.skews);
     sample.members.sort((a, b) => (a.name || a.id).localeCompare(b.name || b.id, "en", { numeric: true }));
     const before = this.samples.at(-1);
     for (const member of sample.members) {
@@ -37,7 +53,7 @@ export class Model {
         member.figures = known.figures;
         member.age_ms = known.age_ms + sample.now - before.now;
       }
-      member.alive = member.figures !== null && member.age_ms < STALE_MS;
+      member.alive = member.figures !== null && member.age_ms < STALE_MS && !this.hasCrashed(member, sample);
       member.rate = rate(member, known);
     }
     const links = Model.leader(sample)?.figures.links ?? {};
@@ -49,6 +65,12 @@ export class Model {
     if (this.samples.length > MAX_SAMPLES) this.samples.shift();
   }
 
+  /** Whether a crash was reported after the member's last status, which may not be stale yet. */
+  hasCrashed(member, sample) {
+    const crash = this.records.findLast((record) => record.why === "crashed" && record.leader === member.id);
+    return crash !== undefined && crash.at > sample.now - member.age_ms;
+  }
+
   /** Adds journal records; returns those that were not known yet. */
   addRecords(journal) {
     const added = [];
@@ -57,7 +79,8 @@ export class Model {
         const key = `${member} ${record.run} ${record.seq}`;
         if (this.known.has(key)) continue;
         this.known.add(key);
-        added.push({ ...record, member, key });
+        // In a problem record, `member` is the affected member, not the one that recorded it.
+        added.push({ ...record, subject: record.member, member, key });
       }
     }
     if (added.length === 0) return added;
@@ -85,35 +108,43 @@ export class Model {
     return Math.min(first, this.records[0]?.at ?? first);
   }
 
-  /** A member's history since `from`, as segments {from, to, role, term, alive}. It comes from the samples, and from the journal for
-   * the time before the first one. */
-  segments(id, from) {
-    const segments = [];
-    const add = (at, role, term, alive, to = at) => {
-      const last = segments.at(-1);
-      const continues = last && last.role === role && last.term === term && last.alive === alive;
-      if (last) last.to = continues ? to : at;
-      if (!continues) segments.push({ from: at, to, role, term, alive });
-    };
-    const first = this.samples[0]?.now ?? Infinity;
-    let [role, term] = ["follower", 0];
-    for (const record of this.records) {
-      if (record.at >= first) break;
-      if (record.member !== id) continue;
-      if (record.kind === "term") term = record.to;
-      if (record.kind === "role") [role, term] = [record.to, record.term];
-      if (record.kind === "started") role = "follower";
-      add(record.at, role, term, record.kind !== "stopping");
-    }
+  /** A member's history, as segments {from, to, role, term, alive}. Samples are a quarter of a second apart,
+   * so the journal supplies the exact time of each change. */
+  segments(id) {
+    const changes = [];
+    const losses = this.records.filter((record) => record.kind === "leader-lost" && record.leader === id && record.member !== id);
+    let ahead = 0;
     for (const sample of this.samples) {
       const member = sample.members.find((one) => one.id === id);
-      // The age of its last status gives the time at which the member stopped responding.
       if (!member?.figures) continue;
-      const { role, term } = member.figures;
-      if (member.alive) add(sample.now, role, term, true);
-      else add(Math.max(segments.at(-1)?.from ?? 0, sample.now - member.age_ms), role, term, false, sample.now);
+      const seenAt = sample.now - member.age_ms;
+      const { role, term, now = seenAt } = member.figures;
+      if (member.alive) {
+        ahead = Math.abs(now - seenAt) > MIN_CLOCK_DIFFERENCE_MS ? now - seenAt : 0;
+        changes.push({ at: now - ahead, role, term, alive: true });
+      } else if (changes.at(-1)?.alive !== false) {
+        // It failed at some time after its last status. If it was the leader, its followers recorded when.
+        const lostAt = losses.map(lossTime).find((at) => at >= seenAt && at < seenAt + STALE_MS);
+        changes.push({ at: lostAt ?? Math.max(seenAt, changes.at(-1)?.at ?? 0), term, alive: false });
+      }
     }
-    return segments.filter((segment) => segment.to >= from);
+    const first = this.samples[0]?.now ?? Infinity;
+    const recorded = this.records.filter((record) => record.member === id).flatMap((record) => {
+      const at = record.at - ahead;
+      if (record.kind === "term") return { at, term: record.to, alive: true };
+      if (record.kind === "role") return { at, role: record.to, term: record.term, alive: true };
+      if (record.kind === "started") return { at, role: "follower", alive: true };
+      return record.kind === "stopping" && at < first ? { at, alive: false } : [];
+    });
+    const segments = [];
+    for (const { at, ...change } of [...recorded, ...changes].sort((a, b) => a.at - b.at)) {
+      const last = segments.at(-1);
+      const next = { role: "follower", term: 0, ...last, ...change, from: at, to: Math.max(at, this.samples.at(-1)?.now ?? at) };
+      if (last?.role === next.role && last.term === next.term && last.alive === next.alive) continue;
+      if (last) last.to = at;
+      segments.push(next);
+    }
+    return segments;
   }
 
   /** The leader in a sample: of the members that claim to lead, the one in the highest term. */

@@ -7,7 +7,7 @@
 // restarted later, or if other members reported that it does not respond and none that it does. Of a member that died before its journal
 // was collected, only the reports of the others are known: that it was the leader, and when it was lost.
 
-import { Model } from "./model.js";
+import { Model, lossTime } from "./model.js";
 
 /** The largest file that is opened, here and by `pontoon events --from`. */
 export const MAX_FILE_BYTES = 32 * 1024 * 1024;
@@ -98,7 +98,7 @@ class Reconstruction {
   }
 
   startRun(run) {
-    const state = { run, gone: null, leader: null, links: {}, ...run.initial };
+    const state = { run, gone: null, leader: null, links: {}, problems: [], ...run.initial };
     this.states.set(run.member, state);
     return state;
   }
@@ -154,6 +154,12 @@ class Reconstruction {
       case "link-down":
         state.links = { ...state.links, [step.peer]: { up: step.kind === "link-up" } };
         return true;
+      case "problem":
+      case "problem-cleared": {
+        const others = state.problems.filter((one) => one.member !== step.subject || one.problem !== step.problem);
+        state.problems = step.kind === "problem" ? [...others, { member: step.subject, problem: step.problem, says: step.says }] : others;
+        return true;
+      }
       case "membership":
         this.learners = new Set(step.learners);
         this.members = new Set([...step.voters, ...step.learners]);
@@ -174,7 +180,7 @@ class Reconstruction {
     const members = this.replay.everybody.filter(is).map(({ id, name }) => {
       const state = this.states.get(id);
       const alive = state !== undefined && state.gone === null;
-      const figures = state ? { role: state.role, term: state.term, leader: state.leader, links: state.links } : null;
+      const figures = state ? { role: state.role, term: state.term, leader: state.leader, links: state.links, problems: state.problems } : null;
       return { id, name, alive, figures, gone: state?.gone ?? null, age_ms: 0, rate: 0, voter: !this.learners.has(id), urls: [], here: false };
     });
     return { now, members };
@@ -211,10 +217,10 @@ function endOf(run, next, records) {
   const answered = later.findLastIndex((record) => record.kind === "link-up" && record.peer === run.member);
   const silent = later.slice(answered + 1);
   const down = silent.find((record) => record.kind === "link-down" && record.peer === run.member);
-  if (!next && !down) return null;
   // Followers that lost it as their leader know best when it last responded.
   const missed = silent.find((record) => record.kind === "leader-lost" && record.leader === run.member);
-  const times = [down?.at, missed && missed.at - missed.silent_ms].filter((at) => at !== undefined && at >= run.last);
+  if (!next && !down && missed?.why !== "crashed") return null;
+  const times = [down?.at, missed && lossTime(missed)].filter((at) => at !== undefined && at >= run.last);
   return times.length > 0 ? Math.min(...times) : run.last;
 }
 

@@ -1,24 +1,33 @@
-// The time line: a row for the canary writes, then one for each member, coloured by term.
+// A timeline: a row for the canary writes, then one for each member, coloured by term. Its window can be as
+// short as some tens of milliseconds.
 
-import { $, formatTime, hue, setText } from "./dom.js";
+import { formatTime, hue, setText } from "./dom.js";
 
 const ROW_HEIGHT = 30;
 const LABEL_WIDTH = 74;
 const AXIS_HEIGHT = 22;
 const DAY = 86_400_000;
 /** The symbol for each kind of event that is marked on a row. */
-const MARKS = { campaign: "?", "leader-lost": "!", started: "▸", stopping: "■", "link-down": "↯", "slow-sync": "~", "snapshot-received": "↓" };
+const MARKS = { campaign: "?", "leader-lost": "!", started: "▸", stopping: "■", "link-down": "↯", "slow-sync": "~", problem: "△", "handing-over": "→", "snapshot-received": "↓" };
+/** Steps of the axis, in milliseconds. */
+const STEPS = [5, 10, 20, 50, 100, 200, 500, ...[1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 43_200].map((s) => s * 1000)];
+/** From this scale on, each write is drawn as a bar from request to response. */
+const DETAIL_PIXELS_PER_MS = 0.15;
 
 export class Timeline {
-  /** `seek` is called with the time that was clicked. */
-  constructor(model, canary, seek) {
-    this.setModel(model, canary);
-    this.canvas = $("lanes");
+  /** `hint` is the element that describes the events under the pointer. `seek` gets the time that was clicked. */
+  constructor(canvas, hint, seek) {
+    this.canvas = canvas;
+    this.hintBox = hint;
+    /** If set, the axis counts from this time instead of showing the time of day. */
+    this.origin = null;
+    /** A period to shade: {from, to}. */
+    this.highlight = null;
     this.window = 60_000;
     this.canvas.addEventListener("click", (event) => this.view && seek(this.timeAt(event)));
     this.canvas.addEventListener("pointermove", (event) => this.describe(event));
-    this.canvas.addEventListener("pointerleave", () => setText($("lanes-hint"), this.hint));
-    this.hint = $("lanes-hint").textContent;
+    this.canvas.addEventListener("pointerleave", () => setText(this.hintBox, this.hint));
+    this.hint = this.hintBox.textContent;
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.redraw?.());
   }
 
@@ -31,7 +40,6 @@ export class Timeline {
   /** Draws the window that ends at `end`; `mark` is the selected time, or null for now. */
   draw(end, members, mark) {
     this.redraw = () => this.draw(end, members, mark);
-    $("waiting").hidden = true;
     this.canvas.hidden = false;
     const width = this.canvas.clientWidth;
     const rowsAbove = this.canary ? 1 : 0;
@@ -49,10 +57,17 @@ export class Timeline {
     const x = (time) => LABEL_WIDTH + ((time - begin) / this.window) * (width - LABEL_WIDTH - 2);
     const view = { paper, x, begin, end, width, height, colours: colours() };
     this.view = { ...view, members, rowsAbove };
+    this.drawAxis(view);
+    if (this.highlight) {
+      const { from, to } = this.highlight;
+      paper.fillStyle = view.colours.bad;
+      paper.globalAlpha = 0.14;
+      paper.fillRect(x(from), 0, x(to) - x(from), height - AXIS_HEIGHT);
+      paper.globalAlpha = 1;
+    }
     if (this.canary) this.drawWrites(view);
     members.forEach((member, at) => this.drawMember(view, member, ROW_HEIGHT * (at + rowsAbove)));
-    this.drawAxis(view);
-    if (mark) {
+    if (mark && mark >= begin) {
       paper.fillStyle = view.colours.text;
       paper.fillRect(x(mark) - 1, 0, 2, height - AXIS_HEIGHT);
     }
@@ -69,22 +84,43 @@ export class Timeline {
   drawWrites(view) {
     const { paper, x, begin, colours } = view;
     this.drawLabel(view, "Writes", 0, false);
-    paper.fillStyle = colours.soft;
-    paper.fillRect(LABEL_WIDTH, 6, view.width - LABEL_WIDTH - 2, ROW_HEIGHT - 12);
-    for (const write of this.canary.writes) {
-      if (write.at + write.slot < begin || write.at > view.end) continue;
-      const [left, right] = [Math.max(LABEL_WIDTH, x(write.at)), x(write.at + write.slot)];
-      paper.fillStyle = colours[write.state];
-      // Failed writes are drawn lower, so that they stand out without colour too.
-      const top = write.state === "failed" ? ROW_HEIGHT - 13 : 6;
-      paper.fillRect(left, top, Math.max(1, right - left - 0.6), ROW_HEIGHT - 6 - top);
+    const { skew } = this.model;
+    const isDetailed = x(begin + 1) - x(begin) >= DETAIL_PIXELS_PER_MS;
+    // A write that started before the window may end in it.
+    const writes = this.canary.since(begin - skew - 1000).filter((write) => write.at + skew <= view.end);
+    // At a coarse scale many writes share a pixel, so the worst states are drawn last.
+    for (const state of ["pending", "good", "slow", "failed"]) {
+      paper.fillStyle = colours[state];
+      let drawnUpTo = LABEL_WIDTH;
+      writes.forEach((write) => {
+        if (write.state !== state) return;
+        const [left, right] = [x(write.at + skew), x(Math.min(view.end, (write.done ?? Infinity) + skew))];
+        if (isDetailed) return this.drawWrite(view, write, left, right, 4 + 8 * (write.lane % 3));
+        const from = Math.max(drawnUpTo, Math.floor(left));
+        drawnUpTo = Math.max(drawnUpTo, Math.ceil(Math.max(right, x(write.at + skew + write.interval))));
+        // Failed writes are drawn lower, so that they stand out without colour too.
+        const top = state === "failed" ? ROW_HEIGHT - 13 : 6;
+        if (drawnUpTo > from) paper.fillRect(from, top, Math.max(state === "failed" ? 2 : 1, drawnUpTo - from), ROW_HEIGHT - 6 - top);
+      });
     }
+  }
+
+  /** A line from request to response, ending in a dot if the write was acknowledged, or in a cross. */
+  drawWrite({ paper, end }, write, left, right, top) {
+    if (right < LABEL_WIDTH) return;
+    left = Math.max(LABEL_WIDTH, left);
+    paper.fillRect(left, top + 2, right - left, 2);
+    if (!(write.done + this.model.skew <= end)) return;
+    if (write.state === "failed") return paper.fillText("✕", right - 5, top + 3.5);
+    paper.beginPath();
+    paper.arc(right, top + 3, 3, 0, 2 * Math.PI);
+    paper.fill();
   }
 
   drawMember(view, member, y) {
     const { paper, x, begin, end, colours } = view;
     this.drawLabel(view, member.name || member.id, y, true);
-    for (const segment of this.model.segments(member.id, begin)) {
+    for (const segment of this.model.segments(member.id)) {
       if (segment.from > end) continue;
       const [left, right] = [Math.max(LABEL_WIDTH, x(segment.from)), Math.min(x(end), x(segment.to))];
       if (right <= left) continue;
@@ -92,12 +128,12 @@ export class Timeline {
       const thick = !segment.alive ? 2 : isLeader ? ROW_HEIGHT - 8 : segment.role === "candidate" ? ROW_HEIGHT - 14 : 8;
       paper.fillStyle = segment.alive ? colours.term(segment.term) : colours.gone;
       paper.fillRect(left, y + (ROW_HEIGHT - thick) / 2, right - left, thick);
-      if (isLeader && right - left > 62) {
+      if (isLeader && right - left > 80) {
         paper.fillStyle = colours.panel;
         paper.font = '600 12px system-ui, "DejaVu Sans", sans-serif';
         paper.fillText(`leader, term ${segment.term}`, left + 6, y + ROW_HEIGHT / 2 + 0.5, right - left - 10);
       }
-      if (!segment.alive) {
+      if (!segment.alive && segment.from >= begin) {
         paper.fillStyle = colours.bad;
         paper.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
         paper.fillText("✕", left + 1, y + ROW_HEIGHT / 2 + 0.5);
@@ -121,16 +157,20 @@ export class Timeline {
 
   drawAxis({ paper, x, begin, end, height, width, colours }) {
     // The smallest step at which the labels do not overlap.
-    const room = (86 * this.window) / Math.max(1, width - LABEL_WIDTH);
-    const steps = [5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600, 10_800, 43_200].map((seconds) => seconds * 1000);
-    const step = steps.find((step) => step >= room) ?? Math.ceil(room / DAY) * DAY;
+    const room = ((this.origin ? 52 : 86) * this.window) / Math.max(1, width - LABEL_WIDTH);
+    const step = STEPS.find((step) => step >= room) ?? Math.ceil(room / DAY) * DAY;
+    const origin = this.origin ?? 0;
+    const label = (time) => {
+      if (!this.origin) return formatTime(time).slice(0, step < 1000 ? 12 : 8);
+      return step < 1000 ? `${Math.round(time - origin)} ms` : `${Math.round((time - origin) / 1000)} s`;
+    };
     paper.font = '11px system-ui, "DejaVu Sans", sans-serif';
     paper.textAlign = "center";
-    for (let time = Math.ceil(begin / step) * step; time < end; time += step) {
+    for (let time = origin + Math.ceil((begin - origin) / step) * step; time < end; time += step) {
       paper.fillStyle = colours.line;
       paper.fillRect(x(time), 0, 1, height - AXIS_HEIGHT);
       paper.fillStyle = colours.quiet;
-      if (x(time) > LABEL_WIDTH + 24 && x(time) < width - 26) paper.fillText(formatTime(time).slice(0, 8), x(time), height - AXIS_HEIGHT / 2);
+      if (x(time) > LABEL_WIDTH + 24 && x(time) < width - 26) paper.fillText(label(time), x(time), height - AXIS_HEIGHT / 2);
     }
     paper.textAlign = "left";
   }
@@ -148,11 +188,11 @@ export class Timeline {
     const { x, members, rowsAbove } = this.view;
     const box = this.canvas.getBoundingClientRect();
     const member = members[Math.floor((event.clientY - box.top) / ROW_HEIGHT) - rowsAbove];
-    if (!member) return setText($("lanes-hint"), this.hint);
+    if (!member) return setText(this.hintBox, this.hint);
     const distance = (record) => Math.abs(x(record.at) - (event.clientX - box.left));
     const near = this.model.records.filter((record) => record.member === member.id && distance(record) < 9);
     const nearest = near.sort((a, b) => distance(a) - distance(b)).slice(0, 2);
-    setText($("lanes-hint"), nearest.length ? nearest.map((record) => `${formatTime(record.at)} ${member.name} ${record.says}`).join(" · ") : this.hint);
+    setText(this.hintBox, nearest.length ? nearest.map((record) => `${formatTime(record.at)} ${member.name} ${record.says}`).join(" · ") : this.hint);
   }
 }
 
@@ -162,7 +202,7 @@ function colours() {
   const of = (name) => style.getPropertyValue(name).trim();
   const [s, l] = [of("--term-s"), of("--term-l")];
   return {
-    text: of("--text"), quiet: of("--quiet"), line: of("--line"), panel: of("--panel"), soft: of("--ground"),
+    text: of("--text"), quiet: of("--quiet"), line: of("--line"), panel: of("--panel"),
     gone: of("--gone"), bad: of("--bad"), good: of("--good"), slow: of("--warn"), failed: of("--bad"), pending: of("--line"),
     term: (term) => `hsl(${hue(term)} ${s} ${l})`,
   };
