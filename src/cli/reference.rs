@@ -1,7 +1,8 @@
-//! `pontoon reference`: the pages of `docs/reference/` that follow from the program, as Markdown.
+//! `pontoon reference`: generates Markdown pages for `docs/reference/`.
 //!
-//! They are made of what the program runs by: the table of settings, the definitions of the command line, and what a
-//! member serves at `/metrics`. `tests/it/served.rs` compares the files with them, and writes them anew.
+//! The pages are built from the definitions that the program itself uses: the settings table, the command
+//! line, and a member's `/metrics` output. `tests/it/served.rs` compares the files with this output, and can
+//! regenerate them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{IsTerminal, Read};
@@ -18,22 +19,22 @@ Examples:
   pontoon reference settings
   curl -s 127.0.0.1:2379/metrics | pontoon reference metrics";
 
-/// The verb. It is for those who write the documentation, and not in the help.
+/// The subcommand. It is hidden from the help, because only documentation authors need it.
 pub fn command() -> Command {
     Command::new("reference")
-        .about("Print a page of the reference as Markdown")
+        .about("Print a reference page as Markdown")
         .hide(true)
         .arg(
             Arg::new("page")
                 .value_name("PAGE")
-                .help("The page; metrics reads the answer of a member to /metrics from stdin")
+                .help("Page to print; for metrics, pass a member's /metrics response on stdin")
                 .required(true)
                 .value_parser(["settings", "commands", "metrics"]),
         )
         .after_help(HELP)
 }
 
-/// The page that is asked for; `whole` is the command line.
+/// Renders the requested page. `whole` is the root command.
 pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
     match matches.get_one::<String>("page").map_or("", String::as_str) {
         "settings" => Ok(settings()),
@@ -42,7 +43,7 @@ pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
             let mut stdin = std::io::stdin();
             ensure!(
                 !stdin.is_terminal(),
-                "stdin: expected the answer of a member to /metrics"
+                "stdin: expected a member's /metrics response"
             );
             let mut exported = String::new();
             stdin.read_to_string(&mut exported).context("stdin")?;
@@ -51,14 +52,14 @@ pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
     }
 }
 
-/// What every page begins with.
+/// The header of every page.
 fn begin(title: &str, page: &str, text: &str) -> String {
     format!(
         "<!-- Printed by `pontoon reference {page}`: edit the texts in src/. -->\n\n# {title}\n\n{text}\n"
     )
 }
 
-/// The head of a table, with an empty line before it.
+/// A table header, preceded by an empty line.
 fn head(titles: &[&str]) -> String {
     format!("\n{}|{}\n", row(titles), "---|".repeat(titles.len()))
 }
@@ -71,7 +72,7 @@ fn code(text: &str) -> String {
     format!("`{text}`")
 }
 
-/// Plain text as Markdown: flags are code, and nothing else means anything.
+/// Converts plain text to Markdown: flags become code, and special characters are escaped.
 fn prose(text: &str) -> String {
     let is_flag = |word: &str| {
         let name = word.trim_start_matches('-');
@@ -88,7 +89,7 @@ fn prose(text: &str) -> String {
     words.join(" ")
 }
 
-/// A help text without `[default: …]` at its end, and what that says.
+/// Splits a trailing `[default: …]` off a help text, and returns the text and the default.
 fn without_default(help: &str) -> (&str, Option<&str>) {
     let parts = help
         .strip_suffix(']')
@@ -96,25 +97,25 @@ fn without_default(help: &str) -> (&str, Option<&str>) {
     parts.map_or((help, None), |(help, default)| (help, Some(default)))
 }
 
-/// A flag as a variable of the environment.
+/// The environment variable for a flag.
 fn variable(prefix: &str, flag: &str) -> String {
     code(&format!("{prefix}{}", flag.to_uppercase().replace('-', "_")))
 }
 
 const SETTINGS_TEXT: &str = "\
-The settings of a member, `pontoon serve`. Each can be given in three ways. A flag wins over the environment, that over \
-the file, that over the default.
+This page lists the settings of `pontoon serve`. Each can be set in three ways. In order of precedence, they \
+are a flag, an environment variable and the configuration file. If none is set, the default applies.
 
 | | |
 |---|---|
-| flag | `--name n1` or `--name=n1`, also with one dash; the last of several wins |
-| environment | `PONTOON_NAME=n1`, or etcd's `ETCD_NAME=n1`; an empty variable counts as not set |
-| file | `name = \"n1\"` in the file that `--config-file` or `PONTOON_CONFIG_FILE` names: the key is the flag without its dashes |
+| flag | `--name n1` or `--name=n1`; a single dash also works; if a flag is repeated, the last value wins |
+| environment | `PONTOON_NAME=n1`, or etcd's `ETCD_NAME=n1`; an empty variable is treated as unset |
+| file | `name = \"n1\"` in the file given by `--config-file` or `PONTOON_CONFIG_FILE`; the key is the flag name without `--` |
 
 `pontoon serve --print-config` validates the settings and prints each value with its source. It does not read \
 certificates or keys. A value of the wrong type is an error.
 
-The file has lines such as `ETCD_NAME=n1`, or is YAML or JSON as etcd has them, or TOML:
+The file can contain lines such as `ETCD_NAME=n1`, YAML or JSON in etcd's format, or TOML:
 
 ```toml
 name = \"n1\"
@@ -127,31 +128,32 @@ initial-cluster = \"n1=http://10.0.0.1:2380,n2=http://10.0.0.2:2380,n3=http://10
 quota-backend-bytes = \"8GiB\"
 ```
 
-In YAML and JSON the settings of TLS may stand in etcd's sections `client-transport-security` and \
-`peer-transport-security`, under the names that they have there. An unknown key is an error that names its line. Unlike \
-etcd's, a file does not switch off flags and environment.
+In YAML and JSON, the TLS settings can also be placed in etcd's sections `client-transport-security` and \
+`peer-transport-security`, under etcd's names. An unknown key is an error, reported with its line number. \
+Unlike in etcd, a configuration file does not disable flags and environment variables.
 
-| value | how it is written |
+| type | format |
 |---|---|
-| duration | `500ms`, `2s`, `10m`. A number alone is milliseconds, unless the setting says otherwise; in YAML and JSON, as in etcd, it is nanoseconds for \
+| duration | `500ms`, `2s`, `10m`. A bare number means milliseconds, unless stated otherwise. In YAML and \
+JSON, as in etcd, it means nanoseconds for \
 `corrupt-check-time`, `grpc-keepalive-interval`, `grpc-keepalive-timeout` and `watch-progress-notify-interval` |
 | number | `10000`, without a unit |
 | size | `1048576`, `1MiB`, `1.5GB` |
 | `true`, `false` | The flag alone means `true` |
-| list | With commas; in a file also as a list |
-| cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, and then `AES_128_GCM_SHA256`, `AES_256_GCM_SHA384` or \
+| list | Comma-separated; a file can also use a list |
+| cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, followed by `AES_128_GCM_SHA256`, `AES_256_GCM_SHA384` or \
 `CHACHA20_POLY1305_SHA256` |";
 
-/// The sections of the settings' page, each with its first setting.
+/// The sections of the settings page, each with its first setting.
 const SECTIONS: [(&str, &str); 8] = [
     ("name", "Member and cluster"),
     ("heartbeat-interval", "Raft"),
     ("max-request-bytes", "Requests and connections"),
-    ("auth-token", "Access control"),
+    ("auth-token", "Authentication"),
     ("lease-checkpoint-interval", "Leases, history and space"),
     ("listen-metrics-urls", "HTTP and metrics"),
     ("cert-file", "TLS"),
-    ("log-level", "Log"),
+    ("log-level", "Logging"),
 ];
 
 fn settings() -> String {
@@ -159,7 +161,12 @@ fn settings() -> String {
     let mut refused: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for setting in SETTINGS {
         if let Some((_, title)) = SECTIONS.iter().find(|(first, _)| *first == setting.name) {
-            let titles = ["flag (key: without `--`)", "environment", "default", "meaning"];
+            let titles = [
+                "flag (key: without `--`)",
+                "environment",
+                "default",
+                "description",
+            ];
             page += &format!("\n## {title}\n{}", head(&titles));
         }
         match setting.effect {
@@ -174,18 +181,19 @@ fn settings() -> String {
         flags(|setting| setting.zero_is_default)
     );
     page += &format!(
-        "\n## Flags of etcd without an effect\n\nThey are accepted, with a warning in the log: {}.\n",
+        "\n## Flags of etcd without an effect\n\nThese flags are accepted but have no effect, and the \
+         member logs a warning: {}.\n",
         flags(|setting| setting.effect == Support::Ignored)
     );
-    page += "\n## Flags of etcd that are refused\n\nIt would do harm to ignore them: unless its value is `false` or `off`, a \
-             member that is given one does not start.\n";
-    page += &head(&["flag", "why"]);
+    page += "\n## Flags of etcd that are refused\n\nIgnoring these flags would be harmful, so a member \
+         refuses to start if one of them is set to anything other than `false` or `off`.\n";
+    page += &head(&["flag", "reason"]);
     for (why, flags) in refused {
         page += &row(&[&flags.join(", "), &prose(why)]);
     }
     page += &format!(
-        "\n## Flags with `experimental-`\n\netcd's releases differ in these names. Both are taken, such as \
-         `--experimental-max-learners`: {}.\n",
+        "\n## Flags with `experimental-`\n\nThe names of these flags differ between etcd releases. They are \
+         accepted with or without the prefix, as in `--experimental-max-learners`: {}.\n",
         flags(|setting| spellings(setting.name).count() > 1)
     );
     page
@@ -211,44 +219,46 @@ fn flags(which: impl Fn(&&Setting) -> bool) -> String {
 }
 
 const COMMANDS_TEXT: &str = "\
-What `pontoon COMMAND --help` prints, on one page. A program or link named `etcdctl` has the same commands, but for \
-`serve`, `cluster` and `recover`.
+This page collects the output of `pontoon COMMAND --help`. A binary or link named `etcdctl` has the same \
+commands, except for `serve`, `cluster` and `recover`.
 
-As scripts write it for etcdctl, `--flag=true` means `--flag`, and `--flag=false` that it is left out. Nothing behind `--` is \
-taken for an option.";
+For compatibility with etcdctl scripts, `--flag=true` is the same as `--flag`, and `--flag=false` is the \
+same as omitting the flag. Arguments after `--` are never parsed as options.";
 
 const COMMON_TEXT: &str = "\
-All commands have these but `serve`, `cluster`, `recover`, `completion` and `man`, before or behind the command's name. An \
-option wins over the environment; `ETCDCTL_…` counts where no `PONTOONCTL_…` is set.";
+All commands except `serve`, `cluster`, `recover`, `completion` and `man` accept these options, before or \
+after the command name. An option takes precedence over the environment, and `PONTOONCTL_…` takes \
+precedence over `ETCDCTL_…`.";
 
-/// What the codes mean that commands exit with.
+/// The exit codes and their meanings.
 const EXIT_CODES: [(u8, &str); 8] = [
-    (0, "Done"),
+    (0, "Success"),
     (
         exit::ERROR,
-        "The server refused, or any error without a code of its own; also an unknown command or option",
+        "The server rejected the request, the command or option is unknown, or an error has no more \
+         specific code",
     ),
     (
         exit::BAD_CONNECTION,
-        "No endpoint can be reached, or the login failed",
+        "No endpoint is reachable, or authentication failed",
     ),
-    (
-        exit::INVALID_INPUT,
-        "What was read from stdin can't be understood",
-    ),
-    (exit::BAD_FEATURE, "An option has an unknown value"),
+    (exit::INVALID_INPUT, "The input on stdin is malformed"),
+    (exit::BAD_FEATURE, "An option has an unsupported value"),
     (
         exit::INTERRUPTED,
-        "Interrupted, or a watch canceled by the server",
+        "The command was interrupted, or the server canceled a watch",
     ),
-    (exit::IO, "A file or a pipe can't be read or written"),
-    (exit::BAD_ARGUMENTS, "Arguments are missing, too many or wrong"),
+    (exit::IO, "A file or pipe cannot be read or written"),
+    (
+        exit::BAD_ARGUMENTS,
+        "Arguments are missing, unexpected or invalid",
+    ),
 ];
 
 fn commands(mut whole: Command) -> String {
     whole.build();
     let mut page = begin("Commands", "commands", COMMANDS_TEXT);
-    page += &head(&["command", "what it does"]);
+    page += &head(&["command", "description"]);
     for verb in shown(&whole) {
         let name = verb.get_name();
         page += &row(&[&format!("[`{name}`](#{name})"), &prose(&about(verb))]);
@@ -258,7 +268,7 @@ fn commands(mut whole: Command) -> String {
         page += &row(&[&code.to_string(), meaning]);
     }
     page += &format!("\n## Common options\n\n{COMMON_TEXT}\n");
-    page += &head(&["option", "environment", "meaning"]);
+    page += &head(&["option", "environment", "description"]);
     for arg in whole.get_arguments().filter(is_listed) {
         let variable = variable("PONTOONCTL_", arg.get_long().unwrap_or_default());
         page += &row(&[&spelled(arg), &variable, &described(arg)]);
@@ -270,7 +280,7 @@ fn commands(mut whole: Command) -> String {
     page
 }
 
-/// The verbs that are in the help.
+/// The subcommands that appear in the help.
 fn shown(command: &Command) -> impl Iterator<Item = &Command> {
     let is_shown = |verb: &&Command| !verb.is_hide_set() && verb.get_name() != "help";
     command.get_subcommands().filter(is_shown)
@@ -280,7 +290,7 @@ fn about(verb: &Command) -> String {
     verb.get_about().map(ToString::to_string).unwrap_or_default()
 }
 
-/// One verb, and those below it. `known` holds the options that the page lists for the whole group.
+/// Describes a command and its subcommands. `known` holds the options already listed for the whole group.
 fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
     let name = format!("{group}{}", verb.get_name());
     let level = if group.is_empty() { "##" } else { "###" };
@@ -291,7 +301,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
         true => {
             let own = shared(verb, known);
             if !own.is_empty() {
-                *page += &format!("{}{}", head(&["option of each", "meaning"]), own.concat());
+                *page += &format!("{}{}", head(&["shared option", "description"]), own.concat());
             }
             own
         }
@@ -303,7 +313,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
                 .filter(|row| !known.contains(row))
                 .collect();
             if !own.is_empty() {
-                *page += &format!("{}{}", head(&["argument or option", "meaning"]), own.concat());
+                *page += &format!("{}{}", head(&["argument or option", "description"]), own.concat());
             }
             own
         }
@@ -312,7 +322,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
         *page += "\nAll other options are [settings](settings.md).\n";
     }
     for alias in verb.get_visible_aliases() {
-        *page += &format!("\nAlso called `{alias}`.\n");
+        *page += &format!("\nAlias: `{alias}`.\n");
     }
     if let Some(more) = verb.get_after_help() {
         *page += &format!("\n{}", paragraphs(&more.to_string()));
@@ -323,7 +333,7 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
     }
 }
 
-/// The options that all verbs of a group have, beside what is known.
+/// The options shared by all subcommands of a group, excluding those in `known`.
 fn shared(group: &Command, known: &[String]) -> Vec<String> {
     let below: Vec<Vec<String>> = shown(group).map(rows).collect();
     let is_shared = |row: &&String| {
@@ -333,7 +343,8 @@ fn shared(group: &Command, known: &[String]) -> Vec<String> {
     first.filter(is_shared).cloned().collect()
 }
 
-/// A row for each argument of a verb, and then for each option. Those of `serve` that are settings have their own page.
+/// One row for each positional argument, then one for each option. The settings of `serve` have their own
+/// page.
 fn rows(verb: &Command) -> Vec<String> {
     let is_setting = |arg: &Arg| SETTINGS.iter().any(|setting| setting.name == arg.get_id());
     let is_own = |arg: &&Arg| is_listed(arg) && !(verb.get_name() == "serve" && is_setting(arg));
@@ -350,7 +361,7 @@ fn is_listed(arg: &&Arg) -> bool {
     !arg.is_hide_set() && !matches!(arg.get_action(), Help | HelpLong | HelpShort | Version)
 }
 
-/// As it is typed.
+/// An argument as it is typed on the command line.
 fn spelled(arg: &Arg) -> String {
     match arg.get_short() {
         Some(short) => code(&format!("-{short}, {arg}")),
@@ -358,7 +369,7 @@ fn spelled(arg: &Arg) -> String {
     }
 }
 
-/// What an argument means, which values it may have, and its default.
+/// An argument's description, possible values and default.
 fn described(arg: &Arg) -> String {
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
     let (meaning, computed) = without_default(&help);
@@ -392,7 +403,7 @@ fn described(arg: &Arg) -> String {
     }
 }
 
-/// A help text as Markdown: what is indented in it is shown as it is.
+/// Converts a help text to Markdown. Indented lines become code blocks.
 fn paragraphs(text: &str) -> String {
     let (mut page, mut in_block, mut after_gap) = (String::new(), false, false);
     for line in text.lines() {
@@ -418,17 +429,19 @@ fn paragraphs(text: &str) -> String {
 }
 
 const METRICS_TEXT: &str = "\
-What a member serves to Prometheus at `/metrics`, on its client port and on `--listen-metrics-urls`. Names and meanings are \
-etcd's; names that etcd doesn't have begin with `pontoon_`. Durations are in seconds, sizes in bytes, and the labels `To`, \
-`From`, `Local` and `Remote` are members' ids in hexadecimal. Counters begin at zero when the process starts.
+A member serves these Prometheus metrics at `/metrics`, on its client port and on `--listen-metrics-urls`. \
+Names and meanings match etcd's, and metrics that etcd doesn't have begin with `pontoon_`. Durations are in \
+seconds and sizes in bytes. The labels `To`, `From`, `Local` and `Remote` are member IDs in hexadecimal. \
+Counters start at zero when the process starts.
 
-Of etcd's names, those are missing that describe its internals: `etcd_debugging_server_watch_send_loop_*`, \
-`etcd_debugging_mvcc_db_compaction_*` but for the number of keys, `etcd_debugging_mvcc_total_put_size_in_bytes`, \
-`etcd_debugging_lease_ttl_total`, `etcd_debugging_store_*` of API v2, and `etcd_server_snapshot_apply_in_progress_total`.
+Metrics that describe etcd's internals are not exported: `etcd_debugging_server_watch_send_loop_*`, \
+`etcd_debugging_mvcc_db_compaction_*` (except the number of keys), \
+`etcd_debugging_mvcc_total_put_size_in_bytes`, `etcd_debugging_lease_ttl_total`, `etcd_debugging_store_*` \
+(API v2), and `etcd_server_snapshot_apply_in_progress_total`.
 
 Alerts and a dashboard are in [deploy/](../../deploy/README.md).";
 
-/// One metric, as a member describes it.
+/// One metric, as described by a member's `/metrics` output.
 #[derive(Default)]
 struct Metric<'a> {
     kind: &'a str,
@@ -436,7 +449,7 @@ struct Metric<'a> {
     labels: BTreeSet<&'a str>,
 }
 
-/// The page of the metrics that a member exports.
+/// Renders the metrics page from a member's `/metrics` output.
 fn metrics(exported: &str) -> anyhow::Result<String> {
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut last = "";
@@ -448,7 +461,7 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
         } else if let Some((name, kind)) = said("# TYPE ") {
             metrics.entry(name).or_default().kind = kind;
         } else if let Some((_, labels)) = line.split_once('{') {
-            // `a="…",b="…"} 1`: a label stands before each `="`, behind the last quote or comma.
+            // In `a="…",b="…"} 1`, each label name precedes a `="` and follows the last quote or comma.
             let before = labels.rsplit_once("=\"").map_or("", |(before, _)| before);
             let labels = before
                 .split("=\"")
@@ -457,7 +470,7 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
             metrics.entry(last).or_default().labels.extend(labels);
         }
     }
-    ensure!(!metrics.is_empty(), "stdin: there are no metrics in it");
+    ensure!(!metrics.is_empty(), "stdin: no metrics found");
     let mut page = begin("Metrics", "metrics", METRICS_TEXT);
     page += &head(&["metric", "type", "labels", "meaning"]);
     for (name, metric) in metrics {

@@ -24,78 +24,86 @@ const SERVICE: &str = "etcd-client";
 
 pub fn common_args() -> Vec<Arg> {
     let given = [
-        value("endpoints", "Members to ask, comma-separated")
+        value("endpoints", "Endpoints to connect to, comma-separated")
             .default_value("127.0.0.1:2379")
             .value_delimiter(',')
             .action(ArgAction::Append),
         value(
             "user",
-            "Name and password, as NAME:PASSWORD; without a password it is prompted for",
+            "User to authenticate as, NAME:PASSWORD; prompts for the password if it is omitted",
         ),
-        value("password", "The password; --user is then the name alone"),
+        value("password", "Password; if set, --user must contain only the name"),
         value(
             "identity",
-            "Log in by a key instead: a private key such as ~/.ssh/id_ed25519, or the public one if ssh-agent has it",
+            "Authenticate with an SSH key instead of a password: a private key such as ~/.ssh/id_ed25519, \
+             or the public key if ssh-agent holds the private key",
         ),
-        value("write-out", "simple, json, fields, table or protobuf")
-            .short('w')
-            .default_value("simple"),
+        value(
+            "write-out",
+            "Output format: simple, json, fields, table or protobuf",
+        )
+        .short('w')
+        .default_value("simple"),
         flag("hex", "Print bytes in hexadecimal"),
         value(
             "auth-jwt-token",
-            "A signed token from elsewhere, instead of a login",
+            "Authenticate with this externally signed JWT instead of logging in",
         ),
         value(
             "max-request-bytes",
-            "Accepted for etcdctl's sake: this client has no such limit",
+            "Accepted for compatibility with etcdctl; this client has no such limit",
         )
         .hide(true),
-        value("max-recv-bytes", "The same").hide(true),
-        value("dial-timeout", "Timeout of a connection attempt").default_value("800ms"),
-        value("command-timeout", "Timeout of a request").default_value("10s"),
+        value(
+            "max-recv-bytes",
+            "Accepted for compatibility with etcdctl; this client has no such limit",
+        )
+        .hide(true),
+        value("dial-timeout", "Timeout for each connection attempt").default_value("800ms"),
+        value("command-timeout", "Timeout for each request").default_value("10s"),
         value(
             "keepalive-time",
             "How long a connection may be idle before it is pinged",
         )
         .default_value("10s"),
-        value("keepalive-timeout", "How long to wait for the answer to a ping").default_value("6s"),
+        value("keepalive-timeout", "How long to wait for a ping response").default_value("6s"),
         value(
             "cacert",
-            "TLS: CA certificates to trust (PEM) [default: the public ones of the web]",
+            "TLS: CA certificates to trust (PEM) [default: the public web CAs]",
         ),
         value("cert", "TLS: client certificate (PEM)"),
-        value("key", "TLS: private key of --cert (PEM)").id("key-file"),
+        value("key", "TLS: private key for --cert (PEM)").id("key-file"),
         flag(
             "insecure-skip-tls-verify",
-            "TLS: accept any server certificate, without checking who the server is",
+            "TLS: accept any server certificate, without verifying the server's identity",
         ),
         optional(
             "insecure-transport",
-            "false: addresses without a scheme are https://",
+            "If false, use https:// for endpoints without a scheme",
         ),
         flag("debug", "Log each request to stderr"),
     ];
     let discovery = [
         value(
             "discovery-srv",
-            "Domain whose SRV records name the members to ask, instead of --endpoints",
+            "Domain whose DNS SRV records list the endpoints; replaces --endpoints",
         )
         .short('d'),
         value(
             "discovery-srv-name",
-            "Suffix of the SRV records' names: _etcd-client-NAME and _etcd-client-ssl-NAME",
+            "Suffix of the SRV service names: _etcd-client-NAME and _etcd-client-ssl-NAME",
         ),
         value(
             "discovery-nameserver",
-            "DNS servers to ask, such as 127.0.0.1:8600, comma-separated [default: the system's]",
+            "DNS servers to query, such as 127.0.0.1:8600, comma-separated [default: the system's resolvers]",
         ),
-        optional("insecure-discovery", "false: ignore SRV records without TLS"),
+        optional("insecure-discovery", "If false, ignore SRV records without TLS"),
     ];
     let all = given.into_iter().chain(discovery);
-    all.map(|arg| arg.help_heading("Options of all verbs")).collect()
+    all.map(|arg| arg.help_heading("Global options")).collect()
 }
 
-/// What a command needs besides its own arguments.
+/// The state that a command needs in addition to its own arguments.
 pub struct Context {
     pub client: Arc<Client>,
     /// The settings of `client`, for commands that open further clients.
@@ -105,13 +113,13 @@ pub struct Context {
 }
 
 impl Context {
-    /// Options may stand before the verb (`root`) or after it (`verb`).
+    /// Options may appear before the subcommand (`root`) or after it (`verb`).
     pub async fn new(root: &ArgMatches, verb: &ArgMatches) -> Result<Context, CommandError> {
         let settings = Settings { root, verb };
         let format = settings.get("write-out");
         let format = OutputFormat::parse(&format).ok_or_else(|| {
             CommandError::unsupported(format!(
-                "--write-out {format:?}: simple, json, fields, table or protobuf"
+                "--write-out {format:?}: expected simple, json, fields, table or protobuf"
             ))
         })?;
         let endpoints = settings.endpoints().await?;
@@ -147,7 +155,7 @@ impl Context {
         })
     }
 
-    /// Prints a response in the format that `-w` asks for; `simple` is its text for people.
+    /// Prints a response in the format selected by `-w`. `simple` is its human-readable text.
     pub fn print(&self, simple: Vec<u8>, answer: &impl Printable) -> Result<(), CommandError> {
         match format::render(self.format, simple, answer) {
             Some(bytes) => output::write(&bytes),
@@ -159,14 +167,15 @@ impl Context {
         self.print((simple + "\n").into_bytes(), answer)
     }
 
-    /// The error for a command that does not have the chosen format: key-value pairs have no table, for example.
+    /// The error for a command that does not support the selected format. For example, `get` has no table
+    /// format.
     pub fn unsupported_format(&self) -> CommandError {
         CommandError::unsupported(format!("{} not supported as output format", self.format.name()))
     }
 }
 
-/// Reads an option from the command line, else from PONTOONCTL_… or ETCDCTL_… in the environment, else takes its
-/// default.
+/// Reads an option from the command line, then from `PONTOONCTL_…` or `ETCDCTL_…` in the environment, and
+/// falls back to its default.
 struct Settings<'a> {
     root: &'a ArgMatches,
     verb: &'a ArgMatches,
@@ -193,7 +202,7 @@ impl Settings<'_> {
         parse_duration(name, &self.get(name))
     }
 
-    /// The key to log in with, if one is given or a login is to be signed.
+    /// The key to authenticate with, if `--identity` is set or the command is `login-proof`.
     fn identity(&self) -> Result<Option<Identity>, CommandError> {
         let (key, user) = (self.get("identity"), self.get("user"));
         let to_prove = self.verb.try_get_one::<String>(LOGIN_PROOF_USER).ok().flatten();
@@ -202,26 +211,26 @@ impl Settings<'_> {
             (true, None) => return Ok(None),
             (true, Some(_)) => own_key().ok_or_else(|| {
                 CommandError::bad_arguments(
-                    "there is no ~/.ssh/id_ed25519 or ~/.ssh/id_ecdsa: give a key by --identity",
+                    "neither ~/.ssh/id_ed25519 nor ~/.ssh/id_ecdsa exists: specify a key with --identity",
                 )
             })?,
             (false, _) => PathBuf::from(key),
         };
         match user.is_empty() {
             true => Err(CommandError::bad_arguments(
-                "--identity: give the name of its user by --user",
+                "--identity: requires a user name; set --user",
             )),
             false => Ok(Some(Identity { user, key })),
         }
     }
 
-    /// TLS is used if any certificate option or an https:// endpoint asks for it.
+    /// TLS is enabled by any certificate option or https:// endpoint.
     fn tls(&self, endpoints: &[String]) -> Result<Option<Arc<ClientTls>>, CommandError> {
         let path = |name| PathBuf::from(self.get(name));
         let files = Files {
             ca: path("cacert"),
             cert: path("cert"),
-            // `user add` takes a key of another kind by this name.
+            // Without `--cert`, `user add` treats `--key` as an SSH public key.
             key: match self.get("cert").is_empty() {
                 true => PathBuf::new(),
                 false => path("key-file"),
@@ -236,8 +245,8 @@ impl Settings<'_> {
         tls(files, skip_verify, use_tls)
     }
 
-    /// `--endpoints`, or what DNS lists. If DNS lists none that is allowed, this fails: the default endpoint could
-    /// belong to another cluster.
+    /// `--endpoints`, or the endpoints discovered by DNS. Fails if DNS returns no allowed endpoint, because
+    /// the default endpoint could belong to another cluster.
     async fn endpoints(&self) -> Result<Vec<String>, CommandError> {
         let domain = self.get("discovery-srv");
         if domain.is_empty() {
@@ -266,17 +275,19 @@ impl Settings<'_> {
             (false, _) => Ok(urls),
             (true, 0) => Err(CommandError::new(
                 exit::BAD_CONNECTION,
-                format!("--discovery-srv: DNS names no endpoint of {domain}"),
+                format!("--discovery-srv: no SRV records found for {domain}"),
             )),
             (true, _) => Err(CommandError::new(
                 exit::BAD_CONNECTION,
-                format!("--insecure-discovery=false: DNS names endpoints of {domain} without TLS only"),
+                format!(
+                    "--insecure-discovery=false: the SRV records of {domain} list endpoints without TLS only"
+                ),
             )),
         }
     }
 }
 
-/// Pontoon's variables come before etcdctl's.
+/// Pontoon's variables take precedence over etcdctl's.
 fn env_value(name: &str) -> Option<String> {
     let upper = name.trim_end_matches("-file").to_uppercase().replace('-', "_");
     let ours = ["PONTOONCTL_", "ETCDCTL_"];
@@ -284,7 +295,7 @@ fn env_value(name: &str) -> Option<String> {
         .find_map(|prefix| std::env::var(format!("{prefix}{upper}")).ok())
 }
 
-/// The user's own key, where OpenSSH makes it.
+/// The user's SSH key, in OpenSSH's default location.
 fn own_key() -> Option<PathBuf> {
     let directory = std::env::home_dir()?.join(".ssh");
     let keys = ["id_ed25519", "id_ecdsa"].map(|name| directory.join(name));

@@ -1,4 +1,4 @@
-//! `ls`, `tree`, `exists`: commands that etcdctl lacks. Keys are treated as paths, with `/` between their parts.
+//! `ls`, `tree`, `exists`: commands that etcdctl lacks. Keys are treated as paths separated by `/`.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -13,12 +13,12 @@ use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;
 use crate::terminal::shown::for_terminal;
 
-/// Keys in each request.
+/// The number of keys per request.
 const PAGE: i64 = 1000;
 
 const HELP_LS: &str = "\
-Prints the keys below PREFIX up to the next slash: those that end there, and, with a slash behind \
-them, those that go on. All as of one revision.
+Lists the keys under PREFIX, up to the next slash. Keys that continue after the slash are shown once, \
+as a directory with a trailing slash. All keys are read at the same revision.
 
   pontoon put app/db/host a; pontoon put app/db/port 1; pontoon put app/name x
   pontoon ls app/
@@ -26,22 +26,24 @@ them, those that go on. All as of one revision.
   app/name";
 
 pub fn commands() -> Vec<Command> {
-    let prefix = || positional("prefix", "Where to begin; everywhere if it is not given");
+    let prefix = || positional("prefix", "Key prefix; all keys if omitted");
     vec![
         Command::new("ls")
-            .about("List the keys below a prefix, one level deep")
+            .about("List the keys under a prefix, one level deep")
             .arg(prefix())
             .after_help(HELP_LS),
         Command::new("tree")
-            .about("Draw the keys below a prefix as a tree")
+            .about("Show the keys under a prefix as a tree")
             .arg(prefix())
-            .arg(number("depth", "How many levels; all if it is not given"))
+            .arg(number("depth", "Maximum depth; unlimited if omitted"))
             .arg(
-                number("limit", "Most keys to draw; more are an error [default: 100000]")
+                number("limit", "Fail if there are more keys than this [default: 100000]")
                     .default_value("100000"),
             ),
         Command::new("exists")
-            .about("Check whether a key exists: exits with 0 if it does, 1 if not, 2 or more if that is not known")
+            .about(
+                "Check whether a key exists: exits with 0 if it does, 1 if it does not, 2 or more on error",
+            )
             .arg(positional("key", "The key").required(true)),
     ]
 }
@@ -68,7 +70,7 @@ async fn exists(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Com
     Ok(ExitCode::from(if count == 0 { exit::ERROR } else { 0 }))
 }
 
-/// Reads the keys of a range page by page, in order, all as of the revision of the first page.
+/// Reads the keys of a range in order, page by page, all at the revision of the first page.
 struct KeyPages<'a> {
     context: &'a Context,
     next: Bytes,
@@ -148,7 +150,7 @@ async fn ls(context: &Context, prefix: Bytes) -> Result<ExitCode, CommandError> 
     }
 }
 
-/// A part of a path, with the parts below it.
+/// A path segment and its children.
 #[derive(Default)]
 struct TreeNode(BTreeMap<Vec<u8>, TreeNode>);
 
@@ -192,7 +194,7 @@ async fn tree(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comma
         let (keys, more) = pages.next().await?;
         count += keys.len();
         if i64::try_from(count).is_ok_and(|count| count > limit) {
-            let reason = format!("more than {limit} keys: give a longer PREFIX, or a higher --limit");
+            let reason = format!("more than {limit} keys: use a longer PREFIX or a higher --limit");
             return Err(CommandError::other(reason));
         }
         for key in &keys {
@@ -213,7 +215,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_cut_after_its_next_slash() {
+    fn key_is_truncated_after_the_next_slash() {
         assert_eq!(up_to_next_slash(b"a/b/c", b""), b"a/");
         assert_eq!(up_to_next_slash(b"a/b/c", b"a/"), b"a/b/");
         assert_eq!(up_to_next_slash(b"a/b/c", b"a"), b"a/");
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_is_drawn() {
+    fn tree_is_drawn_with_branches() {
         let mut root = TreeNode::default();
         for key in ["a", "a/b", "a/c/d", "e"] {
             root.add(key.as_bytes(), usize::MAX);
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_has_a_depth_limit() {
+    fn tree_respects_the_depth_limit() {
         let mut root = TreeNode::default();
         root.add(b"a/b/c", 2);
         let mut out = Vec::new();

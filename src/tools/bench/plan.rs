@@ -35,7 +35,7 @@ pub enum Workload {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Preload {
-    /// All, if the workload reads keys and any is missing.
+    /// Write all keys if the workload reads keys and any are missing.
     Auto,
     All,
     None,
@@ -45,12 +45,12 @@ pub enum Preload {
 pub struct Plan {
     pub name: String,
     pub workload: Workload,
-    /// Each has at most one pending request.
+    /// The number of clients. Each has at most one request in flight.
     pub clients: u64,
-    /// HTTP/2 connections; None for one for each thread and endpoint.
+    /// The number of HTTP/2 connections; `None` means one per thread and endpoint.
     pub connections: Option<u64>,
     pub threads: u64,
-    /// Operations a second; None for a closed loop.
+    /// Operations per second; `None` means a closed loop.
     pub rate: Option<f64>,
     pub length: Length,
     pub space: KeySpace,
@@ -63,7 +63,7 @@ pub struct Plan {
     pub leader_only: bool,
     pub preload: Preload,
     pub pids: Vec<u32>,
-    /// Report each second.
+    /// Whether to report per-second statistics.
     pub seconds: bool,
 }
 
@@ -107,7 +107,7 @@ impl Plan {
         if let Workload::Range { keys } = plan.workload
             && keys > plan.space.size
         {
-            let reason = format!("--keys {keys}: there are only --key-space {}", plan.space.size);
+            let reason = format!("--keys {keys}: must not exceed --key-space {}", plan.space.size);
             return Err(CommandError::bad_arguments(reason));
         }
         Ok(plan)
@@ -165,7 +165,7 @@ fn rate(matches: &ArgMatches) -> Result<Option<f64>, CommandError> {
     match matches.get_one::<f64>("rate") {
         Some(rate) if *rate > 0.0 && *rate <= 1e9 => Ok(Some(*rate)),
         Some(rate) => Err(CommandError::bad_arguments(format!(
-            "--rate {rate}: operations a second, above 0"
+            "--rate {rate}: expected operations per second, above 0 and at most 1e9"
         ))),
         None => Ok(None),
     }
@@ -178,7 +178,7 @@ fn length(matches: &ArgMatches) -> Result<Length, CommandError> {
     };
     if end == End::After(Duration::ZERO) {
         return Err(CommandError::bad_arguments(
-            "--duration 0s: nothing would be measured",
+            "--duration 0s: must be greater than zero",
         ));
     }
     Ok(Length {
@@ -191,7 +191,7 @@ fn space(matches: &ArgMatches) -> Result<KeySpace, CommandError> {
     let prefix = Bytes::from(text(matches, "key-prefix").to_string());
     let (key_size, keys) = (size(matches, "key-size"), number(matches, "key-space"));
     KeySpace::new(prefix, key_size, keys).ok_or_else(|| {
-        let reason = format!("--key-size {key_size} is too short for {keys} keys behind the prefix");
+        let reason = format!("--key-size {key_size} is too small for the prefix and {keys} distinct keys");
         CommandError::bad_arguments(reason)
     })
 }
@@ -202,7 +202,7 @@ fn distribution(matches: &ArgMatches) -> Result<Distribution, CommandError> {
         "sequential" => Ok(Distribution::Sequential),
         "zipf" if (0.0..=100.0).contains(&skew) => Ok(Distribution::Zipf { skew }),
         "zipf" => Err(CommandError::bad_arguments(format!(
-            "--skew {skew}: from 0 to 100"
+            "--skew {skew}: must be between 0 and 100"
         ))),
         _ => Ok(Distribution::Uniform),
     }

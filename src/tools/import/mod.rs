@@ -1,18 +1,20 @@
-//! `pontoon import`: moves a live etcd cluster here, while its clients keep working.
+//! `pontoon import`: migrates a live etcd cluster while its clients keep running.
 //!
 //! 1. **Copy** ([`copy`]): all pairs as of one revision of the source, page by page, with their leases.
 //! 2. **Follow** ([`follow`]): every change since then, from a watch ([`read_ahead`]).
 //! 3. **Switch**: when the writers have stopped, the user presses Ctrl-C. The remaining changes are applied and the key
 //!    counts compared. Then clients can use the new cluster.
 //!
-//! Both phases pack their changes into transactions ([`batch`]) and pipeline them ([`writer`]). Leases keep their IDs and
-//! TTLs, and are renewed here as long as they exist at the source ([`leases`]). Leased keys keep their creation order.
+//! Both phases pack their changes into transactions ([`batch`]) and pipeline them ([`writer`]). Leases keep
+//! their IDs and TTLs, and are renewed at the target as long as they exist at the source ([`leases`]). Leased
+//! keys keep their creation order.
 //!
 //! Revisions, versions, users and roles are not imported, as clients cannot write them. A backup contains them:
 //! `pontoon snapshot save`, `pontoon snapshot restore`.
 //!
-//! If the source has compacted changes that are still needed, or a lease has expired here, source and target are
-//! compared again, pair by pair, and differences are corrected. `--resume` starts with the same comparison.
+//! If the source has compacted changes that are still needed, or a lease has expired at the target, source
+//! and target are compared again key by key, and differences are corrected. `--resume` starts with the same
+//! comparison.
 
 pub(super) mod batch;
 mod copy;
@@ -39,14 +41,14 @@ use crate::terminal::error::CommandError;
 use crate::terminal::output;
 
 const HELP: &str = "\
-Copies all keys and leases of a live etcd cluster (of any etcd v3 endpoint) into an empty cluster, and then follows
-every change. When it says that it has caught up: stop the writers, press Ctrl-C, wait for the last line, and start
-them again at the new cluster. A second Ctrl-C ends it at once.
+Copies all keys and leases from a live etcd cluster (or any etcd v3 endpoint) into an empty cluster, and \
+then replicates every change. Once the import reports that it has caught up, stop the writers, press \
+Ctrl-C, wait for the final summary, and restart the writers against the new cluster. A second Ctrl-C exits \
+immediately.
 
-Leased keys keep their creation order, so locks and elections keep their holders and queues.
-
-Revisions, versions, users and roles do not come along: no client can write them. Where they matter, take a backup and
-restore it instead: pontoon snapshot save, pontoon snapshot restore.
+Leased keys keep their creation order, so locks and elections keep their holders and queues. Revisions, \
+versions, users and roles are not imported, because clients cannot write them. To preserve them, use \
+pontoon snapshot save and pontoon snapshot restore instead.
 
 Examples:
   pontoon import --from 10.0.0.1:2379,10.0.0.2:2379 --to 127.0.0.1:2379
@@ -56,13 +58,10 @@ const LEASE_EXPIRED: &str = "a lease expired at the target";
 
 pub fn command() -> Command {
     Command::new("import")
-        .about("Copy a live etcd cluster, and follow its changes until the clients have moved")
+        .about("Copy a live etcd cluster, and replicate its changes until clients have switched over")
         .arg(value("from", "The source's endpoints, comma-separated").required(true))
         .arg(value("to", "The target's endpoints [default: --endpoints]"))
-        .arg(value(
-            "from-user",
-            "Name and password at the source, as NAME:PASSWORD",
-        ))
+        .arg(value("from-user", "Credentials for the source, as NAME:PASSWORD"))
         .arg(flag(
             "until-caught-up",
             "Exit once the target has caught up, even if clients are still writing to the source",
@@ -70,15 +69,22 @@ pub fn command() -> Command {
         .arg(
             flag(
                 "force",
-                "The target may hold keys: those of the source replace them, others stay",
+                "Allow a non-empty target: keys from the source overwrite existing keys, and other keys are \
+                 kept",
             )
             .conflicts_with("resume"),
         )
         .arg(flag(
             "resume",
-            "Continue an import: copy what differs, and delete what the source does not have",
+            "Resume an import: copy keys that differ, and delete keys that the source does not have",
         ))
-        .arg(number("max-txn-ops", "Most writes in one transaction [default: 128]").default_value("128"))
+        .arg(
+            number(
+                "max-txn-ops",
+                "Maximum number of writes per transaction [default: 128]",
+            )
+            .default_value("128"),
+        )
         .after_help(HELP)
 }
 
@@ -142,7 +148,8 @@ impl Migration {
         })
     }
 
-    /// Prints what is about to happen, or refuses. Returns what to do with keys that only the target has.
+    /// Validates source and target, and prints a summary. Returns how to handle keys that only the target
+    /// has.
     async fn check(&self, matches: &ArgMatches) -> Result<ExtraKeys, CommandError> {
         let (from, to) = (self.source.status().await?, self.target.status().await?);
         let cluster = |header: &Option<crate::pb::etcdserverpb::ResponseHeader>| {
@@ -161,15 +168,17 @@ impl Migration {
             self.target.endpoints().join(",")
         ));
         output::error_line(
-            "values and leases come along; revisions, versions, users and roles do not (a restored backup has them)",
+            "importing values and leases; revisions, versions, users and roles are not imported (restore a \
+             backup to keep them)",
         );
         match (target_keys, matches.get_flag("force"), matches.get_flag("resume")) {
             (_, _, true) => Ok(ExtraKeys::Delete),
             (_, true, _) => Ok(ExtraKeys::Keep),
             (0, ..) => Ok(ExtraKeys::None),
             _ => Err(CommandError::other(format!(
-                "the target holds {target_keys} keys: import into an empty cluster; go on with an import by --resume, which \
-                 deletes what the source does not have; or write over what is there by --force"
+                "the target holds {target_keys} keys: import into an empty cluster, use --resume to \
+                 continue an import (deletes keys that the source does not have), or use --force to \
+                 overwrite existing keys"
             ))),
         }
     }
@@ -189,7 +198,8 @@ impl Migration {
         }
         if source_keys != target_keys && !keeps_others {
             return Err(CommandError::other(format!(
-                "the source has {source_keys} keys at revision {revision}, the target {target_keys}: does another client write there?"
+                "the source has {source_keys} keys at revision {revision}, but the target has \
+                 {target_keys}: check whether another client is writing to the target"
             )));
         }
         output::line(format!(

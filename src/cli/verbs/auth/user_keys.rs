@@ -1,4 +1,4 @@
-//! `user add-key`, `user revoke-key`, `user list-keys`, `login-proof`: logins by key instead of by password.
+//! `user add-key`, `user revoke-key`, `user list-keys`, `login-proof`: public key authentication.
 
 use std::io::Read;
 use std::path::Path;
@@ -18,18 +18,19 @@ use crate::terminal::output;
 use crate::terminal::shown::shown;
 
 const HELP_LOGIN_PROOF: &str = "\
-Prints a signature that logs USER in, once and within a minute, in place of a password. So clients that know \
-passwords only can log in by key too. The key is that of --identity, by default ~/.ssh/id_ed25519 or \
-~/.ssh/id_ecdsa; ssh-keygen signs, with the help of ssh-agent if it has the key.
+Prints a signature that authenticates USER in place of a password. It can be used once, within one minute. \
+This lets clients that only support passwords use public key authentication. The key is set by --identity, \
+and defaults to ~/.ssh/id_ed25519 or ~/.ssh/id_ecdsa. ssh-keygen creates the signature, using ssh-agent if \
+the agent holds the key.
 
 Example:
   etcdctl --user alice --password \"$(pontoon login-proof alice)\" get app/ --prefix";
 
 pub fn login_proof_command() -> Command {
     Command::new("login-proof")
-        .about("Sign a login by key, to use in place of a password")
+        .about("Print a one-time login signature to use in place of a password")
         .arg(
-            positional_text(LOGIN_PROOF_USER, "The user to log in as")
+            positional_text(LOGIN_PROOF_USER, "User to authenticate as")
                 .value_name("USER")
                 .required(true),
         )
@@ -40,7 +41,7 @@ pub async fn print_login_proof(context: &Context) -> Result<(), CommandError> {
     output::line(context.client.login_proof().await?)
 }
 
-/// The keys in a file: one a line, as in `id_ed25519.pub` and `authorized_keys`.
+/// Reads the keys in a file, one per line, as in `id_ed25519.pub` and `authorized_keys`.
 pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
     let unusable = |why: String| CommandError::bad_arguments(format!("{path}: {why}"));
     let bytes = match path {
@@ -58,10 +59,10 @@ pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
         .map(parse_key)
         .collect();
     match keys {
-        Ok(keys) if keys.is_empty() => Err(unusable("there is no public key in it".to_string())),
+        Ok(keys) if keys.is_empty() => Err(unusable("no public key found".to_string())),
         Ok(keys) => Ok(keys),
         Err(error) => Err(unusable(format!(
-            "not a public key such as ~/.ssh/id_ed25519.pub ({error})"
+            "invalid public key; expected a file such as ~/.ssh/id_ed25519.pub ({error})"
         ))),
     }
 }
@@ -87,7 +88,7 @@ pub async fn add(context: &Context, user: &str, keys: Vec<PublicKey>) -> Result<
     Ok(())
 }
 
-/// The key is named by its fingerprint, or by its file.
+/// Revokes a key, identified by its fingerprint or its file.
 pub async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
     let (user, wanted) = (text(matches, "username"), text(matches, "public-key"));
     let keys = match wanted.starts_with("SHA256:") {
@@ -110,7 +111,7 @@ pub async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), Comma
     Ok(())
 }
 
-/// In the columns of `ssh-add -l`.
+/// Lists a user's keys in the format of `ssh-add -l`.
 pub async fn list(context: &Context, user: &str) -> Result<(), CommandError> {
     for key in list_keys(context, user).await?.keys {
         let kind = SshKey::from_bytes(&key.blob).map(|key| key.algorithm().to_string());
@@ -128,7 +129,7 @@ async fn list_keys(context: &Context, user: &str) -> Result<ListKeysResponse, Co
     Ok(context.client.user_list_keys(request).await?)
 }
 
-/// As `ssh-keygen -l` prints it.
+/// The fingerprint as `ssh-keygen -l` prints it.
 fn fingerprint(key: &PublicKey) -> String {
     format!(
         "SHA256:{}",
@@ -141,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_as_openssh_writes_them() {
+    fn openssh_public_keys_are_parsed() {
         let line =
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGxWHjYVkwBv2yc5WdDE+SOImJKQN1aUj0LwIFt8GZSa alice@laptop";
         let key = parse_key(line).expect("a key");

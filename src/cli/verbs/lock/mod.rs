@@ -1,10 +1,10 @@
 //! `lock` and `elect`: distributed locks and leader election.
 //!
-//! The command itself stands in the queue ([`queue`]), so it outlives any member that it asks.
+//! The command itself waits in the queue ([`queue`]), so it survives the failure of any member.
 //!
-//! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease expires soon after, and
-//! with it the lock or the leadership. If it ends in order, also by Ctrl-C, it revokes the lease, and the next in the
-//! queue need not wait.
+//! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease soon expires,
+//! which releases the lock or the leadership. On a graceful exit, including Ctrl-C, it revokes the lease, so
+//! the next waiter can proceed immediately.
 
 pub mod queue;
 
@@ -35,20 +35,20 @@ const ELECTION_TTL: i64 = 60;
 const RETRY: Duration = Duration::from_millis(200);
 
 const HELP_LOCK: &str = "\
-Waits until the lock is free, takes it, prints its key and holds it until this is stopped. With a \
-command: runs it while the lock is held, with the key in ETCD_LOCK_KEY and the revision in \
-ETCD_LOCK_REV, and exits as the command does.
+Acquires the lock, prints its key, and holds the lock until interrupted. If COMMAND is given, runs it while \
+holding the lock, with the key in ETCD_LOCK_KEY and the revision in ETCD_LOCK_REV, and exits with its exit \
+code.
 
-If the lock is lost, because no member could be reached for its time to live, the command is \
-terminated, and the exit code is 1: somebody else may have the lock by then.
+If no member is reachable for the length of the TTL, the lock is lost and another client may acquire it. \
+COMMAND is then terminated, and the exit code is 1.
 
 Examples:
   pontoon lock backup -- ./backup.sh
   pontoon lock deploy --ttl 30 ./deploy --all";
 
 const HELP_ELECT: &str = "\
-With a proposal: waits until it is elected, prints its key and its value, and leads until this is \
-stopped. Without, or with -l: prints the leader, and each new one.
+With a proposal, campaigns until elected, prints its key and value, and remains the leader until \
+interrupted. Without a proposal, or with -l, prints the current leader and each new leader.
 
 Examples:
   pontoon elect primary \"$(hostname)\"
@@ -63,25 +63,25 @@ pub fn commands() -> Vec<Command> {
         .trailing_var_arg(true);
     vec![
         Command::new("lock")
-            .about("Hold a lock, or run a command under it")
-            .arg(positional("name", "The lock").required(true))
+            .about("Acquire a lock, and optionally run a command while holding it")
+            .arg(positional("name", "Lock name").required(true))
             .arg(exec)
             .arg(
                 number(
                     "ttl",
-                    "Seconds after which the lock of a dead holder is released [default: 10]",
+                    "Seconds until the lock is released if its holder dies [default: 10]",
                 )
                 .default_value("10"),
             )
             .after_help(HELP_LOCK),
         Command::new("elect")
-            .about("Take part in an election, or observe it")
-            .arg(positional("name", "The election").required(true))
+            .about("Campaign in a leader election, or observe it")
+            .arg(positional("name", "Election name").required(true))
             .arg(positional(
                 "proposal",
-                "Value that others see while this one leads",
+                "Value to publish while this candidate is the leader",
             ))
-            .arg(flag("listen", "Observe who leads").short('l'))
+            .arg(flag("listen", "Observe the election and print each leader").short('l'))
             .after_help(HELP_ELECT),
     ]
 }
@@ -148,23 +148,25 @@ async fn while_session_lives<T>(
     }
 }
 
-/// Ends the session and passes the outcome on.
+/// Closes the session and returns `outcome`.
 async fn close_session(
     session: Session,
     outcome: Result<ExitCode, CommandError>,
 ) -> Result<ExitCode, CommandError> {
     if let Err(error) = session.close().await {
-        output::error_line(format!("not released, but it expires soon: {error}"));
+        output::error_line(format!(
+            "cannot revoke the lease, which will expire after its TTL: {error}"
+        ));
     }
     outcome
 }
 
-/// Tells why the command still waits.
+/// Reports an error that is about to be retried.
 fn report(error: &ClientError) {
-    output::error_line(format!("trying again: {error}"));
+    output::error_line(format!("retrying: {error}"));
 }
 
-/// Prints the key-value pair that stands for the lock or the leadership.
+/// Prints the key-value pair that represents the lock or the leadership.
 async fn print_key(context: &Context, key: &[u8]) -> Result<(), CommandError> {
     let request = RangeRequest {
         key: key.to_vec().into(),
@@ -194,13 +196,14 @@ async fn run_command(
     tokio::select! {
         status = child.wait() => return exit_code(status),
         () = session.lost() => {
-            output::error_line("Error: session expired: the lock is lost, the command is terminated");
+            output::error_line("Error: session expired: the lock was lost, terminating the command");
             terminate(&child);
             exit_code(child.wait().await)?;
-            // Its own exit code does not count: part of its work was done without the lock.
+            // Ignore the command's exit code: part of its work was done without the lock.
             return Ok(ExitCode::from(exit::ERROR));
         }
-        // Ctrl-C at a terminal reaches the command too; a signal to this process alone is passed on.
+        // Ctrl-C at a terminal also reaches the command, but a signal sent only to this process must be
+        // forwarded.
         () = signals.received() => terminate(&child),
     }
     exit_code(child.wait().await)
@@ -212,7 +215,7 @@ fn terminate(child: &Child) {
         .and_then(|id| i32::try_from(id).ok())
         .and_then(Pid::from_raw);
     if let Some(id) = id {
-        // An error means that it has ended already.
+        // An error means that the process has already exited.
         let _ = kill_process(id, rustix::process::Signal::TERM);
     }
 }
@@ -229,7 +232,7 @@ fn exit_code(status: std::io::Result<ExitStatus>) -> Result<ExitCode, CommandErr
     Ok(ExitCode::from(u8::try_from(code).unwrap_or(exit::ERROR)))
 }
 
-/// Prints each new leader. Goes on with another endpoint if one is lost.
+/// Prints each new leader. Fails over to another endpoint if the connection is lost.
 async fn observe(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
     let name = bytes(matches, "name");
     let mut signals = Signals::listen()?;

@@ -232,7 +232,9 @@ fn encode_frame(message: &impl Message) -> Bytes {
     framed.put_u8(0);
     // No server accepts a message of that size.
     framed.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    message.encode(&mut framed).expect("there is room for it");
+    message
+        .encode(&mut framed)
+        .expect("the buffer has enough capacity");
     framed.freeze()
 }
 
@@ -259,7 +261,7 @@ mod tests {
     const REQUEST: LeaseGrantRequest = LeaseGrantRequest { ttl: 60, id: 0 };
     const LEASE: i64 = 0x1234_5678_9abc;
 
-    /// What the test server does with a call.
+    /// How the test server handles a call.
     enum Reaction {
         /// Sends these chunks, then trailers.
         Respond(Vec<Bytes>, &'static [(&'static str, &'static str)]),
@@ -288,16 +290,16 @@ mod tests {
             let mut head = Response::new(());
             match self {
                 Reaction::Respond(parts, end) => {
-                    let mut body = call.send_response(head, false).expect("it is open");
+                    let mut body = call.send_response(head, false).expect("an open stream");
                     for part in parts {
-                        body.send_data(part, false).expect("it is open");
+                        body.send_data(part, false).expect("an open stream");
                     }
-                    body.send_trailers(headers(end)).expect("it is open");
+                    body.send_trailers(headers(end)).expect("an open stream");
                 }
                 Reaction::HeadersOnly(status, end) => {
                     *head.status_mut() = StatusCode::from_u16(status).expect("a status");
                     *head.headers_mut() = headers(end);
-                    call.send_response(head, true).expect("it is open");
+                    call.send_response(head, true).expect("an open stream");
                 }
                 Reaction::Reset(reason) => call.send_reset(reason),
                 Reaction::Disconnect => return false,
@@ -316,7 +318,7 @@ mod tests {
             while let Ok((stream, _)) = listener.accept().await {
                 let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
                 while let Some(Ok((_, call))) = connection.accept().await {
-                    let reaction = script.next().expect("no more calls than those");
+                    let reaction = script.next().expect("a scripted reaction");
                     if !reaction.apply(call, &mut waiting) {
                         break;
                     }
@@ -324,7 +326,7 @@ mod tests {
             }
         });
         let connection = SharedConnection::open(Options::default(), &address, None, Handle::current()).await;
-        GrpcClient::new(&connection.expect("it listens")).await
+        GrpcClient::new(&connection.expect("a connection")).await
     }
 
     fn response() -> Bytes {
@@ -340,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_may_be_split_anywhere() {
+    async fn response_may_be_split_anywhere() {
         let mut script = vec![Reaction::Respond(vec![response()], GRPC_OK)];
         for at in 0..=response().len() {
             let parts = vec![response().slice(..at), response().slice(at..)];
@@ -386,7 +388,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_closed_connection_is_replaced() {
+    async fn closed_connection_is_replaced() {
         let respond = || Reaction::Respond(vec![response()], GRPC_OK);
         let mut client = client(vec![respond(), Reaction::Disconnect, respond()]).await;
         let mut other = GrpcClient::new(&client.connection).await;
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_timeout_applies_to_each_call() {
+    async fn timeout_applies_to_each_call() {
         let mut client = client(vec![
             Reaction::Hang,
             Reaction::Respond(vec![response()], GRPC_OK),
@@ -412,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_returns_messages_until_it_ends() {
+    async fn stream_returns_messages_until_it_ends() {
         let both = Bytes::from([response(), response()].concat());
         let parts = vec![both.slice(..3), both.slice(3..20), both.slice(20..)];
         let cut_off = vec![response(), response().slice(..3)];
@@ -424,7 +426,7 @@ mod tests {
         let mut stream = client
             .open_stream(Method::KeepAlive, &REQUEST)
             .await
-            .expect("it is open");
+            .expect("an open stream");
         for _ in 0..2 {
             let message: Option<LeaseGrantResponse> = stream.next().await.expect("a message");
             assert_eq!(message.map(|message| message.id), Some(LEASE));
@@ -433,7 +435,7 @@ mod tests {
         let mut stream = client
             .open_stream(Method::KeepAlive, &REQUEST)
             .await
-            .expect("it is open");
+            .expect("an open stream");
         assert!(stream.next::<LeaseGrantResponse>().await.is_ok());
         assert!(stream.next::<LeaseGrantResponse>().await.is_err());
     }
