@@ -114,7 +114,10 @@ async fn a_sick_leader_is_diagnosed_with_advice() {
             findings["serving"].1.starts_with(&format!("{name} cannot serve")),
             "{findings:#?}"
         );
-        assert!(findings["election"].1.contains('('), "no cause: {findings:#?}");
+        assert!(
+            findings["election"].1.contains(" because "),
+            "no cause: {findings:#?}"
+        );
 
         playground.set(sick, device, healed).await;
         wait_for(PATIENCE, "a healthy cluster", || async {

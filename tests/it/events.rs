@@ -149,7 +149,7 @@ async fn events_name_the_sick_leader_and_why_leadership_moved() {
         // A hung disk only shows once there is something to sync.
         run(&["put", "key", "value", "--command-timeout", "1s"]);
         let headline = run(&["events"]).lines().next()?.to_string();
-        headline.contains("); node").then_some(headline)
+        (headline.contains("slow or hung disk") && headline.contains("was elected after")).then_some(headline)
     })
     .await;
     assert!(headline.starts_with(&name), "{headline}");

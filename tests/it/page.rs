@@ -297,7 +297,7 @@ async fn faults_injected_on_the_page_are_diagnosed_and_healed() {
         );
         browser.wait(label, &diagnosed).await;
         let explained = format!(
-            r"return /{name} \(term \d+\) [a-z ]+ \(.+\)\. node\d was elected/.test(document.getElementById('failover').textContent)"
+            r"return /{name} \(term \d+\) [a-z ]+ because {name} .+\. node\d was elected/.test(document.getElementById('failover').textContent)"
         );
         browser.wait("the cause of the failover", &explained).await;
         if mode == "outbound" {

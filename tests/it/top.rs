@@ -115,8 +115,7 @@ async fn a_blocked_leader_is_named_with_the_direction_and_the_failover() {
         .await;
     terminal.shows(at, "(outbound-blocked)").await;
     terminal.shows(at, "node1 cannot connect to").await;
-    // The cause is in parentheses.
-    terminal.shows(at, "); node").await;
+    terminal.shows(at, "because node1 cannot connect to").await;
     for (key, message) in [
         (b"o", "the firewall of node1 is open"),
         (b"d", "the disk of node1 takes 400 ms per sync"),

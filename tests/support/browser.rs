@@ -58,6 +58,9 @@ impl Browser {
             "--disable-gpu",
             "--disable-dev-shm-usage",
             "--hide-scrollbars",
+            // Without a GPU, animations take CPU time from the members, which distorts what the page measures.
+            "--force-prefers-reduced-motion",
+            "--disable-background-networking",
         ];
         let wanted = json!({"capabilities": {"alwaysMatch": {
             "browserName": "chrome",

@@ -29,8 +29,8 @@ export class Events {
   }
 
   item(record) {
-    const isWarning = ["leader-lost", "link-down", "failed", "damaged", "slow-sync", "problem"].includes(record.kind) || record.answer === "none";
-    const kind = isWarning ? " trouble" : ["leader-elected", "problem-cleared"].includes(record.kind) ? " win" : "";
+    const isWarning = ["leader-lost", "link-down", "failed", "damaged", "slow-sync", "problem", "unavailable"].includes(record.kind) || record.answer === "none";
+    const kind = isWarning ? " trouble" : ["leader-elected", "problem-cleared", "available"].includes(record.kind) ? " win" : "";
     return el("li", {},
       el("span", { class: "t" }, formatTime(record.at)),
       el("span", { class: "who" }, this.model.name(record.member)),

@@ -11,7 +11,7 @@ const CLOCK_SLACK_MS = 2000;
 const PROBLEM_DELAY_MS = 1000;
 /** Why a leader transferred leadership, for when no problem gives the details. */
 const TRANSFER_REASONS = {
-  requested: "on request", priority: "another member has a higher priority", stalled: "it was stalled",
+  requested: "a client requested it", priority: "another member has a higher priority", stalled: "it was stalled",
   connectivity: "another member was better connected", slow: "it was slower than another member",
   "packet-loss": "it was losing packets",
 };
@@ -37,7 +37,7 @@ export function lastFailover(records) {
 
   const isCleared = (problem) => ofKind("problem-cleared").some((record) => record.subject === old && record.problem === problem.problem && record.at >= problem.at && record.at < at);
   const problem = ofKind("problem").findLast((record) => record.subject === old && record.at < noticed + PROBLEM_DELAY_MS && !isCleared(record))?.says;
-  const because = (what, why) => (why ? `${what} (${why})` : what);
+  const because = (what, why) => (why ? `${what} because ${why}` : what);
   const cause = () => {
     if (transfer?.why === "shutdown" || (!transfer?.why && own("stopping"))) return "was shut down";
     if (transfer) return because("transferred leadership", (["requested", "priority"].includes(transfer.why) ? null : problem) ?? TRANSFER_REASONS[transfer.why]);

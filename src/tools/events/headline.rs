@@ -125,7 +125,8 @@ impl<'a> History<'a> {
             events.any(|event| event.member == loss.leader && event.at < loss.noticed_at + CLOCK_SLACK_MS)
         };
         let problem = self.problem(loss);
-        let because = |what: &str, otherwise: &str| format!("{what} ({})", problem.unwrap_or(otherwise));
+        let because =
+            |what: &str, otherwise: &str| format!("{what} because {}", problem.unwrap_or(otherwise));
         let transferred = "transferred leadership";
         match loss.transfer.map(|event| text(event, "why")) {
             Some("shutdown") => "was shut down".to_string(),
@@ -283,7 +284,7 @@ mod tests {
     }
 
     fn problem(at: u64, kind: &str) -> JournalEvent {
-        let record = json!({"kind": kind, "subject": "1", "problem": "slow-log", "says": "slow log"});
+        let record = json!({"kind": kind, "subject": "1", "problem": "slow-log", "says": "its log is slow"});
         event(at, "2", record)
     }
 
@@ -307,7 +308,7 @@ mod tests {
                     transfer("slow"),
                     lost_because("superseded"),
                 ],
-                "node1 transferred leadership (slow log); b was elected after 15 ms",
+                "node1 transferred leadership because its log is slow; b was elected after 15 ms",
             ),
             (
                 vec![
@@ -316,7 +317,7 @@ mod tests {
                     transfer("connectivity"),
                     lost_because("superseded"),
                 ],
-                "node1 transferred leadership (another member was better connected); b was elected after 15 ms",
+                "node1 transferred leadership because another member was better connected; b was elected after 15 ms",
             ),
             (
                 vec![transfer("priority"), lost_because("superseded")],
@@ -324,7 +325,7 @@ mod tests {
             ),
             (
                 vec![problem(9000, "problem"), lost_because("unfit")],
-                "1 was replaced (slow log); b was elected after 10 ms",
+                "1 was replaced because its log is slow; b was elected after 10 ms",
             ),
         ];
         for (mut events, expected) in cases {

@@ -191,8 +191,9 @@ impl View {
         let mut lines = Vec::new();
         for event in events.iter().rev() {
             let colour = match event.record["kind"].as_str().unwrap_or_default() {
-                "leader-lost" | "link-down" | "failed" | "damaged" | "slow-sync" | "problem" => RED,
-                "leader-elected" | "problem-cleared" => GREEN,
+                "leader-lost" | "link-down" | "failed" | "damaged" | "slow-sync" | "problem"
+                | "unavailable" => RED,
+                "leader-elected" | "problem-cleared" | "available" => GREEN,
                 _ => "",
             };
             lines.push(line(&[span(colour, event.line())], width));
