@@ -24,6 +24,8 @@ const BACKOFF_MS = 1000;
 const KEYS = 512;
 const LEASE_SECONDS = 60;
 const HISTORY_MS = 600_000;
+/** Writes may stop this long before a failover starts, as when the leader's disk hangs. */
+const LOOK_BACK_MS = 20_000;
 
 export class Canary {
   constructor(gateway) {
@@ -34,6 +36,8 @@ export class Canary {
     this.targets = new Map();
     /** The client URLs of members that must get no writes. */
     this.excluded = new Set();
+    /** The member that last acknowledged a write. The one that the page is connected to may be unable to. */
+    this.workingUrl = undefined;
     this.on = false;
     this.number = 0;
     this.lastError = "";
@@ -72,16 +76,16 @@ export class Canary {
     if (target) this.write(target);
   }
 
-  async ensureLease(signal) {
+  async ensureLease(signal, url) {
     if (this.lease) return;
-    this.granting ??= this.gateway.call("/v3/lease/grant", { TTL: LEASE_SECONDS }, signal).finally(() => (this.granting = null));
+    this.granting ??= this.gateway.call("/v3/lease/grant", { TTL: LEASE_SECONDS }, signal, url).finally(() => (this.granting = null));
     this.lease = (await this.granting).ID;
   }
 
   async keepAlive() {
     if (!this.lease) return;
     try {
-      const answer = await this.gateway.call("/v3/lease/keepalive", { ID: this.lease }, AbortSignal.timeout(5000));
+      const answer = await this.gateway.call("/v3/lease/keepalive", { ID: this.lease }, AbortSignal.timeout(5000), this.workingUrl);
       if (Number(answer.result?.TTL ?? 0) <= 0) this.reset();
     } catch {
       // Without a leader no lease is renewed. The next leader extends all of them to their full TTL.
@@ -95,25 +99,26 @@ export class Canary {
     this.writes.push(write);
     if (this.writes[0].at < write.at - HISTORY_MS - 10_000) this.writes = this.since(write.at - HISTORY_MS);
     const [prefix, slot] = [this.prefix, number % KEYS];
+    const signal = AbortSignal.timeout(WRITE_TIMEOUT_MS);
     try {
-      const signal = AbortSignal.timeout(WRITE_TIMEOUT_MS);
-      await this.ensureLease(signal);
+      await this.ensureLease(signal, target.url);
       const put = { key: encode(prefix + slot), value: encode(String(number)), lease: this.lease };
       const { header } = await this.gateway.call("/v3/kv/put", put, signal, target.url);
       write.done = localTime();
       write.term = Number(header.raft_term);
       write.state = write.done - write.at < SLOW_MS ? "good" : "slow";
       target.hasWorked = true;
+      this.workingUrl = target.url;
       this.lastError = "";
       if (prefix === this.prefix) this.acknowledged.set(slot, { number, revision: Number(header.revision) });
     } catch (error) {
       write.done = localTime();
       // `fetch` reports network errors as a TypeError.
-      if (error instanceof TypeError) target.retryAt = write.done + BACKOFF_MS;
+      if (error instanceof TypeError && !signal.aborted) target.retryAt = write.done + BACKOFF_MS;
       // The browser may be unable to reach a member's advertised URL, which is not the cluster's failure.
       write.state = target.hasWorked || target.url === this.gateway.feed.base ? "failed" : "skipped";
       if (/lease not found/.test(error.message)) this.reset();
-      if (write.state === "failed") this.lastError = error.name === "TimeoutError" ? "" : error.message;
+      if (write.state === "failed") this.lastError = signal.aborted ? "" : error.message;
     }
     target.isBusy = false;
   }
@@ -123,26 +128,28 @@ export class Canary {
     return this.writes.slice(this.writes.findLastIndex((write) => write.at < time) + 1);
   }
 
-  /** The longest gap between acknowledgements from the local time `from` until the first one in `term`, as
-   * {from, to, usual}, where `usual` is the average gap before that. Null if the canary
-   * was not writing throughout, or if writes have not resumed. */
+  /** The longest gap between acknowledgements, from the local time `from` until the first one in `term`, as
+   * {from, to, usual}. `usual` is the average gap before it. Null if the canary was not writing throughout,
+   * or if writes have not resumed. */
   gap(from, term) {
-    const writes = this.since(from - 2 * WRITE_TIMEOUT_MS);
+    const writes = this.since(from - LOOK_BACK_MS);
     const acks = writes.filter((write) => write.term).sort((a, b) => a.done - b.done);
-    const [first, last] = [acks.findLastIndex((ack) => ack.done <= from), acks.findIndex((ack) => ack.term >= term && ack.at > from)];
+    const first = acks.findLastIndex((ack) => ack.done <= from);
+    const last = acks.findIndex((ack) => ack.term >= term && ack.at > from);
     if (first < 0 || last <= first) return null;
-    const isPause = (write, at) => at > 0 && write.at < acks[last].done && write.at - writes[at - 1].at > 2 * WRITE_TIMEOUT_MS;
-    if (writes.some(isPause)) return null;
+    const during = writes.filter((write) => write.at >= acks[first].at && write.at <= acks[last].at);
+    if (during.some((write, at) => write.at - during[at - 1]?.at > 2 * WRITE_TIMEOUT_MS)) return null;
     const gaps = acks.slice(first + 1, last + 1).map((ack, at) => ({ from: acks[first + at].done, to: ack.done }));
     const longest = gaps.reduce((a, b) => (b.to - b.from > a.to - a.from ? b : a));
-    return { ...longest, usual: first > 0 ? (acks[first].done - acks[0].done) / first : null };
+    const before = Math.min(first, 100);
+    return { ...longest, usual: before > 0 ? (acks[first].done - acks[first - before].done) / before : null };
   }
 
   /** Reads all keys back: how many acknowledged writes were checked, and how many are lost. */
   async check() {
     const [prefix, expected] = [this.prefix, new Map(this.acknowledged)];
     const end = prefix.slice(0, -1) + "0";
-    const answer = await this.gateway.call("/v3/kv/range", { key: encode(prefix), range_end: encode(end), limit: KEYS }, AbortSignal.timeout(8000));
+    const answer = await this.gateway.call("/v3/kv/range", { key: encode(prefix), range_end: encode(end), limit: KEYS }, AbortSignal.timeout(8000), this.workingUrl);
     const found = new Map((answer.kvs ?? []).map((kv) => [Number(decode(kv.key).slice(prefix.length)), kv]));
     // The lease expired meanwhile, and its keys with it: this proves nothing.
     if (prefix !== this.prefix) return null;

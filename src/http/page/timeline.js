@@ -85,7 +85,7 @@ export class Timeline {
     const { paper, x, begin, colours } = view;
     this.drawLabel(view, "Writes", 0, false);
     const { skew } = this.model;
-    const isDetailed = x(begin + 1) - x(begin) >= DETAIL_PIXELS_PER_MS;
+    const isDetailed = this.origin !== null || x(begin + 1) - x(begin) >= DETAIL_PIXELS_PER_MS;
     // A write that started before the window may end in it.
     const writes = this.canary.since(begin - skew - 1000).filter((write) => write.at + skew <= view.end);
     // At a coarse scale many writes share a pixel, so the worst states are drawn last.
@@ -96,11 +96,14 @@ export class Timeline {
         if (write.state !== state) return;
         const [left, right] = [x(write.at + skew), x(Math.min(view.end, (write.done ?? Infinity) + skew))];
         if (isDetailed) return this.drawWrite(view, write, left, right, 4 + 8 * (write.lane % 3));
-        const from = Math.max(drawnUpTo, Math.floor(left));
-        drawnUpTo = Math.max(drawnUpTo, Math.ceil(Math.max(right, x(write.at + skew + write.interval))));
+        // A slow write is drawn where it ended, or it would cover the pause that it waited for.
+        const from = Math.max(LABEL_WIDTH, Math.floor(state === "slow" ? Math.max(left, x(write.done + skew - 100)) : left));
+        const to = Math.ceil(Math.max(right, x(Math.min(view.end, write.at + skew + write.interval))));
+        if (to <= drawnUpTo) return;
+        drawnUpTo = to;
         // Failed writes are drawn lower, so that they stand out without colour too.
         const top = state === "failed" ? ROW_HEIGHT - 13 : 6;
-        if (drawnUpTo > from) paper.fillRect(from, top, Math.max(state === "failed" ? 2 : 1, drawnUpTo - from), ROW_HEIGHT - 6 - top);
+        paper.fillRect(from, top, Math.max(state === "failed" ? 2 : 1, to - from), ROW_HEIGHT - 6 - top);
       });
     }
   }
