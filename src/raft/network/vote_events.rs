@@ -8,6 +8,7 @@
 //! with a leader.
 
 use std::collections::BTreeMap;
+use std::mem::{Discriminant, discriminant};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -27,15 +28,17 @@ pub struct VoteEventRecorder {
 
 /// A term, and whether it was a pre-vote.
 type Round = (u64, bool);
+/// A refusal without its details: log indexes change with every request.
+type RefusalKind = Option<Discriminant<VoteRefusal>>;
 
 #[derive(Default)]
 struct LastEvents {
     /// This member's last campaign.
     campaign: Option<Round>,
     /// The voters' responses to this member.
-    responses: BTreeMap<u64, (Round, VoteOutcome, Option<VoteRefusal>)>,
+    responses: BTreeMap<u64, (Round, VoteOutcome, RefusalKind)>,
     /// This member's responses to other candidates.
-    requests: BTreeMap<u64, (Round, bool, Option<VoteRefusal>)>,
+    requests: BTreeMap<u64, (Round, bool, RefusalKind)>,
 }
 
 impl VoteEventRecorder {
@@ -68,7 +71,7 @@ impl VoteEventRecorder {
             Ok(response) => (VoteOutcome::Refused, Some(refusal(request, response)), None),
             Err(status) => (VoteOutcome::None, None, Some(root_cause(status))),
         };
-        let event = ((term, pre), answer, refusal);
+        let event = ((term, pre), answer, refusal.as_ref().map(discriminant));
         if self.last(|last| last.responses.insert(voter, event)) != Some(event) {
             journal.record(Event::Vote {
                 voter: Id(voter),
@@ -93,7 +96,7 @@ impl VoteEventRecorder {
         let (candidate, term) = (request.vote.leader_id.node_id, request.vote.leader_id.term);
         let granted = response.vote_granted;
         let refusal = (!granted).then(|| refusal(request, response));
-        let event = ((term, pre), granted, refusal);
+        let event = ((term, pre), granted, refusal.as_ref().map(discriminant));
         if self.last(|last| last.requests.insert(candidate, event)) != Some(event) {
             journal.record(Event::Asked {
                 candidate: Id(candidate),
@@ -163,11 +166,11 @@ mod tests {
     fn repeated_campaigns_with_the_same_result_are_journaled_once() {
         let (recorder, journal) = (VoteEventRecorder::default(), Journal::default());
         let timeout = Status::unavailable("no answer in time");
-        for _ in 0..3 {
+        for last in 10..13 {
             let asked = request(7, 2, 9);
             recorder.record_campaign(&journal, &asked, true);
             recorder.record_response(&journal, 3, &asked, true, Err(&timeout), Duration::ZERO);
-            recorder.record_request(&journal, &request(7, 3, 9), true, &refused(6, 1, 9));
+            recorder.record_request(&journal, &request(7, 3, 9), true, &refused(6, 1, last));
         }
         let kinds = || -> Vec<&str> {
             let records = journal.records_after(0, 99);
