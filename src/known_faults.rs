@@ -62,6 +62,8 @@ pub enum KnownFault {
     UnusedStateLeaks,
     /// The log after a snapshot is purged while that snapshot is in transit.
     LogPurgedInTransit,
+    /// A leader stays in office although another voter is better placed.
+    SickLeaderStays,
 }
 
 #[cfg(not(test))]
@@ -90,7 +92,7 @@ mod put_back {
     }
 
     impl KnownFault {
-        pub const ALL: [KnownFault; 25] = [
+        pub const ALL: [KnownFault; 26] = [
             KnownFault::LeaderRestore,
             KnownFault::ReadWithoutQuorum,
             KnownFault::ReadFromFollower,
@@ -116,6 +118,7 @@ mod put_back {
             KnownFault::GcReadsDeadRecords,
             KnownFault::UnusedStateLeaks,
             KnownFault::LogPurgedInTransit,
+            KnownFault::SickLeaderStays,
         ];
     }
 }

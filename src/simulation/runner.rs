@@ -298,7 +298,7 @@ fn simulated_clusters_keep_their_promises() {
 }
 
 /// Each injected bug, and a seed that finds it.
-const FOUND_BY: [(KnownFault, u64); 25] = [
+const FOUND_BY: [(KnownFault, u64); 26] = [
     (KnownFault::LeaderRestore, 8),
     (KnownFault::ReadWithoutQuorum, 10),
     (KnownFault::ReadFromFollower, 1),
@@ -324,6 +324,7 @@ const FOUND_BY: [(KnownFault, u64); 25] = [
     (KnownFault::GcReadsDeadRecords, 15),
     (KnownFault::UnusedStateLeaks, 21),
     (KnownFault::LogPurgedInTransit, 21),
+    (KnownFault::SickLeaderStays, 1),
 ];
 
 /// Any change of the product's timing changes what a seed does. So a bug that its seed misses is searched for, and the new

@@ -186,6 +186,10 @@ impl ClusterHealth {
             self.reports.contains_key(&peer) || links.any(|link| link.peer == peer && is_up(link))
         };
         let impairment = |link: &LinkReport| {
+            // A member that is joining sends no probes until it has received the membership.
+            if self.reports.contains_key(&link.peer) && self.link(link.peer, id).is_none() {
+                return None;
+            }
             let kind = match (link.outbound, link.inbound) {
                 (true, true) if self.loss_percent(id, link) >= LOSSY_PERCENT => ProblemKind::PacketLoss,
                 (true, false) => ProblemKind::InboundBlocked,
@@ -339,6 +343,15 @@ mod tests {
         }
         cluster.reports.remove(&3);
         assert_eq!(cluster.verdict(), None);
+        assert_eq!(cluster.diagnosis(), []);
+    }
+
+    #[test]
+    fn joining_member_is_not_a_problem_of_the_others() {
+        let mut cluster = healthy(3);
+        cluster.block(3, 1);
+        cluster.block(3, 2);
+        cluster.report(3).links.clear();
         assert_eq!(cluster.diagnosis(), []);
     }
 

@@ -36,7 +36,7 @@ struct Monitor {
     apply_peak: RecentPeak,
     /// Since when each problem has existed.
     problems: BTreeMap<(Id, ProblemKind), Instant>,
-    /// When this member last had a working connection to a leader, or to a majority if it is the leader.
+    /// When this member last was connected to a leader, or to a majority that needs one.
     connected_at: Instant,
     placement: Placement,
 }
@@ -121,6 +121,7 @@ impl Monitor {
         let committed = replica.raft().data_metrics().borrow_watched().local_committed;
         let committed = committed.map_or(0, |log_id| log_id.index);
         let is_leader = replica.is_leader();
+        let has_leader = replica.has_quorum_contact();
         let log = replica.log().backlog().lag();
 
         let mut state = replica.health().lock();
@@ -136,6 +137,7 @@ impl Monitor {
         state.report.committed = committed;
         state.report.disk_is_low = replica.disk_space() != DiskSpace::Enough;
         state.report.is_leader = is_leader;
+        state.report.has_leader = has_leader;
         if state.resumed_at != Some(now) {
             for link in state.report.links.iter().filter(|link| !link.outbound) {
                 record_silence(replica, link.peer, state.links[&link.peer].silent_since());
@@ -167,25 +169,26 @@ impl Monitor {
     fn update_availability(&mut self, now: Instant, cluster: &ClusterHealth, lag: &Lag) {
         let me = self.replica.identity().member_id();
         let election = cluster.timing.election;
-        let can_dial = |leader| leader == me || cluster.link(me, leader).is_some_and(|link| link.outbound);
-        let leader = self.replica.leader_id();
-        if self.replica.has_quorum_contact() && leader.is_some_and(|leader| can_dial(leader.node_id)) {
+        let can_dial = |leader| cluster.link(me, leader).is_some_and(|link| link.outbound);
+        let is_connected = self.replica.has_quorum_contact()
+            && (self.replica.is_leader() || self.replica.last_contacted_by().is_some_and(can_dial));
+        let others_have_leader = cluster
+            .reports
+            .iter()
+            .any(|(id, report)| *id != me && report.has_leader);
+        // A connected majority without a leader is holding an election.
+        let is_electing = cluster.is_connected(me) && !others_have_leader;
+        if is_connected || is_electing {
             self.connected_at = now;
         }
         let is_disconnected = now - self.connected_at >= election * 3 / 2;
-        let has_other_leader = || {
-            cluster
-                .reports
-                .iter()
-                .any(|(id, report)| *id != me && report.is_leader)
-        };
         let is_outlier = |lag: Duration| cluster.is_outlier(lag.as_millis() as u64);
 
         let reason = if lag.log >= 5 * election || (lag.log >= 2 * election && is_outlier(lag.log)) {
             Some("writes to its log do not complete")
         } else if is_disconnected && !cluster.is_connected(me) {
             Some("it is not connected to a majority of the voters")
-        } else if is_disconnected && has_other_leader() {
+        } else if is_disconnected {
             Some("it is not connected to the leader")
         } else if lag.apply >= 5 * election && is_outlier(lag.apply) {
             Some("it is far behind in applying the log")

@@ -214,6 +214,9 @@ fn better_candidates(replica: &Replica, responses: &Responses) -> u32 {
 
 /// A voter refuses pre-votes for terms that it has passed. Without adopting its term, a member with the longest
 /// log and an old term could never be elected.
+///
+/// This saves a vote for the other candidate but grants it nothing: the response is dropped, and openraft compares
+/// the logs before the votes if that candidate's own request arrives.
 async fn adopt_later_vote(replica: &Replica, theirs: Vote) {
     let Ok(own) = replica.vote_refusal() else { return };
     let candidate = theirs.leader_id;

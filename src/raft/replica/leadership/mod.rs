@@ -162,6 +162,14 @@ impl Replica {
         (last == leader).then_some(at)
     }
 
+    /// The leader that last sent a request.
+    pub(super) fn last_contacted_by(&self) -> Option<u64> {
+        self.inner
+            .leadership
+            .last_contact()
+            .map(|(leader, _)| leader.node_id)
+    }
+
     /// How long ago a leader last sent a request.
     fn since_leader_contact(&self) -> Option<Duration> {
         self.inner.leadership.last_contact().map(|(_, at)| at.elapsed())

@@ -188,6 +188,7 @@ fn loss_reason(replica: &Replica, leader: LeaderId, current: &Observation) -> Le
     let now = Instant::now();
     match replica.support_for_leader(leader, now) {
         (_, LeaderLossReason::Silent) if current.has_contact => LeaderLossReason::Superseded,
+        (_, LeaderLossReason::Silent) => LeaderLossReason::Silent,
         (until, reason) if until <= now => reason,
         _ => LeaderLossReason::Superseded,
     }

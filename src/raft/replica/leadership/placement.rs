@@ -18,9 +18,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::journal::event::TransferReason;
+use crate::known_faults::{KnownFault, is_back};
 use crate::raft::log::entry::LeaderId;
 use crate::raft::replica::Replica;
 use crate::raft::replica::health::ClusterHealth;
@@ -44,8 +46,11 @@ pub struct Placement {
     leader: Option<LeaderId>,
     /// Why another voter is better placed than that leader, and since when.
     reason: Option<(TransferReason, Instant)>,
+    /// Since when it has been so for any reason but priority. Packet loss also interrupts links, so the
+    /// reason may alternate.
+    unhealthy_since: Option<Instant>,
     rests: Rests,
-    transfer: tokio::task::JoinSet<bool>,
+    transfer: JoinSet<bool>,
 }
 
 impl Placement {
@@ -55,20 +60,25 @@ impl Placement {
             replica,
             leader: None,
             reason: None,
-            transfer: tokio::task::JoinSet::new(),
+            unhealthy_since: None,
+            transfer: JoinSet::new(),
         }
     }
 
     pub fn restart_observation(&mut self) {
         self.reason = None;
+        self.unhealthy_since = None;
     }
 
     pub fn update(&mut self, now: Instant, cluster: &ClusterHealth) {
+        if is_back(KnownFault::SickLeaderStays) {
+            return;
+        }
         let Some(leader) = self.replica.leader_id() else {
             return;
         };
         if let Some(previous) = self.leader.replace(leader).filter(|previous| *previous != leader) {
-            self.reason = None;
+            self.restart_observation();
             if previous.node_id != leader.node_id {
                 self.rests.begin(now, previous.node_id);
             }
@@ -79,9 +89,15 @@ impl Placement {
             lasting.unwrap_or((successor.reason, now))
         });
         let election = cluster.timing.election;
-        let due = self
-            .reason
-            .map(|(reason, since)| (reason, since + hold(reason, election)));
+        let is_unhealthy = successor.is_some_and(|successor| successor.reason != TransferReason::Priority);
+        self.unhealthy_since = is_unhealthy.then(|| self.unhealthy_since.unwrap_or(now));
+        let due = self.reason.map(|(reason, since)| {
+            let due = since + hold(reason, election);
+            let for_any_reason = self
+                .unhealthy_since
+                .map(|since| since + hold(TransferReason::Slow, election));
+            (reason, for_any_reason.map_or(due, |latest| latest.min(due)))
+        });
         let sick = due
             .filter(|(reason, _)| reason.is_urgent())
             .map(|(_, due)| SickLeader {
