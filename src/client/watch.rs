@@ -256,7 +256,7 @@ impl Watcher<'_> {
 
 /// A timeout counts as an unavailable endpoint.
 fn timed_out<T>(_: tokio::time::error::Elapsed) -> Result<T, Status> {
-    Err(Status::unavailable("the watch was not answered in time"))
+    Err(Status::unavailable("the watch request timed out"))
 }
 
 fn watch_request(request: RequestUnion) -> WatchRequest {

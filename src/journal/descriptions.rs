@@ -73,7 +73,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
             };
             format!("{name} started {after}, version {version}")
         }
-        Event::Serving {} => "serves clients".to_string(),
+        Event::Serving {} => "started serving clients".to_string(),
         Event::Stopping {} => "is shutting down".to_string(),
         Event::Failed { why } => format!("stopping after a fatal error: {why}"),
         Event::Damaged { what } => format!("found damaged data: {what}"),
@@ -112,7 +112,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
                 ),
             }
         }
-        Event::LeaderElected { leader, term } => format!("{} leads in term {term}", name(leader)),
+        Event::LeaderElected { leader, term } => format!("{} became leader in term {term}", name(leader)),
         Event::LeaderBack { leader, term } => {
             format!("{}, leader of term {term}, is responding again", name(leader))
         }
@@ -197,8 +197,8 @@ pub fn describe(event: &Event, names: &Names) -> String {
                 name(from)
             ),
         },
-        Event::LinkUp { peer } => format!("{} answers", name(peer)),
-        Event::LinkDown { peer, why } => format!("{} does not answer: {why}", name(peer)),
+        Event::LinkUp { peer } => format!("{} is reachable", name(peer)),
+        Event::LinkDown { peer, why } => format!("{} is unreachable: {why}", name(peer)),
         Event::SlowSync { of, took_ms, more } => {
             let what = match of {
                 SyncTarget::Log => "the log",
@@ -413,7 +413,7 @@ pub fn explain(event: &Event) -> &'static str {
         Event::SnapshotSent { .. } | Event::SnapshotReceived { .. } => {
             "The snapshot is sent again from the beginning."
         }
-        Event::LinkUp { .. } => "Requests to it succeed, and so do its responses.",
+        Event::LinkUp { .. } => "Requests to this member succeed.",
         Event::LinkDown { .. } => {
             "The peer may be down, paused or partitioned. This member cannot distinguish these cases."
         }

@@ -191,7 +191,7 @@ mod tests {
             .into_iter()
             .map(|record| record.says)
             .collect();
-        assert_eq!(says, ["a1 answers", "node2 answers"]);
+        assert_eq!(says, ["a1 is reachable", "node2 is reachable"]);
     }
 
     #[test]

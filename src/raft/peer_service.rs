@@ -197,7 +197,7 @@ impl Peer for PeerService {
                 async move {
                     if !has_room {
                         // The leader backs off before it retries.
-                        return Err(Status::unavailable("the disk of this member is full: make room"));
+                        return Err(Status::unavailable("this member's disk is full"));
                     }
                     let reply = handle_append(replica.raft().clone(), request).await?;
                     Ok(reply.map(|reply| with_position(reply, &replica)))

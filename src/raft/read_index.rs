@@ -54,7 +54,7 @@ use crate::pb::pontoon::peer::ConfirmVoteRequest;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
     /// It is not the leader.
-    #[error("this member does not lead")]
+    #[error("this member is not the leader")]
     NotLeader,
     /// It is in the leader state, but no quorum has confirmed it, or no entry of its own term is committed
     /// yet.

@@ -17,7 +17,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub fn ready() -> Option<JoinHandle<()>> {
     socket()?;
     Some(tokio::spawn(async {
-        notify(&[NotifyState::Ready, NotifyState::Status("serves clients")]).await;
+        notify(&[NotifyState::Ready, NotifyState::Status("serving clients")]).await;
         if let Some(timeout) = sd_notify::watchdog_enabled() {
             loop {
                 notify(&[NotifyState::Watchdog]).await;

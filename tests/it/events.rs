@@ -219,10 +219,10 @@ async fn one_that_follows_goes_on_through_another_member_and_saves() {
     // The story so far, then each event; the first of a kind with its explanation.
     line(&format!("{name} has been the leader since"));
     line("A majority voted for it");
-    line("serves clients");
+    line("started serving clients");
     cluster.kill(leader);
     line(&format!("{name}, leader of term"));
-    line("leads in term");
+    line("became leader in term");
     wait_for(PATIENCE, "the loss to be saved", || async {
         let text = std::fs::read_to_string(&saved).ok()?;
         let mut events = text

@@ -501,7 +501,7 @@ async fn a_snapshot_waits_for_a_member_that_is_cut_off() {
     });
     futures::future::join_all(writers).await;
     let log_of_leader = || std::fs::read_to_string(cluster.members[leader].log_file()).expect("a log");
-    let waits = "a snapshot waits for a member that does not answer";
+    let waits = "delayed a snapshot for an unreachable member";
     wait_for(PATIENCE, "a snapshot to wait", || async {
         log_of_leader().contains(waits).then_some(())
     })

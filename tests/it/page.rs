@@ -417,7 +417,7 @@ async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
     );
     let told = text("events").await;
     assert!(
-        told.contains("leads in term") && told.contains("A majority voted for it"),
+        told.contains("became leader in term") && told.contains("A majority voted for it"),
         "{told}"
     );
     let buttons = "return document.querySelectorAll('.acts button').length";

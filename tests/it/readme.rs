@@ -176,8 +176,8 @@ async fn every_shell_block_of_the_readme_does_what_it_says() {
                     for part in [
                         "node3",
                         "started for the first time",
-                        "serves clients",
-                        " leads in term ",
+                        "started serving clients",
+                        " became leader in term ",
                     ] {
                         assert!(said.contains(part), "no {part}: {said}");
                     }

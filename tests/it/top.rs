@@ -77,8 +77,8 @@ async fn a_member_is_killed_and_started_by_keys() {
     terminal.press(b"es");
     let at = terminal.shows(at, "node1 is starting").await;
     // With a sentence below.
-    terminal.shows(at, "node1 answers").await;
-    terminal.shows(at, "Requests to it succeed").await;
+    terminal.shows(at, "node1 is reachable").await;
+    terminal.shows(at, "Requests to this member succeed").await;
     terminal.press(b"\x1b[Bp");
     let at = terminal.shows(at, "node2 is paused").await;
     terminal.press(b"p");

@@ -89,7 +89,7 @@ impl PeerConnection {
         let upto = snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index);
         let transit = self.peers.begin_transit(upto);
         if !self.peers.health.answers_heartbeats(self.target) {
-            tracing::info!(to = %self.node.name, "a snapshot waits for a member that does not answer");
+            tracing::info!(to = %self.node.name, "delayed a snapshot for an unreachable member");
             self.peers.health.wait_for_heartbeat(self.target).await;
         }
         let began = Instant::now();
@@ -273,7 +273,7 @@ fn end_when_behind(
             biased;
             reply = replies.next() => reply?,
             Ok(_) = oldest_sent.wait_for(|oldest| *oldest > has_upto) => {
-                let behind = Status::unavailable("it is too far behind for the log: it gets a snapshot");
+                let behind = Status::unavailable("the member needs purged entries, so it gets a snapshot");
                 return Some((Err(rpc_error(behind)), None));
             }
         };

@@ -178,14 +178,14 @@ mod tests {
         for response in [Ok(()), Err(&timeout), Err(&timeout)] {
             health.record_response(&journal, 2, (Instant::now(), hour), response);
         }
-        assert_eq!(lines(), ["2 answers"]);
+        assert_eq!(lines(), ["2 is reachable"]);
         for _ in 0..3 {
             health.record_response(&journal, 2, (Instant::now(), Duration::ZERO), Err(&timeout));
         }
         health.record_response(&journal, 2, (Instant::now(), hour), Ok(()));
         assert_eq!(
             lines()[1..],
-            ["2 does not answer: no answer in time", "2 answers"]
+            ["2 is unreachable: no answer in time", "2 is reachable"]
         );
         health.retain(&BTreeSet::new());
         assert_eq!(health.link(2), None);

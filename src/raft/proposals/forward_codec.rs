@@ -49,7 +49,7 @@ impl ForwardResult {
             Some(Wire::Reply(bytes)) => reply_from_wire(bytes),
             Some(Wire::NotProposed(why)) => Err(ProposeError::NotProposed(why)),
             Some(Wire::Unknown(why)) => Err(ProposeError::Unknown(why)),
-            None => Err(ProposeError::Unknown("the leader's answer is empty".to_string())),
+            None => Err(ProposeError::Unknown("the leader's reply is empty".to_string())),
         }
     }
 }

@@ -253,7 +253,7 @@ mod tests {
             at: 1_700_000_000_123,
             name: "b".to_string(),
             member: "b".to_string(),
-            record: json!({"kind": "leader-elected", "says": "a leads in term 7", "explain": "So it is."}),
+            record: json!({"kind": "leader-elected", "says": "a became leader in term 7", "explain": "So it is."}),
         };
         let events = [event];
         view.explain = true;
@@ -274,7 +274,7 @@ mod tests {
             "{}",
             screen[5]
         );
-        assert_eq!(screen[7], "22:13:20.123  b         a leads in term 7");
+        assert_eq!(screen[7], "22:13:20.123  b         a became leader in term 7");
         assert_eq!(screen[8], format!("{:24}So it is.", ""));
         assert!(screen[12].starts_with("↑↓ select  k kill"));
         assert_eq!(view.selected().as_deref(), Some("b"));
