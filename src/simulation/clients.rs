@@ -1,4 +1,4 @@
-//! The clients of a run, what they saw, and whether that is what they were promised.
+//! The clients of a run, and the checks of their history against the consistency guarantees.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -25,44 +25,45 @@ use crate::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
 use crate::pb::mvccpb::Event;
 use crate::pb::mvccpb::event::EventType;
 
-/// Clients of shared keys on each member.
+/// Clients of the shared keys, per member.
 const WORKERS: usize = 2;
 const MAX_PAUSE_MS: u64 = 200;
-/// Clients that take turns at a lock, and as many at an election.
+/// The number of clients that contend for a lock. The same number campaign in an election.
 const LOCKERS: usize = 2;
-/// Between two turns of one.
+/// The pause between two acquisitions by the same client.
 const LOCK_PAUSE: Duration = Duration::from_millis(500);
 const LEASES: usize = 2;
 const GUESTS: usize = 3;
-/// Seconds.
+/// In seconds.
 const MAX_TTL: i64 = 3;
-/// How much faster than a client's a member's clock may go, as a share, with a margin for the pace of the simulation.
+/// The fraction by which a member's clock may run faster than a client's, plus a margin for the simulation's
+/// step size.
 const MAX_DRIFT: f64 = 0.06;
-/// How long a lease may live on once nothing is broken: a few leaders may give it its whole TTL again.
+/// How long a lease may survive after all faults are healed: several leaders may each restart its TTL.
 pub const MAX_LEASE_LENGTH: Duration = Duration::from_secs(3 * MAX_TTL as u64 + 6);
 
 /// A key with a lease that was kept alive for a while.
 struct Kept {
     key: String,
     ttl: Duration,
-    /// When the last successful renewal was asked for.
+    /// When the last successful renewal was requested.
     renewed: Duration,
 }
 
 pub struct Clients {
     endpoints: Vec<String>,
-    /// None once they are stopped.
+    /// `None` after the workload is stopped.
     keys: Option<Workload>,
     watchers: Vec<Observer>,
     others: Vec<JoinHandle<()>>,
     kept: Arc<Mutex<Vec<Kept>>>,
     users: Users,
-    /// With a login, if there is access control.
+    /// Includes credentials if authentication is enabled.
     options: Options,
 }
 
 impl Clients {
-    /// Starts them as tasks of the current runtime.
+    /// Starts the clients as tasks of the current runtime.
     pub fn start(plan: &Plan) -> Clients {
         let endpoint = |member| format!("unix://{}", link(From::Clients, member));
         let endpoints: Vec<String> = (0..plan.members).map(endpoint).collect();
@@ -140,7 +141,7 @@ impl Clients {
         locks::client(&others, 0, self.options.clone())
     }
 
-    /// Compacts, but nothing that a watcher still needs.
+    /// Compacts the history, but keeps every revision that a watcher still needs.
     pub fn compact(&self, newest: i64, member: usize) -> impl Future<Output = ()> + use<> {
         let seen = self.watchers.iter().map(Observer::up_to);
         let revision = seen.fold(newest, i64::min);
@@ -151,18 +152,18 @@ impl Clients {
                 physical: false,
             };
             if revision > 1 {
-                // It may be compacted already, or the member be down.
+                // The revision may be compacted already, or the member may be down.
                 let _ = client.compact(request).await;
             }
         }
     }
 
-    /// Ends those that use locks and leases.
+    /// Stops the lock, lease and RBAC clients.
     pub fn stop(&mut self) {
         self.others.drain(..).for_each(|task| task.abort());
     }
 
-    /// Ends those that use the shared keys, and returns what they did.
+    /// Stops the clients of the shared keys, and returns their operations.
     pub fn stop_keys(&mut self) -> impl Future<Output = Vec<Operation>> + use<> {
         let keys = self.keys.take();
         async move {
@@ -173,7 +174,7 @@ impl Clients {
         }
     }
 
-    /// What the watchers received, once that is everything up to a revision.
+    /// Waits until the watchers have reached revision `newest`, and returns their events.
     pub fn finish_watchers(
         &mut self,
         patience: Duration,
@@ -184,7 +185,7 @@ impl Clients {
         futures::future::join_all(watchers.into_iter().map(finish))
     }
 
-    /// Holds what the clients saw against what the members have applied.
+    /// Checks the clients' history against the changes that the members applied.
     pub fn check(
         &self,
         operations: &[Operation],
@@ -203,12 +204,12 @@ impl Clients {
         locks.check().map(drop)
     }
 
-    /// Whether users could do what they were permitted, and nothing else. Returns how often they could, and could not.
+    /// Checks that permissions were enforced. Returns the numbers of permitted and denied requests.
     pub fn check_users(&self) -> Result<(usize, usize), String> {
         self.users.check()
     }
 
-    /// When each lease of a client has ended, by its key.
+    /// When each client lease expired, by its key.
     fn ended_leases(ledger: &Ledger) -> BTreeMap<String, Duration> {
         let deleted = ledger
             .events()
@@ -224,14 +225,14 @@ impl Clients {
             .collect()
     }
 
-    /// Whether a lease that was kept alive goes on.
+    /// Whether any lease that was kept alive still exists.
     pub fn has_lease(&self, ledger: &Ledger) -> bool {
         let ended = Clients::ended_leases(ledger);
         let kept = self.kept.lock().expect("no panic");
         kept.iter().any(|kept| !ended.contains_key(&kept.key))
     }
 
-    /// Whether leases ended, and none too early. Returns their number.
+    /// Checks that every lease expired, and none too early. Returns the number of leases.
     pub fn check_leases(&self, ledger: &Ledger) -> Result<usize, String> {
         let ended = Clients::ended_leases(ledger);
         let kept = self.kept.lock().expect("no panic");
@@ -251,7 +252,7 @@ impl Clients {
     }
 }
 
-/// Grants leases, keeps them alive for a while, and leaves them.
+/// Grants leases, keeps each alive for a while, and then lets it expire.
 async fn keep_leases(
     client: Arc<Client>,
     number: usize,

@@ -1,6 +1,6 @@
-/* Loaded before the C library by simulated runs (see runner.rs): all randomness of the process follows from
- * PONTOON_ENTROPY, and its clock counts how often it was read. Hash tables, election timeouts and the order in which
- * tokio polls are then the same in every run. */
+/* Preloaded into simulated runs (see runner.rs). All randomness of the process derives from PONTOON_ENTROPY,
+ * and the clock advances only when it is read. This makes hash tables, election timeouts and Tokio's polling
+ * order the same in every run. */
 #include <stddef.h>
 #include <stdint.h>
 #include <stdlib.h>

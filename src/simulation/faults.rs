@@ -1,4 +1,4 @@
-//! Carries out the faults of a plan, and their ends.
+//! Injects and heals the faults of a plan.
 
 use std::time::Duration;
 
@@ -48,7 +48,8 @@ impl World {
         {
             self.may_fail[*one] = true;
         }
-        // A kill may follow a failed sync before the member has noticed. Its files then lack what it reads from them.
+        // A kill may follow a failed sync before the member has detected the failure. After the restart, its
+        // files then lack data that it tries to read.
         if let Fault::DamagedData(one) | Fault::FailedSync(one, _) = fault {
             self.may_be_damaged[*one] = true;
         }
@@ -125,7 +126,7 @@ impl World {
             Fault::SlowDisk(one, _) => self.members[*one].disk_delay = self.plan.disk_delay,
             Fault::FullDisk(one, _) => self.members[*one].disk.set_capacity(None),
             Fault::Drift(one, _) => self.drift[*one] = 0,
-            // These last as long as they take.
+            // These faults end by themselves.
             Fault::KillWhileWriting(..)
             | Fault::PowerCutWhileWriting(..)
             | Fault::Restart(_)
@@ -139,7 +140,7 @@ impl World {
         }
     }
 
-    /// Plans a fault that belongs to an earlier one.
+    /// Schedules a fault that is part of an earlier fault.
     fn follow_up(&mut self, delay: Duration, fault: Fault, hits_leader: bool) {
         let planned = Planned {
             number: usize::MAX,
@@ -163,7 +164,7 @@ impl World {
         self.forget(number);
     }
 
-    /// The disk of a member has come to the end that a fault had set.
+    /// Kills the member or cuts its power, once its disk has reached the operation limit set by a fault.
     pub(super) fn end_while_writing(&mut self, number: usize) {
         match self.cuts_power[number] {
             true => {
@@ -181,7 +182,7 @@ impl World {
         let name = self.members[number].name();
         let known = self.members.iter().filter_map(Member::replica);
         let members = known.map(|replica| replica.reader().members());
-        // The newest list, as others may be behind.
+        // Use the newest member list, as some members may lag.
         let newest = members.max_by_key(Vec::len).unwrap_or_default();
         let Some(record) = newest.into_iter().find(|record| record.name == name) else {
             return;
@@ -193,7 +194,7 @@ impl World {
         self.operators.push(command);
     }
 
-    /// Has the leader hand over to the next member.
+    /// Transfers leadership to the next member.
     fn transfer(&mut self) {
         let Some(leader) = self.leader() else { return };
         let next = self.members[(leader + 1) % self.members.len()].replica();
@@ -202,7 +203,7 @@ impl World {
         };
         let client = self.clients.client(leader);
         drop(self.spawn(async move {
-            // It may lead no more.
+            // The member may no longer be the leader.
             client.move_leader(MoveLeaderRequest { target_id }).await.is_ok()
         }));
     }

@@ -1,4 +1,4 @@
-//! The value files and snapshots of a simulated member: damage to them, and checks of what is on its disk.
+//! Corrupts the value files and snapshots of a simulated member, and checks the files on its disk.
 
 use std::path::PathBuf;
 
@@ -11,11 +11,11 @@ use crate::journal::{Event, Record};
 use crate::raft::replica::Replica;
 use crate::storage::fs::Fs;
 
-/// Bytes of the two lengths with which a record of a value file begins.
+/// The size of the two length fields at the start of a value file record.
 const RECORD_HEADER_LEN: usize = 8;
 
 impl Member {
-    /// The files of its state and its snapshots that are not empty, with their lengths.
+    /// The member's non-empty state and snapshot files, with their lengths.
     fn data_files(&self, extensions: &[&str]) -> Vec<(PathBuf, usize)> {
         let is_wanted = |path: &PathBuf| {
             extensions
@@ -30,9 +30,9 @@ impl Member {
         files.filter(is_wanted).filter_map(with_length).collect()
     }
 
-    /// Flips any bit of a value file or the snapshot. Returns where.
+    /// Flips a random bit of a value file or the snapshot. Returns its location.
     pub fn damage_data(&self, rng: &mut StdRng) -> Option<String> {
-        // A snapshot of another format is refused, not repaired.
+        // A snapshot with a different format version is rejected, not repaired.
         const FORMAT_FIELD: std::ops::Range<usize> = 8..12;
         let files = self.data_files(&["values", "snapshot"]);
         let (path, length) = files.choose(rng)?;
@@ -81,7 +81,8 @@ impl Member {
     }
 }
 
-/// Checks that a leader still has the entries after a snapshot that it has just sent, unless its log reached its bound.
+/// Checks that a leader still has the entries after a snapshot that it has just sent, unless its log reached
+/// its size limit.
 pub fn check_log_after_snapshot(replica: &Replica, record: &Record) -> Result<(), String> {
     let Event::SnapshotSent { upto, why: None, .. } = record.event else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What each member has applied, held against what the others have, step by step.
+//! Compares the entries and revisions that each member applies with those of the other members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::pb::mvccpb::{Event, KeyValue};
 use crate::raft::LogId;
 use crate::raft::replica::Replica;
 
-/// How far a member was looked at.
+/// How far a member has been checked.
 #[derive(Debug, Clone, Copy, Default)]
 struct Seen {
     index: u64,
@@ -27,7 +27,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Looks at a member again. An error is a broken promise of Raft.
+    /// Checks what a member has applied since the last call. An error is a violation of Raft's guarantees.
     pub fn check(&mut self, now: Duration, member: usize, replica: &Replica) -> Result<(), String> {
         let mut seen = self.seen.get(&member).copied().unwrap_or_default();
         let applied = *replica.applied().borrow();
@@ -40,8 +40,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Checks that the newest leader has every entry that any member has applied. There may be two in a term: openraft orders
-    /// them by their ids.
+    /// Checks that the newest leader has every entry that any member has applied. A term may have two
+    /// leaders: openraft orders them by id.
     pub fn check_leader<'a>(&self, replicas: impl Iterator<Item = &'a Replica>) -> Result<(), String> {
         let rank = |replica: &&Replica| (replica.term(), replica.identity().member_id());
         let leaders = replicas.filter(|replica| replica.is_leader());
@@ -49,7 +49,7 @@ impl Ledger {
             return Ok(());
         };
         if rank(&leader) < (applied.leader_id.term, applied.leader_id.node_id) {
-            // The one who proposed it is gone already.
+            // The leader that proposed the entry is newer, and is already gone.
             return Ok(());
         }
         match leader.log().log_id_at(*index) {
@@ -64,7 +64,7 @@ impl Ledger {
     }
 
     fn check_entry(&mut self, member: usize, index: u64, replica: &Replica) -> Result<(), String> {
-        // It may be purged, or in a snapshot.
+        // The entry may have been purged, or received in a snapshot.
         let Ok(Some(found)) = replica.log().log_id_at(index) else {
             return Ok(());
         };
@@ -112,7 +112,7 @@ impl Ledger {
         Ok(changes.last)
     }
 
-    /// A member starts again, perhaps with less than it had.
+    /// Resets the position of a member that restarts, as it may have lost applied state.
     pub fn forget(&mut self, member: usize) {
         self.seen.remove(&member);
     }
@@ -129,7 +129,7 @@ impl Ledger {
             .flat_map(|(at, events)| events.iter().map(|event| (*at, event)))
     }
 
-    /// The pairs with this prefix at each revision, from 1 on.
+    /// The key-value pairs with this prefix at each revision, starting at revision 1.
     pub fn states(&self, prefix: &str) -> Vec<Vec<KeyValue>> {
         let mut now: BTreeMap<Bytes, KeyValue> = BTreeMap::new();
         let mut states = vec![Vec::new()];
@@ -147,7 +147,7 @@ impl Ledger {
         states
     }
 
-    /// Entries and revisions so far.
+    /// The numbers of entries and revisions so far.
     pub fn counts(&self) -> (usize, usize) {
         (self.log.len(), self.revisions.len())
     }

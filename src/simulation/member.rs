@@ -1,4 +1,4 @@
-//! A simulated member: the whole server, on a runtime, a clock and a disk of its own.
+//! A simulated member: the whole server, with its own runtime, clock and disk.
 
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -33,12 +33,12 @@ pub struct Member {
     disk_budget: DiskBudget,
     pub disk: SimFs,
     trees: SimTrees,
-    /// How long its log takes for a batch.
+    /// How long the log takes to write a batch.
     pub disk_delay: Duration,
     purge_limits: purge::Limits,
-    /// Of the version that it starts next.
+    /// The feature level of the version that the member runs at its next start.
     feature_level: u32,
-    /// Passed to its next run.
+    /// Passed to the server at its next start.
     pub restart: Option<Restart>,
     process: Option<Process>,
 }
@@ -49,13 +49,13 @@ struct Process {
     feature_level: u32,
     stop: watch::Sender<bool>,
     run: Pin<Box<dyn Future<Output = anyhow::Result<()>>>>,
-    /// Set while it is paused: for how long by now.
+    /// While the process is paused, how long it has been paused.
     paused: Option<Duration>,
     runtime: Runtime,
 }
 
 impl Member {
-    /// A member with an empty disk, which does not run yet.
+    /// Creates a stopped member with an empty disk.
     pub fn new(number: usize, plan: &Plan) -> Member {
         let mut member = Member {
             number,
@@ -91,7 +91,7 @@ impl Member {
         assert!(self.process.is_none(), "it runs");
         let identity = self.path("member.toml");
         let known = std::fs::read_to_string(&identity);
-        // It was never there, or is gone.
+        // The directory may not exist.
         let _ = std::fs::remove_dir_all(&self.config.data_dir);
         if is_back(KnownFault::IdReused)
             && let Ok(known) = known
@@ -106,14 +106,14 @@ impl Member {
         self.trees = SimTrees::default();
     }
 
-    /// It was removed from the cluster: gives it an empty disk, and the settings of one that was added.
+    /// Prepares a removed member to rejoin, with an empty disk and the settings of a newly added member.
     pub fn join_again(&mut self) {
         self.replace_disk();
         self.config.initial_cluster_existing = true;
     }
 
     pub fn start(&mut self) {
-        // From the second time on it is the newest version.
+        // Every start after the first runs the newest version.
         let feature_level = std::mem::replace(&mut self.feature_level, FEATURE_LEVEL);
         let runtime = Builder::new_current_thread()
             .enable_all()
@@ -160,19 +160,20 @@ impl Member {
         self.process.is_some()
     }
 
-    /// Its replica, while it runs and once that is open.
+    /// The replica, once the running member has opened it.
     pub fn replica(&self) -> Option<&Replica> {
         self.process.as_ref()?.replica.get()
     }
 
-    /// Whether it may meet commands that its version does not know.
+    /// Whether the member may receive commands that its version does not support.
     pub fn is_left_behind(&self) -> bool {
         let level = self.replica().map(|replica| replica.reader().feature_level());
         let known = self.process.as_ref().map(|process| process.feature_level);
         level > known
     }
 
-    /// Lets its clock go on, and all that is due by then happen. Returns how it ended, if it did.
+    /// Advances the member's clock and runs all tasks that become due. Returns the server's result if it
+    /// exited.
     pub fn advance(&mut self, time: Duration) -> Option<anyhow::Result<()>> {
         let process = self.process.as_mut()?;
         if let Some(paused) = &mut process.paused {
@@ -191,7 +192,7 @@ impl Member {
         Some(ended)
     }
 
-    /// Stops its threads, but not its clock.
+    /// Pauses the process. Its clock keeps running.
     pub fn pause(&mut self) {
         if let Some(process) = &mut self.process {
             process.paused.get_or_insert(Duration::ZERO);
@@ -206,14 +207,14 @@ impl Member {
         }
     }
 
-    /// Asks it to stop in good order.
+    /// Requests a graceful shutdown.
     pub fn stop(&mut self) {
         if let Some(process) = &self.process {
             process.stop.send_replace(true);
         }
     }
 
-    /// Kills it. Its disk has all that it wrote.
+    /// Kills the process. The disk keeps all completed writes.
     pub fn kill(&mut self) {
         if self.process.is_some() {
             self.disk = self.disk.after_kill();
@@ -222,7 +223,7 @@ impl Member {
         }
     }
 
-    /// Cuts the power of its machine. What was not synced is lost, or a part of it.
+    /// Simulates a power loss. Some or all of the unsynced writes are lost.
     pub fn cut_power(&mut self, rng: &mut StdRng) {
         if self.process.is_some() {
             self.disk = self.disk.after_power_cut(rng);
@@ -239,12 +240,12 @@ impl Member {
         self.process = None;
     }
 
-    /// Flips one bit of its log.
+    /// Flips one bit of the log.
     pub fn flip_bit(&mut self, rng: &mut StdRng) -> Option<String> {
         self.disk.flip_bit(&self.path("wal"), rng)
     }
 
-    /// A path in the directory of its own files.
+    /// A path within Pontoon's part of the data directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.config.data_dir.join("member/pontoon").join(name)
     }
@@ -254,7 +255,7 @@ impl Member {
     }
 }
 
-/// The settings, as `pontoon serve` takes them.
+/// Builds the configuration from `pontoon serve` flags.
 fn settings(number: usize, plan: &Plan) -> Config {
     let url = |member: usize| format!("unix://{}", socket(member, From::Member(number)));
     let all = (0..plan.members).map(|member| format!("m{member}={}", url(member)));

@@ -1,22 +1,22 @@
-//! Whole clusters in one thread: members with their real code, from the client port down to the bytes of their logs, on a
-//! simulated disk and clock, and clients that use them through etcd's API. A seed decides settings, load and faults, and
-//! gives the same run each time.
+//! Deterministic simulation of a whole cluster on one thread. Members run their real code, from the client
+//! port down to the bytes of their logs, on a simulated disk and clock. Clients use them through the etcd
+//! API. A seed determines the settings, the load and the faults, so the same seed always gives the same run.
 //!
 //! | file | |
 //! |---|---|
-//! | [`plan`] | what happens in a run, from its seed |
-//! | [`world`], `faults` | the run: everybody's turn, and what is broken meanwhile |
+//! | [`plan`] | derives the settings, load and faults of a run from its seed |
+//! | [`world`], `faults` | the main loop, and fault injection |
 //! | [`sickness`] | a lasting fault, during which the healthy members must serve |
-//! | [`member`], [`network`] | a member on a disk and a clock of its own; the links between all |
-//! | `files` | damage to value files and snapshots, and checks of what is on a disk |
+//! | [`member`], [`network`] | a member with its own disk and clock; the links between members and clients |
+//! | `files` | corrupts value files and snapshots, and checks the files on a disk |
 //! | [`trees`] | the stand-in for sled's tree |
-//! | [`clients`], `users` | load, and whether clients saw what they were promised |
+//! | [`clients`], `users` | generate load, and check the guarantees that clients rely on |
 //! | `operator` | commands that change the membership |
-//! | [`ledger`] | whether the members agree, checked as they apply |
-//! | [`story`] | the run in words |
-//! | [`runner`] | runs seeds in processes of their own, and makes failures smaller |
+//! | [`ledger`] | checks that all members apply the same entries |
+//! | [`story`] | the readable trace of a run |
+//! | [`runner`] | runs each seed in its own process, and shrinks failing runs |
 //!
-//! `docs/internals/simulation.md` tells how to use it.
+//! See `docs/internals/simulation.md` for usage.
 
 mod clients;
 mod faults;

@@ -1,5 +1,5 @@
-//! The network: members and clients reach each member through a proxy here, which delays what it forwards, holds it back
-//! or lets it pass in one direction alone.
+//! The simulated network. Members and clients reach each member through a proxy, which can delay traffic or
+//! block it in one or both directions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::tools::cluster::link_proxy::{LinkMode, LinkState, forward};
 
-/// Who connects: a member, by its number, or any client.
+/// The origin of a connection: a member, by its number, or any client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum From {
     Member(usize),
@@ -35,14 +35,15 @@ pub fn link(from: From, to: usize) -> String {
 }
 
 pub struct Network {
-    /// Both directions between a pair have a state.
+    /// Each direction of a link has its own state.
     outbound: BTreeMap<(From, usize), watch::Sender<LinkState>>,
     inbound: BTreeMap<(From, usize), watch::Sender<LinkState>>,
     delays: BTreeMap<(From, usize), Duration>,
 }
 
 impl Network {
-    /// Starts the proxies as tasks of the current runtime. A delay lies between 1 ms and `max_delay_ms`.
+    /// Starts the proxies as tasks of the current runtime. Each link has a delay between 1 ms and
+    /// `max_delay_ms`.
     pub fn open(members: usize, max_delay_ms: u64, rng: &mut StdRng) -> Network {
         let mut network = Network {
             outbound: BTreeMap::new(),
@@ -64,20 +65,20 @@ impl Network {
         network
     }
 
-    /// Lets bytes from one member to another pass, or holds them back: those of requests, and those of responses to the
-    /// other's requests.
+    /// Allows or blocks traffic from one member to another: both its requests and its responses to the other
+    /// member's requests.
     pub fn set_link(&self, from: usize, to: usize, is_up: bool) {
         self.set(&self.outbound, (From::Member(from), to), is_up);
         self.set(&self.inbound, (From::Member(to), from), is_up);
     }
 
-    /// Holds back the bytes in both directions of the connections that `from` makes to `to`, as a firewall does.
+    /// Blocks both directions of the connections that `from` opens to `to`, as a firewall does.
     pub fn block_connections(&self, from: usize, to: usize) {
         self.set(&self.outbound, (From::Member(from), to), false);
         self.set(&self.inbound, (From::Member(from), to), false);
     }
 
-    /// Lets bytes between all clients and a member pass, or holds them back.
+    /// Allows or blocks traffic between all clients and a member.
     pub fn set_clients(&self, member: usize, is_up: bool) {
         self.set(&self.outbound, (From::Clients, member), is_up);
         self.set(&self.inbound, (From::Clients, member), is_up);
@@ -99,7 +100,7 @@ impl Network {
         states[&link].send_replace(state);
     }
 
-    /// Everything passes again.
+    /// Unblocks all links.
     pub fn restore(&self) {
         for states in [&self.outbound, &self.inbound] {
             for link in states.keys() {
@@ -124,7 +125,7 @@ async fn accept(
 ) {
     let listener = UnixListener::bind(link(from, to)).expect("a free name");
     while let Ok((dialer, _)) = listener.accept().await {
-        // A member that is down refuses.
+        // If the member is down, the connection is closed.
         if let Ok(member) = UnixStream::connect(socket(to, from)).await {
             tokio::spawn(proxy(dialer, member, outbound.clone(), inbound.clone()));
         }

@@ -1,4 +1,4 @@
-//! What operators do by command while members fail.
+//! Administrative commands that run while faults are injected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberRemo
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Repeats a command until it has been carried out: by one of the attempts, if it fails with one of `done`.
+/// Retries a command until it succeeds. An error in `done` means that an earlier attempt succeeded.
 pub async fn insist<T, F>(done: &[Error], command: impl Fn() -> F)
 where
     F: Future<Output = Result<T, ClientError>>,
@@ -22,7 +22,7 @@ where
     }
 }
 
-/// Removes a member, and adds one at its URL: a voter, perhaps as a learner first.
+/// Removes a member and adds a voter at the same URL, optionally as a learner first.
 pub async fn replace(client: Arc<Client>, id: u64, peer_url: String, as_learner: bool) {
     let remove = || client.member_remove(MemberRemoveRequest { id });
     insist(&[Error::MemberNotFound], remove).await;

@@ -1,4 +1,4 @@
-//! What happens in a run: settings, load and faults, all from one seed.
+//! The plan of a run: its settings, load and faults, all derived from one seed.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 
 use super::sickness::Sickness;
 
-/// What is taken out of a run, to see whether it fails without.
+/// The parts to omit from a run, to test whether it still fails without them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Omissions {
     /// Faults, by their number.
@@ -46,7 +46,7 @@ impl Omissions {
         self.clients.extend(more.clients);
     }
 
-    /// Reads what is displayed.
+    /// Parses the `Display` format.
     pub fn parse(text: &str) -> Omissions {
         let mut omitted = Omissions::default();
         for name in text.split(',').filter(|name| !name.is_empty()) {
@@ -61,18 +61,18 @@ impl Omissions {
     }
 }
 
-/// What clients do.
+/// The kinds of client workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Clients {
-    /// Put, get, delete and compare keys, of which there are few.
+    /// Put, get, delete and compare a small set of keys.
     Keys,
-    /// Watch these keys from the beginning.
+    /// Watch those keys from the first revision.
     Watchers,
-    /// Hold a lock and an election in turn.
+    /// Contend for a lock and an election.
     Locks,
-    /// Keep leases alive, and then stop.
+    /// Keep leases alive, and then let them expire.
     Leases,
-    /// Use keys that they are given permission for, and then not. Everybody has to log in.
+    /// Access keys while permissions are granted and revoked. All clients must authenticate.
     Users,
 }
 
@@ -86,7 +86,7 @@ impl Clients {
     ];
 
     fn random(rng: &mut StdRng) -> BTreeSet<Clients> {
-        // Those of shared keys can't log in.
+        // The clients of the shared keys cannot authenticate.
         let (always, others): (_, &[Clients]) = match rng.random_ratio(1, 6) {
             true => (Clients::Users, &[Clients::Locks, Clients::Leases]),
             false => (
@@ -99,55 +99,56 @@ impl Clients {
     }
 }
 
-/// Something that happens to members, by their numbers.
+/// A fault. Members are identified by their numbers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
     /// The process is killed.
     Kill(usize),
-    /// The process is killed after so many more operations on its disk.
+    /// The process is killed after this many more disk operations.
     KillWhileWriting(usize, u64),
-    /// The machines lose power. What was not synced is lost in part.
+    /// The machines lose power. Some of the unsynced writes are lost.
     PowerCut(Vec<usize>),
-    /// The same after so many more operations on the disk.
+    /// The machine loses power after this many more disk operations.
     PowerCutWhileWriting(usize, u64),
-    /// It is stopped in good order, and started again.
+    /// The member shuts down gracefully and restarts.
     Restart(usize),
-    /// It stands still.
+    /// The process is paused.
     Pause(usize),
-    /// Bytes from the first to the second are held back.
+    /// Traffic from the first member to the second is blocked.
     CutOneWay(usize, usize),
-    /// Bytes between two members are held back.
+    /// Traffic between two members is blocked.
     Cut(usize, usize),
-    /// Bytes between a member and all others are held back; also those of clients, if true.
+    /// The member is partitioned from all other members and, if true, from the clients.
     Isolate(usize, bool),
-    /// It is partitioned until it needs a snapshot, and is then slow to load it. If true, the leader is killed meanwhile.
+    /// The member is partitioned until it needs a snapshot, and is then slow to load it. If true, the leader
+    /// is killed meanwhile.
     FallBehind(usize, bool),
-    /// So many syncs succeed, and the next fails.
+    /// This many syncs succeed, and the next one fails.
     FailedSync(usize, u32),
-    /// Each batch of the log takes so many milliseconds.
+    /// Each log batch takes this many milliseconds.
     SlowDisk(usize, u64),
-    /// The disk has room for so many more bytes.
+    /// The disk has room for this many more bytes.
     FullDisk(usize, u64),
-    /// A bit of the log flips while the member is stopped. It must notice, and is replaced.
+    /// A bit of the log flips while the member is stopped. The member must detect it, and is then replaced.
     FlippedBit(usize),
-    /// A bit of a value file or the snapshot flips. If that matters, the member must repair itself.
+    /// A bit of a value file or the snapshot flips. If live data is affected, the member must repair itself.
     DamagedData(usize),
-    /// Bits flip in value files, but not in values. It must not matter.
+    /// Bits flip in value files, but outside the values. This must have no effect.
     DamagedGarbage(usize),
-    /// It loses its disk, and starts with an empty one.
+    /// The member loses its disk, and restarts with an empty one.
     LostDisk(usize),
-    /// It is removed by command, and added again with an empty disk: first as a learner, if true.
+    /// The member is removed, and added again with an empty disk: first as a learner, if true.
     Replace(usize, bool),
-    /// The leader hands over.
+    /// The leader transfers leadership.
     Transfer,
-    /// It copies its state into a new engine.
+    /// The member copies its state into a new engine.
     Defragment(usize),
-    /// The clock of this member goes faster, or slower if negative, by so many thousandths.
+    /// The member's clock runs faster by this many thousandths, or slower if negative.
     Drift(usize, i32),
 }
 
 impl Fault {
-    /// The same for other members, so that the first one is this.
+    /// The same fault with its members rotated, so that the first one is `target`.
     pub fn aimed_at(&self, target: usize, members: usize) -> Fault {
         let mut fault = self.clone();
         let (one, other) = match &mut fault {
@@ -183,7 +184,7 @@ impl Fault {
         fault
     }
 
-    /// Its name, for statistics.
+    /// The variant's name, for statistics.
     pub fn kind(&self) -> String {
         let text = format!("{self:?}");
         text.split('(').next().unwrap_or_default().to_string()
@@ -197,7 +198,7 @@ pub struct Planned {
     pub at: Duration,
     pub lasts: Duration,
     pub fault: Fault,
-    /// Whether it is for the member that leads by then.
+    /// Whether the fault targets the member that is the leader when it begins.
     pub hits_leader: bool,
 }
 
@@ -219,20 +220,20 @@ impl fmt::Display for Planned {
 pub struct Plan {
     pub seed: u64,
     pub members: usize,
-    /// How far a member's clock goes before it is the next one's turn.
+    /// How far each member's clock advances in one step.
     pub tick: Duration,
     pub election: Duration,
     pub max_delay_ms: u64,
     pub snapshot_count: u64,
     pub segment_bytes: u64,
-    /// How long each member's log takes for a batch.
+    /// How long each member's log takes to write a batch.
     pub disk_delay: Duration,
-    /// Entries that stay behind a snapshot.
+    /// The number of log entries that are kept after a snapshot covers them.
     pub kept_entries: u64,
-    /// Revisions that compactions leave; none: nothing is compacted.
+    /// The number of revisions that compaction keeps. `None` disables compaction.
     pub keep_revisions: Option<i64>,
     pub clients: BTreeSet<Clients>,
-    /// Members that run the version before, until they start again.
+    /// Members that run the previous version until they restart.
     pub outdated: BTreeSet<usize>,
     /// When the last fault has ended.
     pub length: Duration,
@@ -254,7 +255,7 @@ impl Plan {
                 let at = Duration::from_millis(rng.random_range(1_500..length.as_millis() as u64));
                 let lasts = Duration::from_millis(rng.random_range(20..3_000));
                 let mut fault = random_fault(members, rng);
-                // A second one could take the last copy of an entry with it.
+                // A second fault of this kind could destroy the last copy of an entry.
                 if matches!(
                     fault,
                     Fault::LostDisk(_) | Fault::FlippedBit(_) | Fault::DamagedData(_) | Fault::Replace(..)

@@ -1,7 +1,7 @@
-//! Runs seeds, each in a process of its own: the seed decides all randomness of that process (`entropy.c`). A run that fails
-//! is repeated with fewer faults and clients, for as long as it still fails.
+//! Runs each seed in its own process, in which the seed determines all randomness (`entropy.c`). A failing
+//! run is shrunk: it is repeated with fewer faults and clients for as long as it still fails.
 //!
-//! `docs/internals/simulation.md` lists the variables that choose what is run.
+//! `docs/internals/simulation.md` lists the environment variables that select the runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,24 +16,24 @@ use super::plan::{Clients, Omissions, Plan};
 use super::world::World;
 use crate::known_faults::{KnownFault, put_back};
 
-/// Seeds that failed once, each with what it found. They run every time.
+/// Regression seeds, each with the bug that it found. They run every time.
 const FAILED: [u64; 3] = [
-    // A member that had been cut off was sent nothing but entries that were purged.
+    // After a partition, the leader kept trying to send a member entries that were already purged.
     2_886_188_303,
-    // A snapshot that came a second time took the files of the first one with it.
+    // Receiving the same snapshot twice deleted the files of the first copy.
     8115,
-    // A member that was stopping retried a change of members without a pause.
+    // A member that was shutting down retried a membership change in a busy loop.
     1_335_941_990,
 ];
-/// How long seeds are tried if nothing is set.
+/// How long to try seeds by default.
 const DEFAULT_SECONDS: u64 = 10;
-/// A run takes seconds. One that stands still is over after this time.
+/// A run normally takes seconds. A stalled run is killed after this time.
 const RUN_LIMIT: Duration = Duration::from_secs(120);
-/// Seeds in which a known fault must be found.
+/// The number of seeds within which an injected bug must be found.
 const MAX_SEARCH: u64 = 200;
-/// After so many failures no more seeds are tried.
+/// No more seeds are tried after this many failures.
 const MAX_FAILURES: usize = 3;
-/// Memory where the members' small files are, and sockets.
+/// An in-memory file system for the members' small files and sockets.
 const MEMORY: &str = "/dev/shm";
 
 fn number(name: &str) -> Option<u64> {
@@ -41,7 +41,7 @@ fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// What a process is to run.
+/// The parameters of one run.
 #[derive(Debug, Clone, Default)]
 struct Run {
     seed: u64,
@@ -49,13 +49,14 @@ struct Run {
     known_fault: Option<KnownFault>,
 }
 
-/// How it ended.
+/// The outcome of a run.
 struct Ended {
     has_passed: bool,
     story: String,
 }
 
-/// Compiles what decides the randomness of the processes. A C compiler is there, as dependencies need one.
+/// Compiles the library that makes a process deterministic. A C compiler is available, as the dependencies
+/// need one.
 fn entropy() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a directory");
     let (source, library) = (dir.path().join("entropy.c"), dir.path().join("entropy.so"));
@@ -77,7 +78,7 @@ impl Run {
         }
     }
 
-    /// The variables that repeat it.
+    /// The environment variables that reproduce this run.
     fn variables(&self) -> Vec<(&'static str, String)> {
         let mut variables = vec![("PONTOON_SEED", self.seed.to_string())];
         let omitted = self.omitted.to_string();
@@ -136,7 +137,7 @@ impl Run {
         }
     }
 
-    /// The same run without most of what is not needed for its failure.
+    /// Removes the faults and clients without which the run still fails.
     fn shrunk(self, entropy: &Path) -> Run {
         let faults = Plan::new(self.seed, &Omissions::default()).faults;
         let kinds = Clients::ALL.into_iter().map(Omissions::clients);
@@ -153,8 +154,8 @@ impl Run {
     }
 }
 
-/// Runs seeds on all cores, as long as `next` gives one and fewer than `max_failures` have failed. Returns those that failed,
-/// with their stories, and the last lines of those that passed.
+/// Runs seeds on all cores until `next` returns `None` or `max_failures` runs have failed. Returns the failed
+/// runs with their traces, and the summary lines of the runs that passed.
 fn run_all(
     entropy: &Path,
     max_failures: usize,
@@ -170,7 +171,7 @@ fn run_all(
                 let summary = summary.unwrap_or_default().to_string();
                 passed.lock().expect("no panic").push(summary);
             } else {
-                // At once, as the others may take an hour more.
+                // Print immediately, as the remaining runs may take another hour.
                 let bug = run
                     .known_fault
                     .map(|fault| format!(" with {fault:?}"))
@@ -188,7 +189,7 @@ fn run_all(
     )
 }
 
-/// Why a run failed, in a line.
+/// A one-line reason for the failure.
 fn reason(ended: &Ended) -> &str {
     let lines = &mut ended.story.lines();
     lines
@@ -196,7 +197,7 @@ fn reason(ended: &Ended) -> &str {
         .unwrap_or("it ended early")
 }
 
-/// Prints which share of the runs met each fault.
+/// Prints the percentage of runs that included each fault.
 fn print_shares(passed: &[String]) {
     let mut shares: BTreeMap<&str, usize> = BTreeMap::new();
     for summary in passed {
@@ -218,7 +219,7 @@ fn one_run() {
     std::panic::set_hook(Box::new(move |panic| {
         println!("broken: {panic}");
         hook(panic);
-        // A member's process would be aborted too.
+        // A panic would abort a real member's process too.
         std::process::exit(101);
     }));
     if let Ok(name) = std::env::var("PONTOON_KNOWN_FAULT") {
@@ -243,7 +244,7 @@ fn known_fault(name: &str) -> KnownFault {
 }
 
 #[test]
-fn a_seed_gives_the_same_run_each_time() {
+fn same_seed_gives_identical_trace() {
     let (_dir, entropy) = entropy();
     let stories = [(); 2].map(|()| Run::of(4).execute(&entropy).story);
     assert!(stories[0].contains("all members serve"), "{}", stories[0]);
@@ -327,8 +328,8 @@ const FOUND_BY: [(KnownFault, u64); 26] = [
     (KnownFault::SickLeaderStays, 1),
 ];
 
-/// Any change of the product's timing changes what a seed does. So a bug that its seed misses is searched for, and the new
-/// seed is printed. Keeping [`FOUND_BY`] current only saves that time.
+/// Any change to the server's timing changes what a seed does. So if a seed no longer finds its bug, the test
+/// searches for a new seed and prints it. Keeping [`FOUND_BY`] current only saves that search.
 #[test]
 fn known_faults_are_found() {
     let (_dir, entropy) = entropy();

@@ -1,7 +1,7 @@
 //! Liveness during a fault: one fault lasts until every healthy member has acknowledged several writes.
 //!
-//! The other faults overlap and end by themselves, so progress is checked only after them. These begin on a
-//! healthy cluster, so it is known which members must serve, and how soon.
+//! The other faults overlap and end by themselves, so progress is checked only after them. The faults here
+//! begin on a healthy cluster, which determines which members must serve, and how soon.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use rand::{Rng, SeedableRng};
 
 use super::world::World;
 
-/// The time for the first write of each healthy member, in election timeouts.
+/// The time limit for the first write of each healthy member, in election timeouts.
 const FIRST_WRITE_LIMIT: u32 = 5;
-/// The time for each write after that.
+/// The time limit for each later write.
 const NEXT_WRITE_LIMIT: u32 = 3;
 const ROUNDS: usize = 3;
 
@@ -21,13 +21,13 @@ const ROUNDS: usize = 3;
 pub enum Sickness {
     Crash,
     Pause,
-    /// Connections to it carry nothing; its own work.
+    /// Connections to the member are blocked; its outbound connections work.
     InboundBlocked,
-    /// Its own connections carry nothing; those to it work.
+    /// The member's outbound connections are blocked; connections to it work.
     OutboundBlocked,
-    /// Its bytes arrive, but it receives none.
+    /// The member can send, but receives nothing.
     Deaf,
-    /// It is partitioned from one other member. Both are healthy.
+    /// The member is partitioned from one other member. Both are healthy.
     PartialPartition,
     PacketLoss,
     SlowDisk,
@@ -50,7 +50,7 @@ impl Sickness {
         Sickness::AllDisksSlow,
     ];
 
-    /// Half of the seeds have one.
+    /// Half of the seeds have a lasting fault.
     pub fn of_seed(seed: u64) -> Option<Sickness> {
         let rng = &mut StdRng::seed_from_u64(!seed);
         Sickness::ALL
@@ -83,7 +83,7 @@ impl World {
                 ));
             }
             limit = NEXT_WRITE_LIMIT * self.plan.election + 8 * disk_time;
-            // Later rounds meet the transfer that a fault causes.
+            // Later rounds overlap with the leadership transfer that the fault causes.
             let next_round = self.now + self.plan.election;
             while self.now < next_round {
                 self.step()?;
@@ -117,14 +117,15 @@ impl World {
         }
     }
 
-    /// Holds back the bytes of a fifth of the lossy member's links, as TCP does until it has retransmitted.
+    /// Blocks a random fifth of the lossy member's links, as TCP stalls until it has retransmitted a packet.
     pub(super) fn lose_packets(&mut self, lossy: usize) {
         for other in (0..self.members.len()).filter(|other| *other != lossy) {
             self.network.set_link(lossy, other, self.rng.random_ratio(4, 5));
         }
     }
 
-    /// Writes through each of these members, with retries. Returns one that acknowledges nothing within `limit`.
+    /// Writes through each of these members, with retries. Returns a member that acknowledges no write within
+    /// `limit`.
     fn first_without_write(&mut self, members: &[usize], limit: Duration) -> Result<Option<usize>, String> {
         let deadline = self.now + limit;
         let put =

@@ -1,4 +1,4 @@
-//! What happened in a run, line by line: faults, and what the members' journals say of them.
+//! The trace of a run: the injected faults, interleaved with the events in the members' journals.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
@@ -9,15 +9,15 @@ use super::plan::Plan;
 use super::support::history::{Operation, Tally};
 use crate::journal::{Journal, Record};
 
-/// Records of a journal that are read at once.
+/// The maximum number of journal records per read.
 const MAX_RECORDS: usize = 1000;
 
-/// Prints each line at once, so that nothing is lost if the run ends by a panic.
+/// Prints each line immediately, so that nothing is lost if the run panics.
 #[derive(Default)]
 pub struct Story {
-    /// By member: the run of its journal, and the last record that was read.
+    /// Per member: the run id of its journal, and the last record that was read.
     read: BTreeMap<usize, (u64, u64)>,
-    /// Of all that was told.
+    /// A hash of all printed lines.
     digest: DefaultHasher,
 }
 
@@ -44,7 +44,7 @@ impl Story {
             outdated,
             ..
         } = plan;
-        // After what the test harness has begun.
+        // End the line that the test harness has started.
         println!();
         self.print(&format!(
             "seed {seed}: {members} members, election timeout {election:?}, disks take {disk_delay:?}, a snapshot every \
@@ -55,7 +55,7 @@ impl Story {
         }
     }
 
-    /// Prints and returns what a member has recorded since the last time.
+    /// Prints and returns a member's journal records since the last call.
     pub fn read_journal(&mut self, now: Duration, member: usize, journal: &Journal) -> Vec<Record> {
         let (run, seq) = self.read.get(&member).copied().unwrap_or_default();
         let after = if run == journal.run_id() { seq } else { 0 };
@@ -68,7 +68,8 @@ impl Story {
         records
     }
 
-    /// Sums the run up. The digest is that of all that was told and answered: the same for each run of a seed.
+    /// Prints a summary. The digest covers the trace and all client operations, and is the same for every run
+    /// of a seed.
     pub fn end(
         &mut self,
         plan: &Plan,

@@ -1,4 +1,4 @@
-//! Models, checkers and clients that the tests of real processes use too.
+//! Models, checkers and clients that are shared with the integration tests.
 
 #[path = "../../tests/support/history.rs"]
 pub mod history;

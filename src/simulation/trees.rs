@@ -1,7 +1,7 @@
-//! The stand-in for sled's tree, the only part of the storage code that the simulator replaces: sled has threads and file
-//! I/O of its own.
+//! The stand-in for sled's tree, the only part of the storage code that the simulator replaces: sled has its
+//! own threads and file I/O.
 //!
-//! Like sled, it loses its latest batches when the process is killed, and any of its pairs when the power fails.
+//! Like sled, it loses its latest batches when the process is killed, and arbitrary keys on power loss.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::ErrorKind;
@@ -41,7 +41,7 @@ impl SimTrees {
         Arc::new(move |dir| Ok(Box::new(trees.open(&disk, dir)?)))
     }
 
-    /// An empty file stands for the tree on the disk, so that the tree is removed with its directory.
+    /// An empty file represents the tree on the disk, so that the tree is removed with its directory.
     fn open(&self, disk: &SimFs, dir: &Path) -> Result<Arc<SimTree>> {
         match disk.create(&dir.join("db")) {
             Ok(_) => drop(self.lock().remove(dir)),
@@ -51,7 +51,7 @@ impl SimTrees {
         Ok(self.lock().entry(dir.to_path_buf()).or_default().clone())
     }
 
-    /// The trees that the next process finds.
+    /// The trees as the next process finds them after a kill.
     pub fn after_kill(&self) -> SimTrees {
         let reopen = |(dir, tree): (&PathBuf, &Arc<SimTree>)| {
             let tree = SimTree {

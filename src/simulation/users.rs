@@ -1,5 +1,5 @@
-//! A user who gets the permission for one key after the other, and loses it again. What was confirmed holds from then on, on
-//! each member.
+//! An RBAC workload: a user is granted permission for one key after another, and each permission is then
+//! revoked. Once a change is acknowledged, every member must enforce it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub const GUEST: &str = "guest";
 /// In milliseconds.
 const MAX_PAUSE: u64 = 700;
 
-/// The options of a client that logs in.
+/// The options of a client that authenticates as `user`.
 pub fn login(user: &str) -> Options {
     Options {
         login: Some((user.to_string(), user.to_string())),
@@ -35,7 +35,8 @@ pub fn login(user: &str) -> Options {
     }
 }
 
-/// When the permission for a key was given and taken: when the command was begun, and when it was confirmed.
+/// When the permission for a key was granted and revoked. Each has the times of the request and of its
+/// acknowledgement.
 #[derive(Debug, Clone, Default)]
 struct Permitted {
     given: Option<(Duration, Option<Duration>)>,
@@ -43,7 +44,7 @@ struct Permitted {
 }
 
 impl Permitted {
-    /// Whether the key was permitted from `begin` to `end`; none if that changed, or is not known.
+    /// Whether access was permitted from `begin` to `end`. `None` if the permission changed or is unknown.
     fn between(&self, begin: Duration, end: Duration) -> Option<bool> {
         let Some((_, given)) = self.given.filter(|(asked, _)| *asked < end) else {
             return Some(false);
@@ -55,7 +56,7 @@ impl Permitted {
     }
 }
 
-/// The use of a key.
+/// One access to a key.
 #[derive(Debug)]
 struct Use {
     key: usize,
@@ -64,7 +65,7 @@ struct Use {
     is_permitted: bool,
 }
 
-/// What was permitted, and what members let pass.
+/// The history of the permissions, and of the accesses that members allowed or denied.
 #[derive(Default)]
 pub struct Permissions {
     keys: Vec<Permitted>,
@@ -72,7 +73,7 @@ pub struct Permissions {
 }
 
 impl Permissions {
-    /// Returns the number of uses that were permitted, and of those that were not.
+    /// Checks each access. Returns the numbers of permitted and denied accesses.
     pub fn check(&self) -> Result<(usize, usize), String> {
         for one in &self.uses {
             let permitted = &self.keys[one.key];
@@ -112,7 +113,7 @@ impl Users {
         change(permitted, self.begin.elapsed());
     }
 
-    /// Enables access control, and gives and takes permissions.
+    /// Enables authentication, then grants and revokes permissions.
     pub async fn govern(self, root: Arc<Client>, mut rng: StdRng) {
         enable(&root).await;
         for key in 0.. {
@@ -123,7 +124,7 @@ impl Users {
                 .push(Permitted::default());
             pause(&mut rng).await;
             if add_role(&root, key).await.is_err() {
-                // An attempt that is still on its way could undo what is taken later. So there is but one of each.
+                // A delayed attempt could undo the later revocation, so grants are never retried.
                 continue;
             }
             self.change(key, |permitted, now| permitted.given = Some((now, None)));
@@ -146,7 +147,7 @@ impl Users {
         }
     }
 
-    /// Uses the newest keys.
+    /// Accesses the newest keys.
     pub async fn visit(self, guest: Arc<Client>, mut rng: StdRng) {
         loop {
             pause(&mut rng).await;
@@ -192,7 +193,7 @@ async fn enable(root: &Client) {
     insist(&[], || root.auth_enable(AuthEnableRequest {})).await;
 }
 
-/// Adds the role that may use a key.
+/// Adds a role with access to one key.
 async fn add_role(root: &Client, key: usize) -> Result<(), ClientError> {
     root.role_add(AuthRoleAddRequest { name: name(key) }).await?;
     let request = AuthRoleGrantPermissionRequest {
@@ -206,7 +207,7 @@ async fn add_role(root: &Client, key: usize) -> Result<(), ClientError> {
     root.role_grant_permission(request).await.map(drop)
 }
 
-/// Takes the role from the user, the permission from the role, or deletes the role.
+/// Revokes the role from the user, revokes the permission from the role, or deletes the role.
 async fn take(root: &Client, key: usize, rng: &mut StdRng) {
     match rng.random_range(0..3) {
         0 => {
@@ -249,7 +250,7 @@ async fn use_key(guest: &Client, key: usize, writes: bool) -> Result<(), ClientE
 }
 
 #[test]
-fn a_permission_is_known_but_while_it_changes() {
+fn permission_is_unknown_only_while_it_changes() {
     let at = Duration::from_secs;
     let permitted = Permitted {
         given: Some((at(10), Some(at(12)))),

@@ -1,4 +1,5 @@
-//! One run: members, network and clients in turn on one thread, with faults in between.
+//! The main loop of a run. It steps the members, the network and the clients in turn on one thread, and
+//! injects faults between steps.
 
 use std::time::Duration;
 
@@ -20,18 +21,18 @@ use crate::threads;
 
 /// How long the cluster may take to serve again once the faults are over.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
-/// Between two looks at what members have applied, and at their journals.
+/// The interval between checks of the members' applied state and journals.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
-/// Before a member that ended is started again, as a service manager does it, in milliseconds.
+/// The maximum delay in milliseconds before a member that exited is restarted, as by a service manager.
 const MAX_RESTART_DELAY: u64 = 600;
 
-/// What is to happen to a member later.
+/// A scheduled action.
 #[derive(Debug, Clone)]
 pub(super) enum Due {
     Begin(Planned),
     End(Fault),
-    /// It is down, and starts again.
+    /// Restart a member that is down.
     Start(usize),
 }
 
@@ -42,34 +43,34 @@ pub struct World {
     pub(super) members: Vec<Member>,
     pub(super) network: Network,
     pub(super) clients: Clients,
-    /// Where network and clients run.
+    /// The runtime of the network and the clients.
     outside: Runtime,
-    /// By time.
+    /// Sorted by time.
     agenda: Vec<(Duration, Due)>,
     ledger: Ledger,
     pub(super) story: Story,
-    /// By member: its clock's drift, in thousandths.
+    /// Per member: its clock drift, in thousandths.
     pub(super) drift: Vec<i32>,
-    /// By member: whether the end that was set for its disk is a power cut, or else a kill.
+    /// Per member: whether reaching its disk's operation limit causes a power loss rather than a kill.
     pub(super) cuts_power: Vec<bool>,
-    /// By member: whether a bit of its log is to flip once it has stopped.
+    /// Per member: whether to flip a bit of its log once it has stopped.
     pub(super) is_to_flip: Vec<bool>,
-    /// By member: the file in which a bit was flipped, which it must notice.
+    /// Per member: the file with a flipped bit, which the member must detect.
     flipped: Vec<Option<String>>,
-    /// By member: whether operations on its disk fail at some time. Otherwise the member must never fail.
+    /// Per member: whether disk errors are injected during the run. Otherwise the member must never fail.
     pub(super) may_fail: Vec<bool>,
-    /// By member: whether its data is damaged at some time. Otherwise the member must never report damage.
+    /// Per member: whether its data is damaged during the run. Otherwise the member must never report damage.
     pub(super) may_be_damaged: Vec<bool>,
-    /// By member: whether an operator removes it at some time.
+    /// Per member: whether an operator removes it during the run.
     pub(super) is_replaced: Vec<bool>,
-    /// Their commands.
+    /// The operators' running commands.
     pub(super) operators: Vec<JoinHandle<()>>,
     /// The member that loses packets.
     pub(super) lossy: Option<usize>,
 }
 
 impl World {
-    /// Runs a plan to its end. An error is a broken promise.
+    /// Runs a plan to completion. An error describes a violated guarantee.
     pub fn run(plan: Plan) -> Result<(), String> {
         threads::simulated::switch_on();
         let mut world = World::new(plan);
@@ -130,7 +131,7 @@ impl World {
         self.story.record(self.now, what);
     }
 
-    /// Has this happen after `delay`.
+    /// Schedules an action after `delay`.
     pub(super) fn schedule(&mut self, delay: Duration, due: Due) {
         let at = self.now + delay;
         let place = self.agenda.partition_point(|(other, _)| *other <= at);
@@ -142,7 +143,7 @@ impl World {
         self.schedule(Duration::from_millis(delay), Due::Start(number));
     }
 
-    /// The member that leads in the highest term.
+    /// The leader with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let term = |number: &usize| {
             let replica = self.members[*number].replica()?;
@@ -152,7 +153,7 @@ impl World {
         leaders.max_by_key(|number| term(number))
     }
 
-    /// Starts a task of a client.
+    /// Spawns a client task.
     pub(super) fn spawn<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,
@@ -160,7 +161,7 @@ impl World {
         self.outside.spawn(task)
     }
 
-    /// Lets everybody's clock go on by a tick.
+    /// Advances all clocks by one tick.
     pub(super) fn step(&mut self) -> Result<(), String> {
         let tick = self.plan.tick;
         self.now += tick;
@@ -200,7 +201,8 @@ impl World {
         count(self.now) != count(self.now - self.plan.tick)
     }
 
-    /// How far a member's clock goes in the current tick: whole milliseconds, as that is what timers know.
+    /// How far a member's clock advances in the current tick, in whole milliseconds: the resolution of
+    /// timers.
     fn member_time(&self, number: usize) -> Duration {
         let by_then = |time: Duration| {
             let ms = time.as_millis() as i64;
@@ -241,7 +243,7 @@ impl World {
         self.ledger.check_leader(running.filter_map(Member::replica))
     }
 
-    /// A member ended by itself, or because it was asked to.
+    /// Handles the exit of a member, whether it failed or was shut down.
     fn handle_end(&mut self, number: usize, ended: anyhow::Result<()>) -> Result<(), String> {
         self.ledger.forget(number);
         let name = self.members[number].name();
@@ -278,7 +280,7 @@ impl World {
         Ok(())
     }
 
-    /// Faults that end a process in the middle of a write show on its disk.
+    /// Ends a member's process if its disk has reached the operation limit set by a fault.
     fn handle_disk_end(&mut self, number: usize) {
         if self.members[number].is_running() && self.members[number].disk.has_ended() {
             self.end_while_writing(number);
@@ -298,7 +300,7 @@ impl World {
         Ok(())
     }
 
-    /// Nothing is broken any more: every member serves soon.
+    /// Heals all faults, and checks that every member serves again within the time limit.
     fn recover(&mut self) -> Result<(), String> {
         self.end_all_faults();
         self.record("all faults are over");
@@ -358,7 +360,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits for a task; none if it takes longer.
+    /// Waits for a task. Returns `None` if it has not finished by `limit`.
     pub(super) fn wait<T>(&mut self, limit: Duration, task: &mut JoinHandle<T>) -> Result<Option<T>, String> {
         while self.now < limit {
             if task.is_finished() {
@@ -397,7 +399,7 @@ impl World {
         Ok(())
     }
 
-    /// All members come to have the same state, and nothing else on their disks.
+    /// Waits until all members have the same state and no leftover files.
     fn wait_until_equal(&mut self) -> Result<(), String> {
         let limit = self.now + RECOVERY_LIMIT;
         loop {
@@ -421,12 +423,12 @@ impl World {
     }
 }
 
-/// Whether a run ended because of damage that a later run can repair.
+/// Whether a member exited because of damage that it can repair after a restart.
 fn is_repairable(error: &anyhow::Error) -> bool {
     error.is::<Restart>() || format!("{error:#}").contains("no healthy copy")
 }
 
-/// Whether a run ended for a reason that no failed operation of the disk explains.
+/// Whether a member exited for a reason that no injected disk error explains.
 fn is_self_inflicted(error: &anyhow::Error) -> bool {
     let text = format!("{error:#}");
     is_repairable(error) || text.contains("corrupt") || text.contains("older copy")
