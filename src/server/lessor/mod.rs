@@ -1,13 +1,12 @@
-//! Leases: keys that vanish unless their owner stays in touch.
+//! Leases: keys that are deleted unless their owner keeps renewing the lease.
 //!
-//! Granting and revoking a lease are writes, and go through the log. How long a lease has left is known only to the
-//! leader: its [`primary`] lessor keeps the [`clock`], renews leases, and proposes to revoke those that have expired.
+//! Granting and revoking a lease are writes, and go through the log. Only the leader tracks the remaining
+//! TTL: its [`primary`] lessor keeps the [`clock`], renews leases, and proposes to revoke expired ones.
 //! Renewals are not logged.
 //!
-//! So renewals and lookups are queries to the leader. [`Lessor`] batches those that are queued, and sends a batch in
-//! one message if another member leads. A query can be repeated without harm, so it is retried until it is answered
-//! or times out: clients see an election as a slow response. [`operations`] has the calls that the lease service
-//! uses.
+//! So renewals and lookups are queries to the leader. [`Lessor`] batches the queued queries, and a follower
+//! sends each batch in one message. Queries are idempotent, so they are retried until they succeed or time
+//! out: clients see an election as a slow response. [`operations`] has the calls that the lease service uses.
 
 pub mod clock;
 mod operations;
@@ -26,14 +25,14 @@ use crate::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
 use crate::raft::peer_service::LeaseClock;
 use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
 
-/// Queries in one batch.
+/// The maximum number of queries in a batch.
 const BATCH_MAX: usize = 4096;
-/// Batches in flight at once. Queries wait while there are as many.
+/// The maximum number of batches in flight. Further queries wait.
 const MAX_IN_FLIGHT_BATCHES: usize = 8;
-/// Queries that wait for a batch. Each belongs to a request.
+/// The maximum number of queued queries. Each belongs to a client request.
 const QUEUE_CAPACITY: usize = 65_536;
 
-/// A query for the leader's lease clock, and where its response goes.
+/// A query for the leader's lease clock, and the channel for its response.
 enum LeaseQuery {
     Renew(i64, oneshot::Sender<i64>),
     LookUp(i64, oneshot::Sender<(LeaseTtl, u64)>),
@@ -43,9 +42,9 @@ enum LeaseQuery {
 /// A lease's time to live, in seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseTtl {
-    /// As granted; 0 if there is no such lease.
+    /// The granted TTL; 0 if there is no such lease.
     pub granted: i64,
-    /// Until it expires.
+    /// The time until the lease expires.
     pub remaining: i64,
 }
 
@@ -59,7 +58,8 @@ pub struct Lessor {
 }
 
 impl Lessor {
-    /// Starts the task that sends queries; it ends with the last clone. A query may take `timeout`.
+    /// Starts the task that sends queries, which ends when the last clone is dropped. Each query times out
+    /// after `timeout`.
     pub fn new(replica: Replica, primary: Arc<PrimaryLessor>, timeout: Duration) -> Self {
         let (queries, queue) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(run_query_batches(replica.clone(), primary, queue));
@@ -71,7 +71,7 @@ impl Lessor {
         }
     }
 
-    /// Ends keep-alive streams, as the member stops.
+    /// Ends keep-alive streams when the member shuts down.
     pub fn close(&self) {
         self.closed.send_replace(true);
     }
@@ -80,7 +80,7 @@ impl Lessor {
         *self.closed.borrow()
     }
 
-    /// Returns once the member stops.
+    /// Waits until the member shuts down.
     async fn wait_closed(&self) {
         // An error means that the sender is gone: the member has stopped.
         let _ = self.closed.subscribe().wait_for(|closed| *closed).await;
@@ -130,7 +130,7 @@ async fn run_query_batches(
     }
 }
 
-/// Repeats the batch until the leader answers, for as long as anyone waits.
+/// Retries the batch until the leader responds or all of its queries are cancelled.
 async fn query_with_retries(replica: &Replica, primary: &PrimaryLessor, mut batch: Vec<LeaseQuery>) {
     let mut backoff = LeaderBackoff::default();
     loop {
@@ -187,8 +187,8 @@ fn request(batch: &[LeaseQuery]) -> LeaseClockRequest {
     request
 }
 
-/// Responses are in the order of the queries of their kind. If the leader left one out, its query fails with
-/// [`Error::Stopped`]. A request may have given up, which concerns no other.
+/// The leader's responses of each kind are in query order. If one is missing, its query fails with
+/// [`Error::Stopped`]. A cancelled query does not affect the others.
 fn send_responses(batch: Vec<LeaseQuery>, reply: LeaseClockReply) {
     let mut renewed = reply.renewed.into_iter();
     let mut looked_up = reply.looked_up.into_iter().map(|ttl| LeaseTtl {

@@ -18,11 +18,12 @@ use crate::state::auth::{Access, Auth, Principal};
 
 /// How often a renewal of an expired lease checks whether it is revoked.
 const EXPIRED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Attempts to find a free lease id. The first has always been free.
+/// The maximum number of attempts to find an unused lease id. In practice the first one succeeds.
 const MAX_ID_ATTEMPTS: usize = 8;
 
 impl Server {
-    /// Grants a lease of `ttl` seconds, or of the minimum if that is more. With `id` 0 it gets a random id.
+    /// Grants a lease of `ttl` seconds, or of the minimum TTL if that is longer. If `id` is 0, the id is
+    /// random.
     pub async fn grant_lease(
         &self,
         credentials: &Credentials,
@@ -88,7 +89,8 @@ impl Server {
         }
     }
 
-    /// A lease's time to live, for any user. If the lease is new or gone, reads on this member agree by the time this returns.
+    /// Returns a lease's TTL to any user. If the lease was just granted or revoked, reads on this member
+    /// reflect that by the time this returns.
     pub async fn lease_time_to_live(&self, credentials: &Credentials, id: i64) -> Result<LeaseTtl, Error> {
         self.permit(credentials, Auth::permit_user).await?;
         let (ttl, index) = self
@@ -99,7 +101,7 @@ impl Server {
         Ok(ttl)
     }
 
-    /// The ids of all leases that the caller may know of, by expiry.
+    /// The ids of all leases that the caller may see, ordered by expiry.
     pub async fn list_leases(&self, credentials: &Credentials) -> Result<Vec<i64>, Error> {
         self.permit(credentials, Auth::permit_user).await?;
         let (ids, index) = self.lessor.query(LeaseQuery::List).await?;
@@ -107,7 +109,7 @@ impl Server {
         self.visible_leases(credentials, ids).await
     }
 
-    /// Leaves out leases whose keys are hidden from the caller.
+    /// Filters out leases whose keys are hidden from the caller.
     async fn visible_leases(&self, credentials: &Credentials, ids: Vec<i64>) -> Result<Vec<i64>, Error> {
         if !self.reader().auth().enabled() {
             return Ok(ids);
@@ -122,11 +124,12 @@ impl Server {
             let is_visible = |id: &i64| auth.may_see_lease(&who, &server.reader().lease_keys(*id).0);
             Ok(ids.into_iter().filter(is_visible).collect())
         };
-        // There may be many, with many keys.
+        // There may be many leases, each with many keys.
         self.long_work.run(visible).await?
     }
 
-    /// The keys attached to a lease, in order. Reads on this member see them by then.
+    /// The keys attached to a lease, in order. They are visible to reads on this member by the time this
+    /// returns.
     pub async fn lease_keys(&self, credentials: &Credentials, id: i64) -> Result<Vec<Bytes>, Error> {
         let (keys, revision) = self.reader().lease_keys(id);
         self.permit(credentials, |auth, principal| {
@@ -139,12 +142,12 @@ impl Server {
         Ok(keys)
     }
 
-    /// Whether the member stops: clients are sent to the others.
+    /// Whether the member is shutting down, so that clients should use other members.
     pub fn is_stopping(&self) -> bool {
         self.lessor.is_closed()
     }
 
-    /// Returns once the member stops, for streams that would never end by themselves.
+    /// Waits until the member shuts down. Used by streams that never end by themselves.
     pub async fn wait_stopping(&self) {
         self.lessor.wait_closed().await;
     }
@@ -158,7 +161,8 @@ impl Server {
     }
 }
 
-/// Only a leader of a newer version could send a reply of another kind. Whether it did what was asked is unknown.
+/// Only a leader of a newer version could send a different kind of reply. The request's outcome is then
+/// unknown.
 fn unexpected<T>(reply: &Response) -> Result<T, Error> {
     tracing::warn!(?reply, "the leader sent an unexpected reply");
     Err(Error::LeaderChanged)
@@ -169,7 +173,7 @@ fn min_ttl(election: Duration) -> i64 {
     (election.as_millis() * 3).div_ceil(2000) as i64
 }
 
-/// Positive, as clients expect.
+/// Lease ids are positive, as clients expect.
 fn random_lease_id() -> i64 {
     rand::random_range(1..=i64::MAX)
 }
@@ -179,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_minimum_ttl_outlives_an_election() {
+    fn minimum_ttl_exceeds_the_election_timeout() {
         let minimum = |millis| min_ttl(Duration::from_millis(millis));
         assert_eq!([minimum(1000), minimum(1500), minimum(100)], [2, 3, 1]);
     }

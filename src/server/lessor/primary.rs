@@ -1,18 +1,20 @@
-//! The primary lessor: what the leader does with its lease clock. It answers queries, and revokes leases that have
-//! expired.
+//! The primary lessor runs on the leader. It answers queries from the lease clock, and revokes expired
+//! leases.
 //!
-//! **It confirms its leadership before it answers,** as for a read (`raft::read_index`); one confirmation serves a
-//! whole batch. A client relies on a renewal: until the TTL has passed, nobody else holds what the lease protects.
-//! That holds even if this member is being deposed. Say the confirmation began at time *a*. A newer leader, if there
-//! is one, was elected after *a*. It gives every lease its TTL plus one election timeout *E*, from some time after
-//! *a* on. This member answers before *a* + *E*, or confirms again. So the lease lives for at least its TTL after the
-//! response, whoever leads.
+//! **It confirms its leadership before it responds,** as for a read (`raft::read_index`); one confirmation
+//! serves a whole batch. A client relies on a renewal: until the TTL has passed, no other client holds the
+//! resource that the lease protects. This is true even if this member is being deposed. Suppose that the
+//! confirmation began at time *a*. Any newer leader was elected after *a*, and gives every lease its TTL plus
+//! one election timeout *E*, starting at some time after *a*. This member responds before *a* + *E*, or
+//! confirms again. So the lease lasts for at least its TTL after the response, regardless of which member is
+//! the leader.
 //!
-//! **Its proposals name its term,** and do nothing if they enter the log in another one (`state/lease.rs`). So it
-//! does not matter how long a proposal takes, or whether this member is deposed meanwhile.
+//! **Its proposals include its term,** and have no effect if they enter the log in another term
+//! (`state/lease.rs`). So it does not matter how long a proposal takes, or whether this member is deposed
+//! meanwhile.
 //!
-//! **Checkpoints enter the log in order.** One that says "540 s left" must not come after the one that removes it for
-//! a renewal, so they are proposed one at a time.
+//! **Checkpoints enter the log in order.** A checkpoint of "540 s left" must not follow the entry that
+//! removes it for a renewal, so checkpoints are proposed one at a time.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -31,15 +33,15 @@ use crate::server::proposals::encode_system_command;
 
 /// How often the clock is checked.
 const TICK: Duration = Duration::from_millis(100);
-/// Leases revoked in a tick, which makes 1000 a second. An outage that lets all leases of a cluster expire must not
-/// occupy its log. The rest are revoked a little later.
+/// The maximum number of leases revoked per tick, or 1000 per second. An outage that lets all leases of a
+/// cluster expire must not flood its log. The rest are revoked a little later.
 const MAX_EXPIRED_PER_TICK: usize = 100;
-/// Leases checkpointed in a tick, all in one command, at 20 to 30 bytes each.
+/// The maximum number of leases checkpointed per tick, all in one command, at 20 to 30 bytes each.
 const MAX_CHECKPOINTS_PER_TICK: usize = 5000;
-/// In place of a TTL on the wire: the lease has expired, and is about to be revoked.
+/// Sent instead of a TTL: the lease has expired, and is about to be revoked.
 pub const LEASE_EXPIRED: i64 = -1;
 
-/// The lease clock while this member leads; empty otherwise.
+/// Holds the lease clock while this member is the leader; empty otherwise.
 #[derive(Default)]
 pub struct LeaseClockHandle {
     clock: Mutex<Option<(Clock, ServingTime)>>,
@@ -62,7 +64,7 @@ impl LeaseClockHandle {
     }
 }
 
-/// Answers lease queries and revokes expired leases while this member leads.
+/// Answers lease queries and revokes expired leases while this member is the leader.
 pub struct PrimaryLessor {
     replica: Replica,
     shared: Arc<LeaseClockHandle>,
@@ -89,11 +91,11 @@ impl PrimaryLessor {
         }
     }
 
-    /// Confirms that this member leads, and waits until it has applied all that was acknowledged before. Returns
-    /// its term and that index.
+    /// Confirms this member's leadership, and waits until it has applied all previously acknowledged writes.
+    /// Returns its term and the read index.
     async fn confirm_leadership(&self) -> Result<(u64, u64), Refused> {
         let read = self.replica.read_index().await;
-        // The read index is of the leader's own term.
+        // The read index belongs to the leader's own term.
         let read = read.map_err(|error| Refused(error.to_string()))?;
         let mut applied = self.replica.applied();
         let reached = applied.wait_for(|applied| *applied >= read.index).await;
@@ -101,11 +103,11 @@ impl PrimaryLessor {
         Ok((read.leader_id.term, read.index))
     }
 
-    /// Runs `act` on the clock of this term, which is created if need be.
+    /// Runs `act` on the clock of this term, creating the clock if necessary.
     fn with_clock<T>(&self, term: u64, act: impl FnOnce(&mut Clock, Instant) -> T) -> Result<T, Refused> {
         let mut clock = self.shared.lock();
         if clock.as_ref().is_none_or(|(clock, _)| clock.term() != term) {
-            // Read under the lock, so that no change is missed. A change that is seen twice does nothing.
+            // Read under the lock, so that no change is missed. Duplicate changes are ignored.
             let leases = self.replica.reader().leases().map_err(|error| {
                 let reason = format!("cannot read the leases: {error}");
                 self.replica.failure().report(reason.clone());
@@ -154,7 +156,8 @@ impl PrimaryLessor {
         }
     }
 
-    /// Proposes on this member only: another leader must not carry out what this one's clock decided.
+    /// Proposes without forwarding: another leader must not apply a decision that is based on this leader's
+    /// clock.
     async fn propose(&self, op: Op) -> Result<(), Refused> {
         match self.replica.propose(encode_system_command(op)).await {
             Ok(reply) => reply.0.map(drop).map_err(|error| Refused(error.to_string())),
@@ -162,9 +165,9 @@ impl PrimaryLessor {
         }
     }
 
-    /// Checks the clock at an interval. Runs until it is aborted.
+    /// Checks the clock periodically. Runs until it is aborted.
     pub async fn run(self: Arc<Self>) {
-        // A revocation may wait for the disk, and time must go on meanwhile.
+        // A revocation may wait for the disk, and the clock must keep running meanwhile.
         tokio::join!(self.keep_time(), self.expire_due_leases());
     }
 
@@ -219,7 +222,7 @@ impl PrimaryLessor {
             self.replica.metrics().leases_expired.increment();
             Ok(())
         });
-        // Those that fail are due again soon.
+        // Failed revocations become due again soon.
         futures::future::join_all(proposals).await.into_iter().collect()
     }
 }

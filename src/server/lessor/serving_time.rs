@@ -1,8 +1,8 @@
 //! The time that counts against leases: it stops while the leader cannot serve renewals.
 //!
-//! A leader can survive an outage, such as a loss of its quorum or a pause of the whole cluster. Clients could not
-//! renew their leases meanwhile, so these must not all expire when it ends. This clock never runs faster than the
-//! real one, so it only ever makes a lease last longer.
+//! A leader can survive an outage, such as a loss of its quorum or a pause of the whole cluster. Clients
+//! cannot renew their leases during the outage, so the leases must not all expire when it ends. This clock
+//! never runs faster than real time, so it can only make a lease last longer.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl ServingTime {
     pub fn record_service(&mut self, at: Instant) {
         if at > self.evidence {
             self.evidence = at;
-            // A stopped clock continues where it stood, and does not jump.
+            // A stopped clock resumes from where it stopped, and does not jump.
             self.stopped_for += (self.served_at + self.tolerance).elapsed();
             self.served_at = Instant::now();
         }

@@ -1,25 +1,29 @@
-//! The lease clock: when each lease expires, as one leader sees it in one term. Its caller tells it the time.
+//! The lease clock: when each lease expires, as one leader sees it in one term. The caller passes the time
+//! in.
 //!
-//! **No lease expires early.** Leases are in the log, their renewals are not. So a new leader gives each lease its
-//! whole TTL again. It adds one election timeout, for renewals that its predecessor may have granted in its last
-//! moments (see [`super::primary`]).
+//! **No lease expires early.** Leases are in the log, but their renewals are not. So a new leader restarts
+//! the full TTL of each lease. It adds one election timeout, for renewals that its predecessor may have
+//! granted just before it was deposed (see [`super::primary`]).
 //!
-//! **Elections don't prolong a lease forever.** Once per checkpoint interval, the leader logs how much is left of
-//! each long lease that was not renewed meanwhile, and a new leader starts from there. A renewal makes the checkpoint
-//! wrong, so it is removed, through the log, *before* the renewal is granted.
+//! **Elections don't prolong a lease forever.** Once per checkpoint interval, the leader logs the remaining
+//! TTL of each long lease that was not renewed meanwhile, and a new leader starts from there. A renewal
+//! invalidates the checkpoint, so the checkpoint is removed, through the log, *before* the renewal is
+//! granted.
 //!
 //! ```text
 //! TTL 600 s, interval 60 s    0 ───── 60 ───── 120 ── 150 new leader ───────────────────────────► expires
-//! the log says                (600)   540      480    480 + one election timeout, from 150 on
+//! TTL in the log              (600)   540      480    480 + one election timeout, from 150 on
 //! ```
 //!
-//! So an election prolongs a long lease by at most one interval. Leases of up to [`MAX_UNCHECKPOINTED_INTERVALS`]
-//! intervals are not checkpointed, as an election prolongs them by little more. A client renews a lease in a third of
-//! its TTL, so most are never checkpointed. A long lease costs a log entry, shared with others, for each interval
-//! without a renewal, and one for the renewal after that.
+//! So an election prolongs a long lease by at most one interval. Leases of up to
+//! [`MAX_UNCHECKPOINTED_INTERVALS`] intervals are not checkpointed, as an election prolongs them by little
+//! more than that. Clients renew a lease after a third of its TTL, so most leases are never checkpointed. A
+//! long lease costs one log entry, shared with other leases, for each interval without a renewal, and one for
+//! the next renewal.
 //!
-//! **Memory:** an entry in a map and one in an ordered set for each lease. A renewal changes only the map. The set
-//! then has the lease too early, so it is checked once for nothing, and put back with its new deadline.
+//! **Memory:** each lease has one entry in a map and one in an ordered set. A renewal updates only the map.
+//! The entry in the set is then due too early, so the lease is checked once unnecessarily, and reinserted
+//! with its new deadline.
 
 #[cfg(test)]
 mod tests;
@@ -35,7 +39,7 @@ use crate::state::{Lease, LeaseChange};
 
 /// A lease whose TTL is at most this many checkpoint intervals is not checkpointed.
 const MAX_UNCHECKPOINTED_INTERVALS: u32 = 3;
-/// When to propose again to revoke a lease, if it still exists.
+/// How long to wait before proposing a revocation again, if the lease still exists.
 const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Settings of a lease clock.
@@ -43,7 +47,7 @@ const REVOKE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Settings {
     /// What a new leader adds to each lease: one election timeout.
     pub extension: Duration,
-    /// How often the time left of a lease is logged.
+    /// How often the remaining TTL of a lease is logged.
     pub checkpoint_interval: Duration,
 }
 
@@ -64,24 +68,24 @@ struct TimedLease {
     last_change: Instant,
     /// Its entry in `Clock::due`.
     due: Instant,
-    /// Its revocation is proposed, so it can't be renewed any more.
+    /// Its revocation has been proposed, so it can no longer be renewed.
     revoking: bool,
 }
 
 /// The outcome of a renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Renewal {
-    /// It has its whole TTL again, in seconds.
+    /// The lease was renewed for this TTL, in seconds.
     Renewed(i64),
     /// There is no such lease.
     Unknown,
-    /// It has expired, and is about to be revoked.
+    /// The lease has expired, and is about to be revoked.
     Ending,
-    /// The log has a checkpoint of it, which must be removed first.
+    /// The log has a checkpoint of the lease, which must be removed first.
     Checkpointed,
 }
 
-/// What the leader must propose now.
+/// The revocations and checkpoints that the leader must propose now.
 #[derive(Debug, Default, PartialEq)]
 pub struct DueLeases {
     /// Leases that have expired.
@@ -117,8 +121,8 @@ impl Clock {
         self.term
     }
 
-    /// Applies a change from the log. One that the clock has seen already, or that is about an earlier grant of the
-    /// same id, does nothing.
+    /// Applies a change from the log. A duplicate change, or one for an earlier grant of the same id, is
+    /// ignored.
     pub fn apply(&mut self, change: &LeaseChange, now: Instant) {
         match *change {
             LeaseChange::Granted(lease) => {
@@ -164,7 +168,7 @@ impl Clock {
         }
     }
 
-    /// Gives a lease its whole TTL again, from `now` on.
+    /// Restarts the full TTL of a lease at `now`.
     pub fn renew(&mut self, id: i64, now: Instant) -> Renewal {
         let Some(timed) = self.leases.get_mut(&id) else {
             return Renewal::Unknown;
@@ -180,7 +184,7 @@ impl Clock {
         Renewal::Renewed(timed.lease.ttl)
     }
 
-    /// For those of these leases that have a checkpoint in the log, the checkpoint that removes it.
+    /// Returns a checkpoint removal for each of these leases that has a checkpoint in the log.
     pub fn checkpointed(&self, ids: &[i64]) -> Vec<LeaseRemaining> {
         ids.iter()
             .filter_map(|id| self.leases.get(id))
@@ -189,7 +193,7 @@ impl Clock {
             .collect()
     }
 
-    /// Whole seconds left, and the TTL as granted.
+    /// The remaining TTL in whole seconds, and the granted TTL.
     pub fn times(&self, id: i64, now: Instant) -> Option<(i64, i64)> {
         let timed = self.leases.get(&id)?;
         let remaining = timed.deadline.saturating_duration_since(now).as_secs() as i64;
@@ -212,8 +216,8 @@ impl Clock {
         self.due.first().is_some_and(|(due, _)| *due <= now)
     }
 
-    /// Returns what to propose now, up to these numbers; the rest comes with the next call. The leases that have
-    /// expired can't be renewed from here on.
+    /// Returns the revocations and checkpoints that are due, up to these limits; the next call returns the
+    /// rest. The expired leases can no longer be renewed.
     pub fn take_due(&mut self, now: Instant, max_expired: usize, max_checkpoints: usize) -> DueLeases {
         let mut due_leases = DueLeases::default();
         while let Some((due, id)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
@@ -233,7 +237,7 @@ impl Clock {
             } else {
                 if timed.checkpoint_due(&self.settings).is_some_and(|at| at <= now) {
                     let remaining = timed.deadline.saturating_duration_since(now);
-                    // Rounded up: never early.
+                    // Round up, so that the lease never expires early.
                     let remaining = (remaining.as_millis().div_ceil(1000) as i64).min(timed.lease.ttl);
                     timed.lease.remaining = Some(remaining);
                     timed.last_change = now;
@@ -248,7 +252,7 @@ impl Clock {
 }
 
 impl TimedLease {
-    /// When to check it next.
+    /// When to check the lease next.
     fn next(&self, settings: &Settings) -> Instant {
         let checkpoint = self.checkpoint_due(settings);
         checkpoint.map_or(self.deadline, |at| at.min(self.deadline))

@@ -44,7 +44,7 @@ fn revoked(lease: Lease) -> LeaseChange {
 }
 
 #[test]
-fn a_lease_expires_when_its_ttl_is_over_and_not_before() {
+fn lease_expires_exactly_at_its_ttl() {
     let now = Instant::now();
     let mut clock = granted(&[lease(1, 5), lease(2, 9)], now);
     assert_eq!(clock.times(1, after(now, 1500)), Some((3, 5)));
@@ -69,7 +69,7 @@ fn a_lease_expires_when_its_ttl_is_over_and_not_before() {
 }
 
 #[test]
-fn a_renewed_lease_has_its_whole_ttl_again() {
+fn renewal_restarts_the_ttl() {
     let now = Instant::now();
     let mut clock = granted(&[lease(1, 5)], now);
     assert_eq!(clock.renew(1, after(now, 4000)), Renewal::Renewed(5));
@@ -78,14 +78,14 @@ fn a_renewed_lease_has_its_whole_ttl_again() {
 }
 
 #[test]
-fn a_lease_can_not_be_renewed_after_its_deadline() {
+fn renewal_after_the_deadline_fails() {
     let now = Instant::now();
     let mut clock = granted(&[lease(1, 5)], now);
     assert_eq!(clock.renew(1, after(now, 5000)), Renewal::Ending);
 }
 
 #[test]
-fn a_new_leader_extends_every_lease() {
+fn new_leader_extends_every_lease() {
     let now = Instant::now();
     let mut checkpointed = lease(2, 1000);
     checkpointed.remaining = Some(30);
@@ -103,7 +103,7 @@ fn a_new_leader_extends_every_lease() {
 }
 
 #[test]
-fn a_renewal_of_an_extended_lease_does_not_shorten_it() {
+fn renewal_does_not_shorten_an_extended_lease() {
     let now = Instant::now();
     let mut clock = Clock::new(4, SETTINGS, vec![lease(1, 5)], now);
     assert_eq!(clock.renew(1, after(now, 100)), Renewal::Renewed(5));
@@ -112,7 +112,7 @@ fn a_renewal_of_an_extended_lease_does_not_shorten_it() {
 }
 
 #[test]
-fn a_long_lease_is_checkpointed_once_an_interval() {
+fn long_lease_is_checkpointed_once_per_interval() {
     let now = Instant::now();
     let mut clock = granted(&[lease(1, 600), lease(2, 180)], now);
     assert_eq!(clock.take_due(after(now, 59_000), 10, 10), DueLeases::default());
@@ -128,11 +128,11 @@ fn a_long_lease_is_checkpointed_once_an_interval() {
 }
 
 #[test]
-fn a_checkpoint_is_removed_before_a_renewal() {
+fn checkpoint_is_removed_before_renewal() {
     let now = Instant::now();
     let mut clock = granted(&[lease(1, 600)], now);
     clock.take_due(after(now, 60_000), 10, 10);
-    // Not applied yet, but on its way.
+    // The checkpoint is proposed, but not applied yet.
     assert_eq!(clock.renew(1, after(now, 61_000)), Renewal::Checkpointed);
     let mut checkpointed_lease = lease(1, 600);
     checkpointed_lease.remaining = Some(540);
@@ -152,7 +152,7 @@ fn a_checkpoint_is_removed_before_a_renewal() {
 }
 
 #[test]
-fn repeated_and_outdated_changes_do_nothing() {
+fn duplicate_and_stale_changes_are_ignored() {
     let now = Instant::now();
     let mut clock = Clock::new(4, SETTINGS, vec![lease(1, 5)], now);
     clock.renew(1, after(now, 3000));
@@ -172,7 +172,7 @@ fn leases_are_listed_by_expiry() {
 }
 
 #[test]
-fn the_number_expired_at_once_is_limited() {
+fn expirations_per_call_are_limited() {
     let now = Instant::now();
     let leases: Vec<Lease> = (1..=25).map(|id| lease(id, 5)).collect();
     let mut clock = granted(&leases, now);
@@ -182,7 +182,7 @@ fn the_number_expired_at_once_is_limited() {
 }
 
 #[test]
-fn the_longest_lease_has_a_deadline() {
+fn maximum_ttl_does_not_overflow() {
     let now = Instant::now();
     let clock = granted(&[lease(1, 9_000_000_000)], now);
     assert_eq!(clock.times(1, now), Some((9_000_000_000, 9_000_000_000)));
