@@ -1,13 +1,13 @@
-//! Forwards a follower's commands to the leader, in batches over one stream for as long as that member leads.
+//! Forwards a follower's commands to the leader in batches, over one stream per leader.
 //!
 //! ```text
 //!   requests ──► queue ──► batch ──► stream ──► leader
 //!                            └─► ids ─► ResponseReader ◄── responses, in the same order
 //! ```
 //!
-//! While batches are in flight, commands queue up for the next one. A response says how far entries are committed,
-//! which lets this member apply them. That resolves most commands ([`crate::raft::proposals::forwarded`]); a refusal
-//! by the leader resolves the others.
+//! While batches are in flight, commands queue up for the next one. A response carries the commit index,
+//! which lets this member apply the entries. That resolves most commands
+//! ([`crate::raft::proposals::forwarded`]); a rejection by the leader resolves the others.
 
 use std::sync::Arc;
 
@@ -22,10 +22,10 @@ use crate::raft::log::entry::LeaderId;
 use crate::raft::proposals::forwarded::{ForwardedProposals, OutcomeSender};
 use crate::raft::replica::{ProposeError, Replica};
 
-/// Commands in a batch, and their bytes: well below the message limit between members.
+/// The maximum number of commands and bytes in a batch: well below the size limit of peer messages.
 const BATCH_COMMANDS: usize = 512;
 const BATCH_BYTES: usize = 4 << 20;
-/// Batches in flight at once.
+/// The maximum number of batches in flight.
 const MAX_IN_FLIGHT_BATCHES: usize = 8;
 
 /// An encoded command and its id.
@@ -35,13 +35,13 @@ pub(crate) struct Proposal {
     pub command: Bytes,
 }
 
-/// A command to forward, and where its outcome goes.
+/// A command to forward, and the channel for its outcome.
 pub(crate) struct PendingProposal {
     pub proposal: Proposal,
     pub outcome_tx: OutcomeSender,
 }
 
-/// Forwards what is queued to the current leader. Ends with the queue.
+/// Forwards queued commands to the current leader, until the queue is closed.
 pub(crate) async fn run_forwarder(replica: Replica, mut queue: mpsc::Receiver<PendingProposal>) {
     let (mut queued, mut in_use) = (Vec::new(), None);
     while let Some(batch) = next_batch(&mut queue, &mut queued).await {
@@ -57,7 +57,7 @@ pub(crate) async fn run_forwarder(replica: Replica, mut queue: mpsc::Receiver<Pe
     }
 }
 
-/// Takes what is queued, up to the limits of a batch. What does not fit stays in `queued`.
+/// Takes queued commands, up to the limits of a batch. Commands that do not fit stay in `queued`.
 async fn next_batch(
     queue: &mut mpsc::Receiver<PendingProposal>,
     queued: &mut Vec<PendingProposal>,
@@ -70,7 +70,7 @@ async fn next_batch(
         bytes += pending.proposal.command.len();
         bytes > BATCH_BYTES
     };
-    // The first command goes however large it is.
+    // The first command is always included, regardless of its size.
     let end = queued
         .iter()
         .position(exceeds)
@@ -113,7 +113,7 @@ struct InFlightBatch {
     _slot: OwnedSemaphorePermit,
 }
 
-/// The stream to one leader. Batches in flight are still answered after it is dropped.
+/// The stream to one leader. Batches in flight still receive their responses after it is dropped.
 struct LeaderStream {
     leader: LeaderId,
     slots: Arc<Semaphore>,
@@ -125,7 +125,7 @@ struct LeaderStream {
 impl LeaderStream {
     fn open(replica: &Replica, leader: LeaderId, node: Node) -> Self {
         let (requests, to_send) = mpsc::channel(MAX_IN_FLIGHT_BATCHES);
-        // The slots bound it.
+        // The number of slots bounds this channel.
         let (in_flight, batches) = mpsc::unbounded_channel();
         let slots = Arc::new(Semaphore::new(MAX_IN_FLIGHT_BATCHES));
         let reader = ResponseReader {
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_batch_has_what_is_queued_within_the_limits_of_a_message() {
+    async fn batches_respect_count_and_size_limits() {
         assert_eq!(batches(&[10, 20, 30]).await, [[0, 1, 2]]);
         let half = BATCH_BYTES / 2;
         assert_eq!(batches(&[half, half, 1, 10]).await, [vec![0, 1], vec![2, 3]]);

@@ -1,15 +1,16 @@
-//! How a write enters the log: through this member if it leads, or else forwarded to the leader.
+//! Proposes writes: directly if this member is the leader, and otherwise by forwarding them to the leader.
 //!
-//! **Retries.** A proposal that was certainly not made is made again until the request times out. That happens
-//! without a leader, when the leader changes before it was sent, and when a later leader's log goes on without it. So
-//! clients see an election as a slow write, not as an error. A proposal whose outcome is unknown is never repeated,
-//! as it may have been applied. A member that cannot serve at all fails requests early
-//! ([`Health::limit`](crate::raft::replica::Health::limit)).
+//! **Retries.** A proposal that certainly had no effect is retried until the request times out. That is the
+//! case when there is no leader, when the leader changes before the proposal is sent, and when a later
+//! leader's log continues without it. So clients see an election as a slow write, not as an error. A proposal
+//! whose outcome is unknown is never retried, as it may have been applied. A member that cannot serve at all
+//! fails requests early ([`Health::limit`](crate::raft::replica::Health::limit)).
 //!
-//! **Forwarding.** A follower batches its commands on their way to the leader ([`forwarder`]). It learns a command's
-//! outcome from its own log ([`crate::raft::proposals::forwarded`]). So a client that wrote through a follower reads
-//! its write there, and a leader that is killed, paused or isolated costs the followers' clients an election and not
-//! the request. If no later leader is elected the outcome stays unknown, and the request times out.
+//! **Forwarding.** A follower sends its commands to the leader in batches ([`forwarder`]). It gets each
+//! command's outcome from its own log ([`crate::raft::proposals::forwarded`]). So a client that wrote through
+//! a follower can read its write there. If the leader is killed, paused or partitioned, the followers'
+//! clients wait for an election, but their requests do not fail. If no later leader is elected, the outcome
+//! stays unknown and the request times out.
 
 pub mod forwarder;
 
@@ -32,8 +33,8 @@ use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
 use crate::state;
 use crate::state::auth::Principal;
 
-/// How deep transactions may be nested. The protobuf decoder refuses messages nested deeper than a hundred, and a
-/// command in the log that can't be decoded would stop all members for good.
+/// The maximum nesting depth of transactions. The protobuf decoder rejects messages nested more than 100
+/// levels deep, and an undecodable command in the log would stop all members permanently.
 const MAX_TXN_DEPTH: usize = 32;
 
 /// Limits on proposals.
@@ -43,7 +44,7 @@ pub struct Limits {
     pub request_bytes: usize,
     /// `--max-txn-ops`.
     pub txn_ops: u32,
-    /// Requests in flight at once. More are refused.
+    /// The maximum number of requests in flight. Further requests are rejected.
     pub in_flight: usize,
     /// How long a request may take, with all its retries.
     pub timeout: Duration,
@@ -76,7 +77,7 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    /// Starts the task that forwards commands; it ends with the last clone.
+    /// Starts the task that forwards commands, which ends when the last clone is dropped.
     pub fn new(replica: Replica, limits: Limits, metrics: Arc<Metrics>) -> Self {
         // Each queued command belongs to a request that is counted in flight.
         let (forward, queue) = mpsc::channel(limits.in_flight.max(1));
@@ -90,14 +91,14 @@ impl Proposer {
         }
     }
 
-    /// Proposals in flight.
+    /// The number of proposals in flight.
     pub fn in_flight(&self) -> usize {
         self.limits
             .in_flight
             .saturating_sub(self.in_flight.available_permits())
     }
 
-    /// The limits in force.
+    /// The configured limits.
     pub fn limits(&self) -> Limits {
         self.limits
     }
@@ -174,7 +175,8 @@ impl Proposer {
         }
     }
 
-    /// Encodes a command, unless it is too deep, too large, or refused by an alarm: checked in etcd's order.
+    /// Encodes a command, unless it is too deep, too large, or blocked by an alarm. The checks are in etcd's
+    /// order.
     fn encode(&self, op: Op, header: Header) -> Result<Bytes, Error> {
         if state::nesting_depth(&op) > MAX_TXN_DEPTH {
             return Err(Error::TooManyOps);
@@ -186,7 +188,7 @@ impl Proposer {
         if command.encoded_len() > self.limits.request_bytes {
             return Err(Error::RequestTooLarge);
         }
-        // Apply checks alarms too. But a full disk has no space for commands that apply will refuse.
+        // Apply checks alarms too, but a full disk has no space to log commands that apply will reject.
         if let Some(op) = &command.op {
             self.replica.reader().admit(op)?;
         }
@@ -252,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_command_can_be_decoded() {
+    fn command_at_maximum_depth_decodes() {
         let command = Command {
             header: Some(Header::default()),
             op: Some(nested(MAX_TXN_DEPTH)),
