@@ -1,5 +1,5 @@
-//! Where the members are reached. Each publishes its peer URLs in its member record, and announces them when it is
-//! isolated.
+//! Tracks the members' peer addresses. Each member publishes its peer URLs in its member record, and
+//! announces them directly when it is partitioned.
 
 use std::time::Duration;
 
@@ -14,16 +14,16 @@ use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
 
-/// How often an isolated member asks at all known addresses.
+/// How often a partitioned member queries all known addresses.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a member needs to find the others, and tells them about itself.
+/// The information that a member uses to find its peers and to identify itself to them.
 pub struct AdvertisedPeers {
-    /// How this member introduces itself.
+    /// The identity that this member sends to its peers.
     pub peer_info: PeerInfo,
     /// `--initial-advertise-peer-urls`.
     pub peer_urls: Vec<String>,
-    /// Peer URLs of others from the settings.
+    /// The peer URLs of other members, from the configuration.
     pub known_peer_urls: Vec<String>,
 }
 
@@ -54,7 +54,8 @@ async fn track_member_records(replica: &Replica) {
         let names = records.iter().map(|record| (record.id, record.name.clone()));
         replica.metrics().journal.set_member_names(names);
         for record in records {
-            // Only if the record has changed: since then the member may have announced a newer address itself.
+            // Update only if the record has changed, as the member may have announced a newer address
+            // directly.
             if seen.get(&record.id) != Some(&record.peer_urls) {
                 replica.peers().set_addresses(record.id, &record.peer_urls);
                 seen.insert(record.id, record.peer_urls);
@@ -62,11 +63,11 @@ async fn track_member_records(replica: &Replica) {
         }
         tokio::select! {
             changed = changed.changed() => if changed.is_err() {
-                // The state machine is gone: the member stops.
+                // The state machine is gone: the member is shutting down.
                 return std::future::pending().await;
             },
-            // Raft's membership decides, and still has this member. Either it is about to change, or this member
-            // was made a new cluster and the state will follow.
+            // Raft's membership is authoritative, and still includes this member. Either it is about to
+            // change, or this member was forced to form a new cluster and the state machine will catch up.
             () = tokio::time::sleep(DISCOVERY_INTERVAL), if is_removed => {}
         }
     }
@@ -84,8 +85,8 @@ async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) {
     }
 }
 
-/// Asks at all known addresses which member is there, and announces this one. Returns whether one of them says that
-/// this member was removed.
+/// Requests the identity of the member at each known address, and announces this member's URLs. Returns
+/// whether any peer reports that this member was removed.
 async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) -> bool {
     let me = replica.identity().member_id();
     let records = replica.reader().members();
@@ -95,8 +96,8 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
     urls.sort();
     urls.dedup();
     let own = records.iter().find(|record| record.id == me);
-    // An operator may have changed the record by `member update`. The flag counts only if it has changed since (see
-    // `state/cluster.rs`).
+    // An operator may have changed the record with `member update`. The flag takes precedence only if it has
+    // changed since then (see `state/cluster.rs`).
     let peer_urls = match own {
         Some(own) if own.told_peer_urls == own_addresses.peer_urls => &own.peer_urls,
         _ => &own_addresses.peer_urls,

@@ -1,27 +1,30 @@
-//! The members of the cluster: changing the membership, and knowing where each member is reached.
+//! Cluster membership: membership changes, and the address of each member.
 //!
-//! **Changes.** A request may come to any member, and is forwarded to the leader. There the [`manager`] carries out
-//! one after the other, so each is checked against the outcome of the one before. The checks are etcd's
-//! (`--strict-reconfig-check`): a change must leave a majority of members that have started and are reachable. Each
-//! change is one entry of the log ([`crate::raft::membership`]), so a leader that dies leaves nothing half done.
+//! **Changes.** Any member accepts a request and forwards it to the leader. There the [`manager`] executes
+//! requests one at a time, so each is checked against the outcome of the previous one. The checks are etcd's
+//! (`--strict-reconfig-check`): a change must leave a majority of members that have started and are
+//! reachable. Each change is one log entry ([`crate::raft::membership`]), so a leader that crashes leaves no
+//! partial change.
 //!
-//! **Promotion.** The manager also makes a new member a voter once it has caught up, and completes a joint membership
-//! that it finds. The membership itself says what a member was added for, so the next leader's manager carries on.
-//! *Caught up* is measured in rounds (Raft thesis §4.2.1, [`catch_up`]): the new member must receive all that the
-//! leader had when the round began, within an election timeout.
+//! **Promotion.** The manager also promotes a new member to voter once it has caught up, and completes any
+//! pending joint membership. The membership records the role for which a member was added, so the next
+//! leader's manager can continue. Catching up is measured in rounds (Raft thesis §4.2.1, [`catch_up`]):
+//! within an election timeout, the new member must receive all entries that the leader had when the round
+//! began.
 //!
-//! **Member ids and disks.** etcd's MemberAdd returns an id before the new member's process exists. That id must be
-//! used by one disk only, as a member that forgot its votes could vote twice in a term. So the first process that
-//! starts with an empty directory at one of the new member's URLs *claims* the id by a command in the log, under a
-//! random number that it keeps in its directory. If that disk is lost, the next process there has another number. It
-//! joins under a new id, which takes over the vote of the old one ([`crate::raft::Role::Replacing`]).
+//! **Member ids and disks.** etcd's MemberAdd returns an id before the new member's process exists. Only one
+//! disk may use that id, as a member that lost its votes could vote twice in a term. So the first process
+//! that starts with an empty directory at one of the new member's URLs *claims* the id with a command in the
+//! log, using a random number that it stores in its directory. If that disk is lost, the next process at that
+//! URL has a different number. It joins under a new id, which takes over the vote of the old id
+//! ([`crate::raft::Role::Replacing`]).
 //!
-//! **Addresses.** Each member publishes its peer URLs, and the others connect by that. A member that has lost its
-//! leader asks at every address that it knows or was started with, which also tells the others where it is now
-//! ([`addresses`]). That is how members find each other after one or all have moved, and how one learns that it was
-//! removed while it was down.
+//! **Addresses.** Each member publishes its peer URLs, and the others connect to them. A member that has lost
+//! its leader queries every address from the membership and from its configuration, and announces its own
+//! current URLs in the same request ([`addresses`]). This lets members find each other after one or all of
+//! them have moved, and lets a member detect that it was removed while it was down.
 //!
-//! [`checks`] has the checks of a change as pure functions.
+//! [`checks`] validates a change with pure functions.
 
 pub mod addresses;
 mod catch_up;
@@ -44,14 +47,14 @@ use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::{ProposeError, Replica};
 use crate::state::Reader;
 
-/// Requests that wait for the manager. While there are as many, a sender waits.
+/// The maximum number of requests queued for the manager. Senders wait while the queue is full.
 const QUEUE_CAPACITY: usize = 64;
 /// How long a member may take to identify itself.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// After a refusal, a change is tried again when Raft's state changes, or after this long.
+/// A rejected change is retried when Raft's state changes, or after this delay.
 const RETRY: Duration = Duration::from_millis(20);
 
-/// The members as clients get them, by id.
+/// The member list for clients, ordered by id.
 pub fn list(reader: &Reader) -> Vec<Member> {
     let member = |record: MemberRecord| Member {
         id: record.id,
@@ -70,7 +73,7 @@ pub struct Rules {
     pub strict: bool,
     /// `--max-learners`.
     pub max_learners: usize,
-    /// How long a change may take in all.
+    /// The total time limit for a change.
     pub timeout: Duration,
 }
 
@@ -83,7 +86,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// `requests` is the queue to the manager on this member, for when it leads.
+    /// `requests` is the queue of this member's manager, which is used while this member is the leader.
     pub fn new(replica: Replica, requests: mpsc::Sender<MembershipRequest>, timeout: Duration) -> Self {
         Members {
             replica,
@@ -168,7 +171,7 @@ impl Members {
         }
     }
 
-    /// The client that made the change may list the members next.
+    /// Waits until the change is applied on this member, as the client may list the members next.
     async fn applied(&self, changed: peer::ChangedMembers, deadline: Instant) -> Result<u64, Error> {
         let mut applied = self.replica.applied();
         match timeout_at(deadline, applied.wait_for(|applied| *applied >= changed.index)).await {
