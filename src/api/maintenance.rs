@@ -1,4 +1,5 @@
-//! The Maintenance service: status, alarms, checksums, defragmentation and backups of one member, and moving the leader.
+//! The Maintenance service: status, alarms, checksums, defragmentation and backups of one member, and
+//! leadership transfer.
 
 use std::pin::Pin;
 use std::time::Instant;
@@ -63,7 +64,7 @@ fn alarm_text(alarm: &AlarmMember) -> String {
     )
 }
 
-/// The version before the one that the cluster answers as.
+/// Accepts only the minor version before the one that the cluster reports.
 fn check_downgrade_target(version: &str) -> Result<(), Status> {
     let numbers: Result<Vec<u32>, _> = version.split('.').map(str::parse).collect();
     match numbers.as_deref() {
@@ -95,7 +96,7 @@ impl Service for Api {
             header: Some(header(server, reader.revision())),
             version: ETCD_VERSION.to_string(),
             db_size: reader.size() as i64,
-            // Never 0, as JSON would leave it out.
+            // Never 0, as JSON would omit the field.
             db_size_in_use: reader.size_in_use().max(1) as i64,
             db_size_quota: server.quota_guard().quota() as i64,
             leader: leader.unwrap_or(0),
@@ -177,7 +178,7 @@ impl Service for Api {
         self.server.metrics().revision_hashes.observe(began.elapsed());
         Ok(Response::new(HashKvResponse {
             header: self.header(),
-            // That of an empty store would be left out of JSON.
+            // The hash of an empty store is 0, which JSON would omit.
             hash: hash.max(1),
             compact_revision,
             hash_revision,
@@ -186,7 +187,7 @@ impl Service for Api {
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
-    /// Streams a backup of this member's current state. It need not be the leader.
+    /// Streams a backup of this member's current state. The member does not have to be the leader.
     async fn snapshot(
         &self,
         request: Request<SnapshotRequest>,
@@ -210,8 +211,8 @@ impl Service for Api {
         Ok(Response::new(MoveLeaderResponse { header: None }))
     }
 
-    /// Nothing has to be prepared here: an older build is taken as long as it knows all that the members use, their
-    /// feature level. So only the question whether a target is allowed is answered, as etcd answers it.
+    /// A downgrade needs no preparation: an older build is accepted as long as it supports the cluster's
+    /// feature level. So this only validates the target version, as etcd does.
     async fn downgrade(
         &self,
         request: Request<DowngradeRequest>,
