@@ -1,9 +1,10 @@
 //! Health checks in the three forms that etcd offers. A failed check reports the reason.
 //!
-//! `/health` fails if an alarm is raised (`?exclude=NOSPACE` ignores one), or if a linearizable read fails (`?serializable=true`: a local
-//! read). `/livez` fails if the process should be restarted, `/readyz` if it should get no traffic. These two are sets of checks:
-//! `?verbose` lists each result, `?exclude=` skips a check, and each check has a path of its own, such as `/readyz/linearizable_read`. All of
-//! them fail until the member has joined its cluster.
+//! `/health` fails if an alarm is raised (`?exclude=NOSPACE` ignores that alarm), or if a linearizable read
+//! fails (`?serializable=true` uses a local read). `/livez` fails if the process should be restarted, and
+//! `/readyz` if it should receive no traffic. These two are sets of checks: `?verbose` lists each result,
+//! `?exclude=` skips a check, and each check has its own path, such as `/readyz/linearizable_read`. All
+//! endpoints fail until the member has joined its cluster.
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
@@ -66,7 +67,7 @@ impl Check {
     }
 }
 
-/// The kind of a path's checks, all of that kind, and the one that it names, if any.
+/// Parses a path into its endpoint, that endpoint's checks, and the name of the selected check, if any.
 fn checks(path: &str) -> Option<(&'static str, &'static [Check], &str)> {
     let (root, rest) = match path.get(1..)?.split_once('/') {
         Some((root, rest)) => (root, rest),
@@ -81,7 +82,7 @@ fn checks(path: &str) -> Option<(&'static str, &'static [Check], &str)> {
     is_known.then_some((kind, set, rest))
 }
 
-/// Whether `path` is that of a health check.
+/// Whether `path` is a health check endpoint.
 pub fn is_path(path: &str) -> bool {
     path == "/health" || checks(path).is_some()
 }
@@ -187,7 +188,7 @@ fn local_read(server: &Server) -> Option<String> {
     })
 }
 
-/// Waits for the read barrier, then reads, like a read of a client.
+/// Waits for the read barrier and then reads, as a client's read does.
 async fn linearizable_read(server: &Server) -> Option<String> {
     match server.barrier().wait_linearizable().await {
         Ok(()) => local_read(server),
@@ -195,7 +196,7 @@ async fn linearizable_read(server: &Server) -> Option<String> {
     }
 }
 
-/// The version, by which clients choose paths and features.
+/// Responds to `/version`, which clients use to choose paths and features.
 pub fn version() -> Response<Body> {
     json_response(
         StatusCode::OK,
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_check_has_a_path_in_its_set() {
+    fn only_known_check_paths_match() {
         for path in [
             "/health",
             "/livez",

@@ -1,12 +1,13 @@
-//! The state of Raft on this member.
+//! Metrics for this member's Raft state.
 
 use super::text::MetricsText;
 use crate::server::Server;
 
-/// Writes these metrics.
+/// Writes the Raft metrics.
 pub fn write(page: &mut MetricsText, server: &Server) {
     let (status, metrics) = (server.replica().status(), server.metrics());
-    // openraft keeps reporting a lost leader, and itself while it has no followers. etcd reports none.
+    // openraft keeps reporting a lost leader, and a leader without followers reports itself. etcd reports no
+    // leader in both cases.
     let leader = status.leader.filter(|_| server.replica().has_quorum_contact());
     let leads = leader == Some(server.member_id());
     page.gauge(
