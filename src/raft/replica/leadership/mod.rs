@@ -5,16 +5,16 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`Replica::leader`] | the leader by the vote: where to send a request |
+//! | [`Replica::leader`] | the leader according to the vote: where to send a request |
 //! | [`Replica::knows_leader`] | this member is the leader, or the leader contacted it within an election timeout |
 //! | [`Replica::has_quorum_contact`] | the same, but a leader also needs responses from a majority |
 //!
 //! | file | |
 //! |---|---|
-//! | [`support`] | when this member gives up on its leader; answers vote requests |
+//! | [`support`] | when this member stops supporting its leader; handles vote requests |
 //! | [`election`] | the pre-vote, and the choice of the candidate |
 //! | [`placement`] | moves leadership away from a sick leader, or to a preferred member |
-//! | [`observer`] | journals changes, and ends streams when there is no leader for long |
+//! | [`observer`] | journals changes, and ends streams after a long time without a leader |
 //! | [`retry`] | backoff for requests that need the leader |
 
 pub(super) mod election;
@@ -41,10 +41,10 @@ use crate::pb::pontoon::peer;
 use crate::raft::log::entry::{LeaderId, from_wire_vote, leader_id};
 use crate::raft::{Node, Types};
 
-/// How long a stopping leader waits for its successor.
+/// How long a leader that is shutting down waits for its successor.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(2);
 
-/// What this member has observed of its leader.
+/// This member's observations of its leader.
 pub(super) struct Leadership {
     started_at: Instant,
     /// The same moment in openraft's type, which has no conversion.
@@ -140,12 +140,12 @@ impl Replica {
             .term
     }
 
-    /// Waits for the next change of leader, term, role or membership. None comes once Raft has stopped.
+    /// Waits for the next change of leader, term, role or membership. Never returns once Raft has stopped.
     pub async fn wait_raft_change(&self) {
         next_change(self.inner.raft.server_metrics()).await;
     }
 
-    /// Records a request of the leader with this vote. Requests of a deposed leader do not count.
+    /// Records a request from the leader with this vote. Requests from a deposed leader are ignored.
     pub(in crate::raft) fn record_leader_contact(&self, vote: Option<peer::Vote>) {
         let Some(leader) = vote.map(|vote| from_wire_vote(vote).leader_id) else {
             return;
@@ -204,7 +204,8 @@ impl Replica {
     }
 
     /// Whether this member is the leader, even a partitioned one, or a leader contacted it within an election
-    /// timeout and it has voted for no candidate since. Cheap, as other members request it at every read.
+    /// timeout and it has not voted for a candidate since. This must be cheap, as other members request it on
+    /// every read.
     pub fn knows_leader(&self) -> bool {
         let is_recent = |ago| ago < self.inner.timing.election;
         self.leader_id().is_some_and(|leader| {
@@ -220,8 +221,9 @@ impl Replica {
             .is_some_and(|silence| silence < self.inner.timing.election)
     }
 
-    /// Returns when this member has had no leader for so long that streams are ended. Later than
-    /// [`Replica::has_quorum_contact`] says so: an ordinary election must not end all watches of a cluster.
+    /// Waits until this member has had no leader for long enough to end streams. This happens later than
+    /// [`Replica::has_quorum_contact`] turns false, as an ordinary election must not end all watches of a
+    /// cluster.
     pub fn wait_leader_lost(&self) -> impl Future<Output = ()> + Send + 'static {
         let mut lost = self.inner.leadership.leader_lost.subscribe();
         async move {
@@ -284,7 +286,7 @@ impl Replica {
             .metrics(
                 |metrics| match metrics.current_leader {
                     Some(leader) => leader != me,
-                    // A removed member does not learn who leads after it.
+                    // A removed member is not notified of its successor.
                     None => metrics.membership_config.membership().get_node(&me).is_none(),
                 },
                 "another member leads",

@@ -1,9 +1,9 @@
-//! Journals changes of role, term, leader and members, and reports when there has been no leader for long
+//! Journals changes of role, term, leader and membership, and signals a prolonged loss of the leader
 //! ([`Replica::wait_leader_lost`]).
 //!
-//! openraft names a leader that is long gone, or from before a restart. The journal has a leader only while
-//! this member has contact with it ([`Replica::has_quorum_contact`]) and [supports](super::support) it. So
-//! `leader-lost`, with the silence before it, marks the moment at which clients begin to wait.
+//! openraft may report a leader that is long gone, or from before a restart. The journal shows a leader only
+//! while this member has contact with it ([`Replica::has_quorum_contact`]) and [supports](super::support) it.
+//! So `leader-lost`, minus the silence that it reports, marks the moment at which clients began to wait.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::raft::log::entry::{LeaderId, leader_id};
 use crate::raft::replica::{Replica, next_change};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Election timeouts until a leader is lost for good, in addition to the one after which contact counts as lost.
+/// How many election timeouts after the loss of contact, which itself takes one, the leader is declared lost.
 const EXTRA_TIMEOUTS: u32 = 2;
 
 /// The state that the journal shows.
