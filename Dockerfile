@@ -1,14 +1,14 @@
-# Built in one stage, run in another, as a user without rights.
+# A multi-stage build. The final image runs as an unprivileged user.
 ARG BUILDER=rust:1-bookworm
 ARG RUNTIME=debian:bookworm-slim
 
 FROM ${BUILDER} AS build
 LABEL pontoon.stage=build
 ARG PROFILE=dist
-# 1: with a profile of its own work (bench/pgo), in three times the time.
+# Set to 1 for profile-guided optimization (bench/pgo), which triples the build time.
 ARG PGO=0
 WORKDIR /src
-# The dependencies first, with nothing of our own: they are built again only when Cargo.lock changes.
+# Build the dependencies first, without our sources, so that they are rebuilt only when Cargo.lock changes.
 COPY Cargo.toml Cargo.lock ./
 RUN mkdir src && touch src/lib.rs && echo 'fn main() {}' | tee src/main.rs > build.rs \
     && if [ ${PGO} = 1 ]; then cargo fetch --locked; else cargo build --locked --profile ${PROFILE} --bin pontoon; fi
@@ -16,7 +16,7 @@ COPY build.rs ./
 COPY proto proto
 COPY src src
 COPY bench bench
-# `dev` builds into `debug`.
+# The `dev` profile builds into `debug`.
 RUN touch build.rs src/lib.rs src/main.rs \
     && mkdir -p /out \
     && if [ ${PGO} = 1 ]; then \
@@ -34,7 +34,7 @@ RUN groupadd -g 10001 pontoon \
     && mkdir -p /var/lib/pontoon \
     && chown pontoon:pontoon /var/lib/pontoon
 COPY --from=build /out/pontoon /usr/local/bin/pontoon
-# `docker exec … etcdctl …`, as people are used to, and manifests whose command is `etcd --name …`.
+# These links support `docker exec … etcdctl …`, and manifests whose command is `etcd --name …`.
 RUN ln -s pontoon /usr/local/bin/etcdctl && ln -s pontoon /usr/local/bin/etcd
 USER 10001:10001
 VOLUME /var/lib/pontoon

@@ -60,7 +60,7 @@ services:
     image: ${GRAFANA_IMAGE:-grafana/grafana:11.1.0}
     profiles: [monitoring]
     environment:
-      # Whoever reaches it may look; only this machine does.
+      # Anonymous users can view the dashboards. The port is reachable only from this machine.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /var/lib/grafana/dashboards/dashboard.json
     ports: ["127.0.0.1:3000:3000"]

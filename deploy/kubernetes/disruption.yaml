@@ -1,4 +1,4 @@
-# A node may be drained while the other two members are there.
+# A node may be drained only while the other two members are available.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,5 +1,5 @@
-# Without certificates whoever reaches the peer port is taken for a member: only members reach it, where the network of
-# the cluster enforces policies.
+# Without peer certificates, anything that can reach the peer port is trusted as a member. This policy admits
+# only members to that port, provided that the cluster's network enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

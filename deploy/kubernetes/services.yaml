@@ -1,4 +1,5 @@
-# The members' own names, as pontoon-0.pontoon-peers: needed before they are ready, as they get ready by each other.
+# DNS names for the members, such as pontoon-0.pontoon-peers. They must resolve before the pods are ready,
+# because members need each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +14,7 @@ spec:
     - {name: peer, port: 2380, targetPort: peer}
     - {name: metrics, port: 2381, targetPort: metrics}
 ---
-# For clients: any member that is ready.
+# For clients: routes to any ready member.
 apiVersion: v1
 kind: Service
 metadata:

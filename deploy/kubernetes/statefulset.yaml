@@ -6,10 +6,10 @@ metadata:
 spec:
   serviceName: pontoon-peers
   replicas: 3
-  # All at once: none is ready before all three have met.
+  # Start all pods at once: none becomes ready until all three have connected.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  # The next one is replaced only when the last has stayed ready for a while.
+  # A rolling update replaces the next pod only after the previous one has stayed ready for this long.
   minReadySeconds: 10
   selector:
     matchLabels: {app.kubernetes.io/name: pontoon}
@@ -21,9 +21,9 @@ spec:
         prometheus.io/port: "2381"
     spec:
       automountServiceAccountToken: false
-      # Variables such as PONTOON_PORT, made for the service of that name, would be taken for settings.
+      # Service link variables, such as PONTOON_PORT for the pontoon service, would be parsed as settings.
       enableServiceLinks: false
-      # Time to hand over and to answer what is under way.
+      # Time to transfer leadership and finish in-flight requests.
       terminationGracePeriodSeconds: 30
       affinity:
         podAntiAffinity:
@@ -67,8 +67,8 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # Nothing is answered before the members have met, which may take as long as the slowest node needs to start
-          # one. After that only /livez decides about a restart, and that needs no leader.
+          # A member serves no requests until all members have connected, which depends on the slowest node to
+          # start its pod. After that, only /livez triggers a restart, and it does not require a leader.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2

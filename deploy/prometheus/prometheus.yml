@@ -1,6 +1,5 @@
-# For the members of docker-compose.yml. For those of `pontoon cluster`, write their addresses as the targets:
-# 127.0.0.1:2379, 127.0.0.1:22379, 127.0.0.1:32379. Where clients need certificates, take the port of
-# listen-metrics-urls.
+# Scrapes the members of docker-compose.yml. For `pontoon cluster`, use these targets instead: 127.0.0.1:2379,
+# 127.0.0.1:22379, 127.0.0.1:32379. If client certificates are required, use the port of listen-metrics-urls.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -9,7 +8,7 @@ rule_files:
   - rules.yml
 
 scrape_configs:
-  # The rules ask for this job.
+  # The alerting rules select this job name.
   - job_name: pontoon
     static_configs:
       - targets: ["node1:2379", "node2:2379", "node3:2379"]

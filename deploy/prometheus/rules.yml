@@ -1,5 +1,5 @@
-# What an operator wants to be woken for, and what can wait. Tested by rules_test.yml; each name of a metric is held
-# against a member's page by scripts/check-deploy.sh.
+# Alerting rules, both for paging and for less urgent problems. rules_test.yml tests them, and
+# scripts/check-deploy.sh checks each metric name against a member's /metrics.
 groups:
   - name: pontoon
     rules:
@@ -38,7 +38,7 @@ groups:
           summary: "No majority of the members answers"
           description: "Nothing can be written. Start the members that are down; only if their disks are lost for good, see `pontoon recover --help`."
 
-      # A member that led, or followed, before it was cut off may go on to name that leader.
+      # A partitioned member, whether leader or follower, may keep reporting its last leader.
       - alert: PontoonMemberAlone
         expr: >-
           1 + sum by (job, instance) (etcd_network_active_peers{job=~"pontoon.*"})

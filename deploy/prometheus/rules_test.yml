@@ -1,7 +1,7 @@
 # promtool test rules rules_test.yml
 #
-# Three members; in each test one thing goes wrong with some of them, and the alert for it, and no other of its kind,
-# is there when it should be.
+# Each test simulates one problem on some of three members. It checks that the matching alert, and no related
+# alert, fires at the expected time.
 rule_files: [rules.yml]
 evaluation_interval: 15s
 
@@ -165,7 +165,7 @@ tests:
           - {labels: '{alertname="PontoonWatchersBehind", severity="info"}', value: 1}
           - {labels: '{alertname="PontoonFilesNearlyUsed", severity="warning"}', value: 1}
           - {labels: '{alertname="PontoonRestarts", severity="warning"}', value: 1}
-      # Their texts are filled in.
+      # The alerts' message templates are expanded.
       - {expr: 'count(ALERTS{alertname="PontoonSlowPeer", To="b", instance="n1"})', eval_time: 28m, exp_samples: [{labels: '{}', value: 1}]}
       - {expr: 'count(ALERTS{alertname="PontoonAlarm", type="NOSPACE"})', eval_time: 28m, exp_samples: [{labels: '{}', value: 1}]}
       - {expr: 'count(ALERTS{alertname="PontoonCertificateExpires", port="peer"})', eval_time: 28m, exp_samples: [{labels: '{}', value: 1}]}
