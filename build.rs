@@ -19,7 +19,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let mut compiler = protox::Compiler::new(["proto"])?;
     compiler.include_imports(true).open_files(PROTOS)?;
-    // With their options, which hold the paths of the JSON gateway; served by gRPC reflection too.
+    // The descriptors include options, which hold the paths of the JSON gateway. gRPC reflection serves them
+    // too.
     std::fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;
     std::fs::write(out.join("methods.rs"), method_enum(&compiler.descriptor_pool()))?;
     let mut descriptors = compiler.file_descriptor_set();
@@ -34,17 +35,18 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Packages whose services the client port has, besides those of every gRPC server.
+/// The packages whose services the client port serves, in addition to the standard gRPC services.
 const CLIENT_PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", "pontoon.client"];
 
-/// Every method of the client port as a variant, so that a `match` can say something of each.
+/// Generates an enum with a variant for each method of the client port, so that a `match` must cover them
+/// all.
 fn method_enum(descriptors: &protox::prost_reflect::DescriptorPool) -> String {
     let mut variants = String::new();
     let mut paths = String::new();
     let services = descriptors.services();
     for service in services.filter(|service| CLIENT_PACKAGES.contains(&service.package_name())) {
         for method in service.methods() {
-            // `LeaseGrant` says it all; `Put` needs its service.
+            // `LeaseGrant` already includes its service name; `Put` needs it as a prefix.
             let variant = match method.name().strip_prefix(service.name()) {
                 Some(rest) if !rest.is_empty() => method.name().to_string(),
                 _ => format!("{}{}", service.name(), method.name()),
