@@ -1,8 +1,8 @@
-//! The rules of docs/internals/architecture.md that can be read off the source: who may import whom.
+//! Checks the import rules of docs/internals/architecture.md by searching the source.
 
 use std::path::{Path, PathBuf};
 
-/// Every source file, with its text.
+/// Returns the path and contents of every source file.
 fn sources() -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut found = Vec::new();
@@ -23,7 +23,7 @@ fn sources() -> Vec<(PathBuf, String)> {
     found
 }
 
-/// Lines of code, without comments and without what follows the unit tests' head.
+/// Returns the lines of code, excluding comments and everything from the unit test module onward.
 fn code(text: &str) -> impl Iterator<Item = &str> {
     let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
     product
@@ -31,10 +31,10 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
         .filter(|line| !line.trim_start().starts_with("//"))
 }
 
-/// What every module may import.
+/// Modules that any module may import.
 const COMMON: [&str; 5] = ["pb", "error", "threads", "known_faults", "fuzz"];
 
-/// What each module may import besides that and itself.
+/// The modules that each module may import, in addition to `COMMON` and itself.
 const IMPORTS: [(&str, &[&str]); 18] = [
     ("batch", &[]),
     ("lock_queue", &[]),
@@ -59,7 +59,7 @@ const IMPORTS: [(&str, &[&str]); 18] = [
             "metrics",
         ],
     ),
-    // It starts the services, which are given the server.
+    // `server` starts the API and HTTP services, which in turn hold a handle to the server.
     (
         "server",
         &[
@@ -99,7 +99,7 @@ const IMPORTS: [(&str, &[&str]); 18] = [
     ("tools", &["terminal", "client", "transport", "journal", "config"]),
 ];
 
-/// The modules of this crate that a file names.
+/// Returns the modules of this crate that a file refers to.
 fn named(text: &str) -> Vec<String> {
     let mut modules = Vec::new();
     for line in code(text) {
@@ -124,7 +124,7 @@ fn imports_point_one_way() {
             .expect("a name")
             .to_string_lossy()
             .replace(".rs", "");
-        // The command line starts everything, and the simulation looks everywhere.
+        // The CLI starts every component, and the simulator inspects every component.
         if ["cli", "lib", "main", "simulation"].contains(&&module[..]) {
             continue;
         }
@@ -145,7 +145,7 @@ fn imports_point_one_way() {
 }
 
 #[test]
-fn libraries_are_named_where_they_belong() {
+fn libraries_are_used_only_in_permitted_modules() {
     let mut wrong = Vec::new();
     for (file, text) in sources() {
         let name = file.to_string_lossy().into_owned();

@@ -1,4 +1,4 @@
-//! Users, roles, tokens: who gets in, on which member, and who no longer does.
+//! Authentication and authorization: users, roles, tokens and their revocation, on every member.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ use crate::support::process::wait_for;
 use crate::support::rpc::{channel, op};
 use crate::support::watcher::{WatchStream, watch, watch_all};
 
-/// A request with a token, or with none.
+/// Builds a request with an optional token.
 fn with<T>(token: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
@@ -83,7 +83,8 @@ async fn user_add(
     client.user_add(with(token, request)).await.map(drop)
 }
 
-/// root and alice, who may read and write [a, c); access control is on. Returns their tokens.
+/// Adds the users root and alice, lets alice read and write [a, c), and enables authentication. Returns both
+/// users' tokens.
 async fn guard(cluster: &Cluster) -> (String, String) {
     let mut client = auth(cluster, 0);
     for (name, password) in [("root", "r"), ("alice", "a")] {
@@ -120,7 +121,7 @@ async fn guard(cluster: &Cluster) -> (String, String) {
     (root, alice)
 }
 
-/// Takes away what alice may do.
+/// Revokes alice's role.
 async fn take_role(cluster: &Cluster, root: &str) {
     let revoke = AuthUserRevokeRoleRequest {
         name: "alice".to_string(),
@@ -140,11 +141,11 @@ const DENIED: &str = "etcdserver: permission denied";
 const BAD_TOKEN: &str = "etcdserver: invalid auth token";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_do_what_is_the_same_on_every_member() {
+async fn permissions_are_enforced_on_every_member() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = guard(&cluster).await;
     for member in 0..3 {
-        // The token was made on another member a moment ago: no waiting is needed.
+        // The token was just issued by another member, and must be valid without any waiting.
         put(&cluster, member, Some(&alice), "b").await.expect("allowed");
         get(&cluster, member, Some(&alice), "b").await.expect("allowed");
         put(&cluster, member, Some(&root), "x")
@@ -192,7 +193,7 @@ async fn who_may_do_what_is_the_same_on_every_member() {
         DENIED,
     );
     a_transaction_is_refused_for_what_its_other_branch_would_do(&cluster, &alice).await;
-    // A restart forgets tokens, not users: one logs in again.
+    // Users survive a restart but tokens don't, so log in again.
     for member in 0..3 {
         cluster.terminate(member).await;
     }
@@ -229,7 +230,7 @@ async fn a_transaction_is_refused_for_what_its_other_branch_would_do(cluster: &C
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tokens_go_with_their_user_and_its_password() {
+async fn password_change_and_user_deletion_invalidate_tokens() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = guard(&cluster).await;
     let mut client = auth(&cluster, 1);
@@ -242,7 +243,7 @@ async fn tokens_go_with_their_user_and_its_password() {
         .user_change_password(with(Some(&root), change))
         .await
         .expect("changed");
-    // Linearizable, so the change is known wherever it is asked next.
+    // Reads are linearizable, so every member already sees the change.
     for member in 0..3 {
         let answer = get(&cluster, member, Some(&alice), "b").await;
         refused(answer, Code::Unauthenticated, BAD_TOKEN);
@@ -264,7 +265,7 @@ async fn tokens_go_with_their_user_and_its_password() {
         let answer = get(&cluster, member, Some(&alice), "b").await;
         refused(answer, Code::Unauthenticated, BAD_TOKEN);
     }
-    // Somebody else of the same name is somebody else.
+    // A new user with the same name does not inherit the old tokens.
     user_add(&mut client, Some(&root), "alice", "c")
         .await
         .expect("added");
@@ -283,7 +284,7 @@ async fn tokens_go_with_their_user_and_its_password() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_needs_the_right_to_read_and_ends_with_it() {
+async fn watch_requires_read_permission_and_ends_when_revoked() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
     let mut unknown = WatchStream::open(endpoint).await.expect("a stream");
@@ -353,7 +354,7 @@ async fn a_watch_needs_the_right_to_read_and_ends_with_it() {
     assert!(!alices.create(watch("a", "c", 0)).await.canceled);
     assert!(!roots.create(watch_all(0)).await.canceled);
     put(&cluster, 0, Some(&alice), "b").await.expect("put");
-    // Before the right is taken away: what was not told by then is not told any more.
+    // Receive the event first: undelivered events are dropped once the permission is revoked.
     assert_eq!(alices.told(1).await, ["+b=value @2"]);
     take_role(&cluster, &root).await;
     put(&cluster, 0, Some(&root), "b").await.expect("put");
@@ -366,7 +367,7 @@ async fn a_watch_needs_the_right_to_read_and_ends_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_observes_an_election_does_so_by_right() {
+async fn election_observe_ends_when_permission_is_revoked() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = guard(&cluster).await;
     let mut election = ElectionClient::new(channel(&cluster.members[0].client_url));
@@ -396,7 +397,7 @@ async fn who_observes_an_election_does_so_by_right() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_token_that_nobody_made_holds_up_nobody() {
+async fn unknown_tokens_do_not_block_other_requests() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, _) = guard(&cluster).await;
     let reads = || TxnRequest {
@@ -406,7 +407,8 @@ async fn a_token_that_nobody_made_holds_up_nobody() {
         }))],
         ..Default::default()
     };
-    // Waited for, as another member may have made it just now: more of them than there are threads for long reads.
+    // The server waits for an unknown token, since another member may have just issued it. Send more such
+    // requests than there are threads for long reads.
     let unknown = format!("x.{}", u64::MAX);
     let waiting: Vec<_> = (0..100)
         .map(|_| {
@@ -427,9 +429,9 @@ async fn a_token_that_nobody_made_holds_up_nobody() {
     }
 }
 
-/// Whoever has a password is served on and on, also in a call that takes longer than a token lives.
+/// A client with a password keeps working, even in a call that outlives the token TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_notices_that_tokens_run_out() {
+async fn token_expiry_is_transparent_to_clients() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
     guard(&cluster).await;
     let endpoints: Vec<String> = cluster
@@ -453,7 +455,7 @@ async fn nobody_notices_that_tokens_run_out() {
     let leader = LeaderRequest { name: "b".into() };
     let mut observed = watcher.observe(leader).await.expect("a stream");
     let waiting = tokio::spawn(async move { waiter.lock(lock()).await });
-    // Longer than a token lives that nobody uses.
+    // Longer than the TTL of an idle token.
     tokio::time::sleep(Duration::from_millis(2500)).await;
     let mut watch = watcher.watch(watch("a9", "", 0)).await.expect("a new token");
     let put = PutRequest {
@@ -476,9 +478,10 @@ async fn nobody_notices_that_tokens_run_out() {
     assert_eq!(leader.kv.expect("a pair").value, "alice");
 }
 
-/// Pauses are longer and shorter than a token lives. `PONTOON_TOKEN_SECONDS` sets the length (3,600 for the long form).
+/// Some pauses are longer than the token TTL and some shorter. `PONTOON_TOKEN_SECONDS` sets the duration
+/// (3,600 for a long run).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn calls_go_on_while_tokens_run_out() {
+async fn calls_succeed_while_tokens_expire() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
     guard(&cluster).await;
     let urls = cluster.members.iter().map(|member| member.client_url.clone());
@@ -525,9 +528,9 @@ async fn calls_go_on_while_tokens_run_out() {
     println!("{calls} calls");
 }
 
-/// Somebody else may have the name by the time that the lock is free.
+/// The user name may belong to someone else by the time the lock is released.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_changed_password_ends_a_call_that_waits() {
+async fn password_change_fails_a_waiting_lock_call() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, alice) = guard(&cluster).await;
     let endpoint = &cluster.members[0].client_url;
@@ -568,7 +571,7 @@ async fn a_changed_password_ends_a_call_that_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_password_lets_nobody_in() {
+async fn empty_password_never_authenticates() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, _) = guard(&cluster).await;
     let change = AuthUserChangePasswordRequest {
@@ -581,7 +584,7 @@ async fn an_empty_password_lets_nobody_in() {
     user_add(&mut client, Some(&root), "bob", "")
         .await
         .expect("added");
-    // Longer ones would be cut: whoever knows the beginning could log in.
+    // bcrypt would truncate a longer password, so its prefix would be enough to log in.
     let long = user_add(&mut client, Some(&root), "carol", &"x".repeat(73)).await;
     refused(
         long,

@@ -1,4 +1,4 @@
-//! Backups: etcd's own tools take ours, we take etcd's, and what comes out is what went in: every key at every revision.
+//! Backups are interchangeable with etcd's, and a restore preserves every key at every revision.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -31,7 +31,7 @@ fn pontoon(args: &[&str]) -> Output {
         .expect("pontoon runs")
 }
 
-/// What it prints.
+/// Runs a command that must succeed and returns its stdout.
 fn says(args: &[&str]) -> String {
     let output = pontoon(args);
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -39,7 +39,7 @@ fn says(args: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// What it complains about.
+/// Runs a command that must fail and returns its stderr.
 fn complains(args: &[&str]) -> String {
     let output = pontoon(args);
     assert!(!output.status.success(), "pontoon {args:?} should have failed");
@@ -58,7 +58,7 @@ fn status(file: &Path) -> serde_json::Value {
     serde_json::from_str(&says(&["snapshot", "status", text(file), "-w", "json"])).expect("JSON")
 }
 
-/// Restores for each of these members of a prepared cluster.
+/// Restores the backup into the given members of a prepared cluster.
 fn restore(cluster: &Cluster, members: impl IntoIterator<Item = usize>, file: &Path, flags: &[&str]) {
     for member in members {
         let member = &cluster.members[member];
@@ -76,7 +76,7 @@ fn restore(cluster: &Cluster, members: impl IntoIterator<Item = usize>, file: &P
     }
 }
 
-/// A cluster of this size, each member restored from the file.
+/// Starts a cluster in which every member is restored from `file`.
 async fn restored(size: usize, file: &Path, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::prepare(size, &[]).await;
     restore(&cluster, 0..size, file, flags);
@@ -91,7 +91,7 @@ async fn call(client: &mut Client, request: Request) -> Response {
     client.call(request).await.expect("answered")
 }
 
-/// Every pair at a revision (0: now), and the revision now.
+/// Returns all key-value pairs at `revision` (0 for the latest), and the current revision.
 async fn all(client: &mut Client, revision: i64) -> Result<(Vec<KeyValue>, i64), tonic::Status> {
     let request = RangeRequest {
         revision,
@@ -103,7 +103,7 @@ async fn all(client: &mut Client, revision: i64) -> Result<(Vec<KeyValue>, i64),
     }
 }
 
-/// Both say the same of all the revisions up to `last` that can be read.
+/// Asserts that both stores return the same pairs for a sample of the readable revisions up to `last`.
 async fn compare(one: &mut Client, other: &mut Client, compacted: i64, last: i64) {
     let step = ((last - compacted) / 25).max(1) as usize;
     let revisions = (compacted.max(1)..=last).rev().step_by(step);
@@ -114,7 +114,8 @@ async fn compare(one: &mut Client, other: &mut Client, compacted: i64, last: i64
     }
 }
 
-/// All kinds of changes: deletes, several in one revision, a lease with keys, a compaction. The compacted revision.
+/// Writes a varied history: deletes, multi-key revisions, a lease with keys and a compaction. Returns the
+/// compacted revision.
 async fn fill(endpoint: &str) -> i64 {
     let mut client = Client::new(endpoint);
     let mut leases = LeaseClient::new(channel(endpoint));
@@ -149,7 +150,7 @@ async fn fill(endpoint: &str) -> i64 {
         };
         call(&mut client, Request::Txn(several)).await;
     }
-    // Larger than a page of the file, and larger than what many a client takes at once.
+    // Larger than a page of the backup file, and than the message size limit of many clients.
     call(
         &mut client,
         Request::Put(put_request(b"large", &vec![b'l'; 700_000])),
@@ -169,8 +170,7 @@ async fn fill(endpoint: &str) -> i64 {
     revision
 }
 
-/// Ids and granted TTLs.
-/// The ids and TTLs, in seconds, of a cluster's leases, of which none ends meanwhile.
+/// Returns the ID and granted TTL, in seconds, of each lease. No lease may expire during the call.
 async fn leases(endpoint: &str) -> Vec<(i64, i64)> {
     let mut client = LeaseClient::new(channel(endpoint));
     let mut leases = Vec::new();
@@ -197,7 +197,7 @@ async fn hash(endpoint: &str, revision: i64) -> u32 {
     hash.into_inner().hash
 }
 
-/// Clients that write until they are told to stop.
+/// Spawns clients that write until `stop` is set.
 fn load(cluster: &Cluster, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<()>> {
     let write = |member: usize| {
         let (mut client, stop) = (cluster.client(member), stop.clone());
@@ -206,7 +206,7 @@ fn load(cluster: &Cluster, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<()>> {
             while !stop.load(Ordering::Relaxed) {
                 number += 1;
                 let key = format!("load/{member}/{}", number % 500);
-                // Whether one of them fails is no matter here.
+                // Failed writes don't matter here.
                 let _ = client.put(&key, &number.to_string()).await;
             }
         })
@@ -214,12 +214,12 @@ fn load(cluster: &Cluster, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<()>> {
     (0..cluster.members.len()).map(write).collect()
 }
 
-/// etcd's tools that open backups, each with the etcd that runs what it restores.
+/// Returns each installed etcd tool that reads backups, paired with the etcd binary of the same release.
 fn judges() -> Vec<(PathBuf, PathBuf)> {
     let mut judges = Vec::new();
     for etcd in Etcd::find_all() {
         let beside = |tool: &str| Some(etcd.with_file_name(tool)).filter(|file| file.is_file());
-        // The older ones have etcdctl only; in the newer ones etcdutl does it.
+        // Older releases restore with etcdctl, newer ones with etcdutl.
         if let Some(tool) = beside("etcdutl").or(beside("etcdctl")) {
             judges.push((tool, etcd));
         }
@@ -242,7 +242,7 @@ fn judged(tool: &Path, args: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// An etcd that one of its tools has made from a backup.
+/// Restores a backup with etcd's own tool and starts etcd on the result.
 async fn restored_by(tool: &Path, etcd: &PathBuf, file: &Path) -> Etcd {
     let dir = memory_dir();
     let data = dir.path().join("data");
@@ -254,7 +254,7 @@ async fn restored_by(tool: &Path, etcd: &PathBuf, file: &Path) -> Etcd {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_under_load_becomes_an_etcd_with_the_same_keys_and_revisions() {
+async fn backup_under_load_restores_into_etcd_unchanged() {
     let judges = judges();
     if judges.is_empty() {
         return;
@@ -299,14 +299,14 @@ async fn a_backup_under_load_becomes_an_etcd_with_the_same_keys_and_revisions() 
         compare(&mut own, &mut theirs, compacted, revision).await;
         assert!(all(&mut theirs, compacted - 1).await.is_err());
         assert_eq!(leases(&etcd.endpoint).await, leases(endpoint).await);
-        // It goes on from there.
+        // New writes continue from the restored revision.
         let next = theirs.put("after", "restore").await.expect("written");
         assert_eq!(next, revision + 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_etcd_snapshot_becomes_a_cluster_with_the_same_keys_and_revisions() {
+async fn etcd_snapshot_restores_into_a_cluster_unchanged() {
     let Some(binary) = Etcd::find() else {
         println!("skipped: no etcd on this machine");
         return;
@@ -332,7 +332,8 @@ async fn an_etcd_snapshot_becomes_a_cluster_with_the_same_keys_and_revisions() {
             assert_eq!(next, revision + 1 + member as i64);
         }
         let last = size - 1;
-        // It is a cluster as any other: killed, it comes back; wiped, a member gets everything anew.
+        // The restored cluster behaves like any other: a killed member restarts, and a wiped member catches
+        // up.
         cluster.kill(last);
         cluster.restart(last).await;
         if size > 1 {
@@ -350,9 +351,10 @@ async fn an_etcd_snapshot_becomes_a_cluster_with_the_same_keys_and_revisions() {
     }
 }
 
-/// A backup of ours comes back as it was; the members that were not restored get it from those that were.
+/// A Pontoon backup restores unchanged, and members that were not restored receive the data from those that
+/// were.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_restored_member_is_enough_and_different_backups_are_refused() {
+async fn one_restored_member_suffices_and_different_backups_are_rejected() {
     let dir = memory_dir();
     let (file, later) = (dir.path().join("backup"), dir.path().join("later"));
     let revision = {
@@ -397,7 +399,7 @@ async fn one_restored_member_is_enough_and_different_backups_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bumped_revision_is_above_what_clients_have_seen() {
+async fn bump_revision_raises_and_compacts_the_revision() {
     let dir = memory_dir();
     let (file, again) = (dir.path().join("backup"), dir.path().join("again"));
     let (pairs, revision) = {
@@ -431,7 +433,7 @@ async fn a_bumped_revision_is_above_what_clients_have_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_files_and_used_directories_are_refused() {
+async fn damaged_files_and_used_directories_are_rejected() {
     let mut cluster = Cluster::start(1).await;
     let endpoint = cluster.members[0].client_url.clone();
     fill(&endpoint).await;
@@ -467,7 +469,7 @@ async fn damaged_files_and_used_directories_are_refused() {
     let used = cluster.members[0].data_dir();
     let said = complains(&["snapshot", "restore", text(&file), "--data-dir", text(&used)]);
     assert!(said.contains("is not empty"), "{said}");
-    // What was restored for another cluster, or not to the end, does not start.
+    // A directory that was restored for another cluster, or only partly restored, fails startup.
     cluster.kill(0);
     cluster.wipe(0);
     restore(&cluster, [0], &file, &["--initial-cluster-token", "another"]);
@@ -483,9 +485,9 @@ async fn damaged_files_and_used_directories_are_refused() {
     assert!(said.contains("a restore was interrupted"), "{said}");
 }
 
-/// Killed, or cut off, at any moment: FILE is not there, or it is whole.
+/// Whenever the command is killed or its connection drops, the file is either absent or complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_save_that_is_broken_off_leaves_no_file() {
+async fn interrupted_save_leaves_no_partial_file() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
     for key in 0..16 {
@@ -524,7 +526,7 @@ async fn a_save_that_is_broken_off_leaves_no_file() {
         }
         proxy.set(Link::Up);
     }
-    // The server goes away: an error, and no file either.
+    // Losing the server is an error, and leaves no partial file either.
     let mut saving = command();
     wait_for(PATIENCE, "some of the backup", || {
         let begun = part.exists();
@@ -540,9 +542,9 @@ async fn a_save_that_is_broken_off_leaves_no_file() {
     assert!(!part.exists(), "what is left of it is removed");
 }
 
-/// As clients count on it: what remains counts down to zero, then comes the checksum.
+/// Only the owner can read a backup file, and saving fails rather than use the disk reserve.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_is_for_its_owner_alone_and_leaves_the_disk_its_reserve() {
+async fn backup_is_private_and_respects_the_disk_reserve() {
     use std::os::unix::fs::PermissionsExt;
 
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -558,8 +560,9 @@ async fn a_backup_is_for_its_owner_alone_and_leaves_the_disk_its_reserve() {
     assert!(why.contains("--disk-reserve-bytes"), "{why}");
 }
 
+/// Clients rely on this order: `remaining_bytes` counts down to zero, and the checksum follows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_stream_counts_down_and_ends_with_the_checksum() {
+async fn snapshot_stream_counts_down_and_ends_with_the_checksum() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
     fill(endpoint).await;
@@ -587,7 +590,7 @@ async fn the_stream_counts_down_and_ends_with_the_checksum() {
     let revision = all(&mut cluster.client(0), 0).await.expect("read").1;
     let header = messages[0].header.as_ref().expect("a header");
     assert_eq!(header.revision, revision);
-    // Its spool is gone once it is sent; how soon is the server's business.
+    // The spool file is removed some time after it has been sent.
     let spool = cluster.members[0].data_dir().join("member/pontoon/spool");
     wait_for(Duration::from_secs(30), "the spool to be empty", || {
         let files = std::fs::read_dir(&spool).expect("a directory").count();
@@ -596,7 +599,7 @@ async fn the_stream_counts_down_and_ends_with_the_checksum() {
     .await;
 }
 
-/// What an import brings over: keys, values and leases.
+/// Asserts that both clusters have the same keys, values and leases, which is all that an import copies.
 async fn same_pairs(source: &str, target: &str) {
     let pairs = |kvs: Vec<KeyValue>| -> Vec<(Vec<u8>, Vec<u8>, i64)> {
         kvs.into_iter()
@@ -610,7 +613,7 @@ async fn same_pairs(source: &str, target: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_live_etcd_is_imported_and_followed_until_clients_go_over() {
+async fn import_copies_and_follows_a_live_etcd_until_cutover() {
     let Some(binary) = Etcd::find() else {
         println!("skipped: no etcd on this machine");
         return;
@@ -627,7 +630,7 @@ async fn a_live_etcd_is_imported_and_followed_until_clients_go_over() {
     );
     same_pairs(from, to).await;
 
-    // It is not done twice by mistake; what has changed meanwhile is set right.
+    // An accidental second import is rejected. `--resume` applies the changes made since the first.
     let said = complains(&import);
     assert!(said.contains("into an empty cluster"), "{said}");
     let said = complains(&["import", "--from", to, "--to", to]);
@@ -642,7 +645,7 @@ async fn a_live_etcd_is_imported_and_followed_until_clients_go_over() {
     says(&[&import[..], &["--resume"]].concat());
     same_pairs(from, to).await;
 
-    // And it follows, until it is told that this is all.
+    // The import follows the source until it is interrupted.
     let log = cluster.dir().join("import.log");
     let mut command = Command::new(BINARY);
     command.args(["import", "--from", from, "--to", to, "--resume"]);
@@ -682,9 +685,9 @@ async fn a_live_etcd_is_imported_and_followed_until_clients_go_over() {
     same_pairs(from, to).await;
 }
 
-/// Of several members of the target, one stands still.
+/// One of the target cluster's members is paused during the import.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_goes_on_through_another_member() {
+async fn import_fails_over_to_another_member() {
     let Some(binary) = Etcd::find() else {
         println!("skipped: no etcd on this machine");
         return;
@@ -694,7 +697,7 @@ async fn an_import_goes_on_through_another_member() {
     let (silent, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let etcd = Etcd::start(&binary).await;
     fill(&etcd.endpoint).await;
-    // The silent one comes first, so that it is the one in use.
+    // List the member to be paused first, so that the import uses it.
     let targets = [silent, other, leader].map(|member| &*cluster.members[member].client_url);
     let log = cluster.dir().join("import.log");
     let mut command = Command::new(BINARY);

@@ -1,4 +1,4 @@
-//! Whatever comes in: a clear error, no panic, nothing lost.
+//! Invalid input produces a clear error, and never a panic or data loss.
 
 mod disk;
 mod noise;
@@ -20,14 +20,14 @@ use self::noise::call_raw;
 use crate::support::cluster::Cluster;
 use crate::support::rpc::{Refusal, Request, channel, everything, op, put_request};
 
-/// What a test leaves behind for [`is_unharmed`] to find.
+/// The key and value that a test writes first and [`is_unharmed`] checks afterwards.
 const KEPT: (&str, &str) = ("kept", "as it was");
 
 async fn keep(cluster: &Cluster) {
     cluster.client(0).put(KEPT.0, KEPT.1).await.expect("a put");
 }
 
-/// The member still runs, serves, holds what it held, and never panicked.
+/// Asserts that the cluster is still running, serves requests, has kept its data and never panicked.
 async fn is_unharmed(cluster: &mut Cluster) {
     let found = cluster.client(0).get(KEPT.0).await.expect("a get");
     assert_eq!(found.as_deref(), Some(KEPT.1));
@@ -43,9 +43,10 @@ async fn is_unharmed(cluster: &mut Cluster) {
     }
 }
 
-/// What reads the log takes messages a hundred deep, and what reads requests too; the log holds them one deeper.
+/// The request decoder and the log decoder both accept 100 levels of nested messages, but the log wraps a
+/// request in one more level.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transactions_that_lie_too_deep_in_each_other_are_refused() {
+async fn deeply_nested_transactions_are_rejected() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     let txn = |op| TxnRequest {
@@ -105,7 +106,7 @@ fn compare_empty_key() -> Compare {
     }
 }
 
-/// Each bad request, and etcd's answer to it. The store is at revision 4 and compacted at 3.
+/// Returns invalid requests with etcd's error for each. The store is at revision 4 and compacted at 3.
 fn bad_requests() -> Vec<(&'static str, Request, Code, &'static str)> {
     use Code::{InvalidArgument, NotFound, OutOfRange};
     const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
@@ -331,7 +332,7 @@ fn bad_requests() -> Vec<(&'static str, Request, Code, &'static str)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_requests_get_etcds_code_and_text() {
+async fn invalid_requests_get_etcd_error_code_and_text() {
     let mut cluster = Cluster::start(3).await;
     keep(&cluster).await;
     let mut client = cluster.client(0);
@@ -364,7 +365,7 @@ async fn bad_requests_get_etcds_code_and_text() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_message_beyond_the_transports_limit_is_refused_as_grpc_go_does() {
+async fn oversized_message_is_rejected_as_in_grpc_go() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     let request = Request::Put(put_request(b"big", &vec![0; 3 << 20]));
@@ -381,7 +382,7 @@ async fn a_message_beyond_the_transports_limit_is_refused_as_grpc_go_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_served_yet_names_itself() {
+async fn unsupported_methods_return_unimplemented() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));

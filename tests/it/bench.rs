@@ -1,4 +1,4 @@
-//! `pontoon bench` against real members: every workload does what its report says, and nothing fails.
+//! Runs `pontoon bench` against real members and checks each report against the workload's effects.
 
 use std::process::Output;
 
@@ -9,7 +9,7 @@ use tokio::process::Command;
 use crate::support::cluster::{BINARY, Cluster, Member};
 use crate::support::rpc::{Request, Response, everything};
 
-/// Operations of each run, and keys.
+/// The number of operations per run. `KEYS` is the size of the key space.
 const TOTAL: u64 = 400;
 const KEYS: &str = "200";
 
@@ -19,7 +19,7 @@ struct Bench {
 
 impl Bench {
     fn of(cluster: &Cluster) -> Bench {
-        // As people type them.
+        // Without a scheme, as users type them.
         let address = |member: &Member| member.client_url.replace("http://", "");
         let endpoints: Vec<String> = cluster.members.iter().map(address).collect();
         Bench {
@@ -27,7 +27,7 @@ impl Bench {
         }
     }
 
-    /// Waited for without blocking: the members reach each other through this process.
+    /// Runs the command asynchronously, because the members reach each other through proxies in this process.
     async fn output(&self, line: &str) -> Output {
         let common = [
             "--endpoints",
@@ -52,7 +52,7 @@ impl Bench {
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
-    /// The same; all of them were answered, and none missed.
+    /// Like `report`, and asserts that no operation failed or missed.
     async fn succeeds(&self, line: &str) -> Value {
         let report = self.report(line).await;
         assert_eq!(report["operations"], TOTAL, "{report:#}");
@@ -63,7 +63,7 @@ impl Bench {
     }
 }
 
-/// What a range over every key says, without them.
+/// Runs a count-only range over all keys.
 async fn all(cluster: &Cluster) -> RangeResponse {
     let request = RangeRequest {
         count_only: true,
@@ -80,7 +80,7 @@ async fn revision(cluster: &Cluster) -> i64 {
 }
 
 #[tokio::test]
-async fn every_workload_does_what_its_report_says() {
+async fn every_workload_matches_its_report() {
     let cluster = Cluster::start(3).await;
     let bench = Bench::of(&cluster);
     let before = revision(&cluster).await;
@@ -88,7 +88,7 @@ async fn every_workload_does_what_its_report_says() {
     assert_eq!(revision(&cluster).await - before, TOTAL as i64);
     assert_eq!(all(&cluster).await.count.to_string(), KEYS);
 
-    // What is to be read is written first, once.
+    // Preload the keys once for the read workloads.
     bench.succeeds("get --preload all").await;
     let before = revision(&cluster).await;
     bench.succeeds("get --distribution zipf").await;
@@ -103,7 +103,7 @@ async fn every_workload_does_what_its_report_says() {
     let written = revision(&cluster).await - before;
     assert!((1..TOTAL as i64).contains(&written), "{written} of {TOTAL}");
 
-    // Clients may lose to each other: what missed wrote nothing.
+    // Clients can conflict with each other. A missed compare-and-swap writes nothing.
     let before = revision(&cluster).await;
     let swapped = bench.report("txn").await;
     assert_eq!(swapped["operations"], TOTAL, "{swapped:#}");
@@ -133,7 +133,7 @@ async fn every_watcher_gets_every_event() {
 }
 
 #[tokio::test]
-async fn a_report_tells_what_the_servers_used() {
+async fn report_includes_server_resource_usage() {
     let cluster = Cluster::start(1).await;
     let bench = Bench::of(&cluster);
     let process = cluster.members[0].process_id().expect("it runs");
@@ -148,7 +148,7 @@ async fn a_report_tells_what_the_servers_used() {
 }
 
 #[tokio::test]
-async fn what_fails_is_counted_by_code_and_told() {
+async fn errors_are_counted_by_code_and_reported() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "1000"]).await;
     let output = Bench::of(&cluster)
         .output("put --total 3 --value-size 2000 -w json")

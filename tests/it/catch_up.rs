@@ -1,4 +1,4 @@
-//! A member that is far behind catches up by a snapshot.
+//! A member that is far behind catches up from a snapshot.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use crate::support::http;
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 
-/// An election timeout that a slow link and a busy machine stay within.
+/// The election timeout is long enough for a slow link and a busy machine.
 const FLAGS: [&str; 4] = ["--snapshot-count", "20", "--election-timeout", "2000"];
 
-/// Writes more than the log keeps, and waits until the leader has purged every earlier entry. Members that lack one and do
-/// not respond need a snapshot afterwards.
+/// Writes more than the log retains, and waits until the leader has purged every earlier entry. Afterwards,
+/// an unresponsive member that lacks any of those entries needs a snapshot.
 pub async fn fill_log(cluster: &Cluster, leader: usize) {
     let earlier = write_90_mib(cluster, leader).await;
     wait_for(PATIENCE, "the log to be purged", || async {
@@ -32,7 +32,7 @@ async fn write_90_mib(cluster: &Cluster, leader: usize) -> u64 {
     before.raft_index
 }
 
-/// A number of the member's status, as the web page gets it.
+/// Returns a numeric field of the member's status from `/ui/state`.
 async fn figure(cluster: &Cluster, member: usize, name: &str) -> Option<u64> {
     let member = &cluster.members[member];
     let state = http::get(&member.client_url, "/ui/state").await.json();
@@ -40,7 +40,7 @@ async fn figure(cluster: &Cluster, member: usize, name: &str) -> Option<u64> {
     members.iter().find(|other| other["name"] == member.name)?["figures"][name].as_u64()
 }
 
-/// A cluster, its leader, and a stopped member that needs a snapshot.
+/// Returns a cluster, its leader, and a stopped member that needs a snapshot.
 async fn start_with_member_behind() -> (Cluster, usize, usize) {
     let mut cluster = Cluster::start_with(3, &FLAGS).await;
     let leader = cluster.leader().await;

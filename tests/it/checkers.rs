@@ -1,7 +1,8 @@
-//! The checkers, checked: hand-made histories, good ones that must pass and bad ones that must not.
+//! Tests the history checkers with fixed histories: valid ones must pass and invalid ones must fail.
 //!
-//! A history is a script. First what the store went through, one change a revision beginning with 2: `a=1`, `-a`, or
-//! several joined by commas. Then the operations, each with its start and end:
+//! A history is a script in two parts. The first lists the store's changes, one per revision starting at 2:
+//! `a=1`, `-a`, or several joined by commas. The second lists the operations, each with its start and end
+//! time:
 //!
 //! ```text
 //! 0..10  put a 1 -> 2          acknowledged at revision 2
@@ -23,7 +24,7 @@ use crate::support::rpc::{Request, Response, put_request};
 use crate::support::workload::{both, compare_and_swap, delete, get, get_all};
 use crate::support::{linearize, order};
 
-/// What a checker should say.
+/// The expected result of a checker.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Verdict {
     Good,
@@ -31,7 +32,8 @@ enum Verdict {
 }
 use Verdict::{Bad, Good};
 
-/// Name, what checker A should say, what checker B should say, changes, operations.
+/// Name, expected verdict of checker A (`order`), expected verdict of checker B (`linearize`), changes,
+/// operations.
 type Case = (&'static str, Verdict, Verdict, &'static str, &'static str);
 
 const CASES: &[Case] = &[
@@ -364,13 +366,13 @@ const CASES: &[Case] = &[
 ];
 
 #[test]
-fn each_history_gets_its_verdict() {
+fn each_history_gets_the_expected_verdict() {
     let mut wrong = Vec::new();
     for (name, expect_order, expect_registers, changes, script) in CASES {
         let past = read_changes(changes);
         let operations: Vec<Operation> = script.lines().map(|line| read_operation(line, &past)).collect();
         let order = order::check(&operations, &past);
-        // Without places only acknowledged operations count for checker B.
+        // Without the positions from checker A, checker B considers only acknowledged operations.
         let places = order.clone().unwrap_or_else(|_| vec![None; operations.len()]);
         let registers = linearize::check(&operations, &places);
         if verdict(&order) != *expect_order {
@@ -393,7 +395,7 @@ fn read_changes(changes: &str) -> Past {
     for change in changes.split_whitespace() {
         let revision = model.revision();
         for part in change.split(',') {
-            // All parts of one change have one revision, as the keys differ.
+            // All parts of a change can share one revision, because their keys differ.
             model.set_revision(revision);
             let request = match part.split_once('=') {
                 Some((key, value)) => Request::Put(put_request(key.as_bytes(), value.as_bytes())),
@@ -441,13 +443,14 @@ fn read_request<'a>(words: &'a [&'a str]) -> (Request, &'a [&'a str]) {
     }
 }
 
-/// The answer as a server would send it, with what the script says found or done.
+/// Builds the response that a server would send for the outcome given in the script.
 fn read_answer(request: &Request, words: &[&str], past: &Past) -> Response {
     let revision: i64 = words
         .last()
         .and_then(|word| word.trim_start_matches('@').parse().ok())
         .expect("a revision");
-    // The answer's shape comes from the model, on a store in which the operation has the outcome that is said.
+    // Get the shape of the response from the model, on a store in which the operation has the scripted
+    // outcome.
     let mut model = Model::default();
     for (key, value) in made_up_pairs(request, words[0]) {
         model
@@ -462,7 +465,7 @@ fn read_answer(request: &Request, words: &[&str], past: &Past) -> Response {
     response
 }
 
-/// A swap that is said to have failed is made to fail.
+/// Makes a compare-and-swap fail if the script marks it as failed.
 fn said_branch(request: &Request, said: &str) -> Request {
     let mut request = request.clone();
     if let Request::Txn(txn) = &mut request
@@ -495,7 +498,7 @@ fn made_up_pairs(request: &Request, said: &str) -> Vec<(String, String)> {
     }
 }
 
-/// The pair as the store had it, if it had this value; `~` stands for a wrong version.
+/// Returns the store's key-value pair if the store had this value. A trailing `~` produces a wrong version.
 fn known_pair(kv: &KeyValue, revision: i64, past: &Past) -> KeyValue {
     let text = String::from_utf8_lossy(&kv.value).into_owned();
     let value = text.trim_end_matches('~').as_bytes().to_vec();

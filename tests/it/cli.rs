@@ -1,4 +1,4 @@
-//! The command line as a person or a script meets it: what is ours, and what must not go wrong.
+//! The command line as users and scripts see it: Pontoon's own subcommands, errors and failover.
 
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::symlink;
@@ -12,7 +12,7 @@ use crate::support::http::get;
 use crate::support::process::{free_port, kill_and_reap, signal, wait_for};
 use crate::support::proxy::Link;
 
-/// How long something may take to happen.
+/// Timeout for waiting on a condition.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 struct Pontoon {
@@ -57,7 +57,7 @@ impl Pontoon {
         self.output(args).status.code()
     }
 
-    /// A command that goes on, and its lines.
+    /// Starts a long-running command and streams its output lines.
     fn start(&self, args: &[&str]) -> Running {
         let mut child = self.command(args).spawn().expect("pontoon runs");
         let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
@@ -78,7 +78,7 @@ impl Pontoon {
     }
 }
 
-/// Tries again for as long as is patient.
+/// Retries until the condition holds or `PATIENCE` elapses.
 fn eventually(mut is_so: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     while start.elapsed() < PATIENCE {
@@ -104,7 +104,7 @@ impl Running {
         (0..count).map(|_| self.line()).collect()
     }
 
-    /// Ctrl-C; the exit code.
+    /// Sends SIGINT and returns the exit code.
     fn interrupt(mut self) -> Option<i32> {
         signal(&self.child, "INT");
         self.child.wait().expect("it ends").code()
@@ -118,7 +118,7 @@ impl Drop for Running {
 }
 
 #[test]
-fn what_is_typed_wrong_is_told_by_its_code() {
+fn usage_and_connection_errors_have_distinct_exit_codes() {
     let nowhere = Pontoon {
         endpoints: format!("127.0.0.1:{}", free_port()),
     };
@@ -170,7 +170,7 @@ fn what_is_typed_wrong_is_told_by_its_code() {
         assert_eq!(output.status.code(), Some(code), "{args:?}");
         assert_eq!(output.stderr.is_empty(), code == 0, "{args:?}");
     }
-    // The environment is etcdctl's, too; what is typed wins.
+    // etcdctl's environment variables apply too. Command-line flags take precedence.
     let refused = nowhere
         .command(&["get", "a"])
         .env("ETCDCTL_CACERT", "ca.pem")
@@ -179,7 +179,7 @@ fn what_is_typed_wrong_is_told_by_its_code() {
 }
 
 #[test]
-fn a_server_is_started_by_a_command_line_of_etcd() {
+fn serve_accepts_etcd_command_lines() {
     let serve = |args: &[&str], environment: &[(&str, &str)]| {
         let output = Command::new(BINARY)
             .arg("serve")
@@ -222,7 +222,7 @@ fn a_server_is_started_by_a_command_line_of_etcd() {
     }
     let (code, said) = serve(&["-nam=a"], &[]);
     assert_eq!(code, Some(1), "{said}");
-    // A member that starts says which variables are none, and not what is in them.
+    // At startup, a member logs the names of unknown variables but not their values.
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", taken.local_addr().expect("an address"));
     let (code, said) = serve(
@@ -241,7 +241,7 @@ fn a_server_is_started_by_a_command_line_of_etcd() {
 }
 
 #[test]
-fn every_verb_has_a_help_text_a_completion_and_a_man_page() {
+fn every_subcommand_has_help_completion_and_man_page() {
     let pontoon = Pontoon {
         endpoints: String::new(),
     };
@@ -280,7 +280,7 @@ fn every_verb_has_a_help_text_a_completion_and_a_man_page() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_etcdctl_lacks() {
+async fn extensions_to_etcdctl_work() {
     let cluster = Cluster::start(1).await;
     let pontoon = Pontoon::of(&cluster);
     for (key, value) in [
@@ -313,7 +313,7 @@ async fn what_etcdctl_lacks() {
     );
     assert_eq!(pontoon.says(&["get", "app/", "--prefix", "--count-only"]), "3\n");
 
-    // More keys below one name than are asked for at a time.
+    // More keys under one prefix than fit in a single page.
     let ops: String = (0..100).map(|at| format!("put many/{at:03}/x y\n")).collect();
     let script = format!("\n{ops}\n\n");
     let file = cluster.dir().join("txn");
@@ -327,7 +327,7 @@ async fn what_etcdctl_lacks() {
     assert!(done.status.success());
     assert_eq!(pontoon.says(&["ls", "many/"]).lines().count(), 100);
 
-    // A reader that has seen enough.
+    // A broken pipe is not an error.
     let line = format!(
         "{BINARY} get '' --prefix --endpoints {} | head -1; exit ${{PIPESTATUS[0]}}",
         pontoon.endpoints
@@ -339,7 +339,7 @@ async fn what_etcdctl_lacks() {
     assert_eq!(String::from_utf8_lossy(&output.stdout), "app\n");
     assert_eq!((output.status.code(), output.stderr.len()), (Some(0), 0));
 
-    // By the name of etcdctl, with its environment.
+    // Invoked as `etcdctl`, with etcdctl's environment variables.
     let link = cluster.dir().join("etcdctl");
     symlink(BINARY, &link).expect("a link");
     let etcdctl = |args: &[&str]| {
@@ -357,7 +357,7 @@ async fn what_etcdctl_lacks() {
     assert!(String::from_utf8_lossy(&etcdctl(&["version"]).stdout).starts_with("etcdctl version: 3."));
     assert!(!etcdctl(&["serve"]).status.success(), "etcdctl serves nothing");
 
-    // A load, for a moment.
+    // A short load test.
     let output = pontoon.output(&["check", "perf", "--duration", "1s", "--auto-compact"]);
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(
@@ -368,7 +368,7 @@ async fn what_etcdctl_lacks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_elsewhere_and_so_does_a_mirror() {
+async fn watch_and_mirror_fail_over_to_another_member() {
     let mut cluster = Cluster::start(3).await;
     let pontoon = Pontoon::of(&cluster);
     pontoon.says(&["put", "from/0", "0"]);
@@ -386,14 +386,14 @@ async fn a_watch_goes_on_elsewhere_and_so_does_a_mirror() {
     assert_eq!(watch.lines(6), ["PUT", "from/0", "0", "PUT", "from/1", "1"]);
     pontoon.wait_for(&["get", "to/", "--prefix"], "to/0\n0\nto/1\n1\n");
 
-    // The endpoint that both are on: the first.
+    // Both commands are connected to the first endpoint.
     cluster.kill(0);
     let others = Pontoon {
         endpoints: endpoints.split_once(',').expect("three").1.to_string(),
     };
     for at in 2..6 {
         let (key, value) = (format!("from/{at}"), at.to_string());
-        // Of unknown fate while there is no leader: made again, it is another event.
+        // The outcome of a put is unknown while there is no leader, so a retry may produce a second event.
         let put = || others.code(&["put", &key, &value]) == Some(0);
         assert!(eventually(put), "{key} can't be put");
         loop {
@@ -405,7 +405,7 @@ async fn a_watch_goes_on_elsewhere_and_so_does_a_mirror() {
         }
     }
     others.says(&["del", "from/5"]);
-    // The last put may have come twice.
+    // The last put may have been applied twice.
     let rest = std::iter::repeat_with(|| watch.lines(3)).find(|event| event[0] == "DELETE");
     assert_eq!(rest.map(|event| event[1].clone()).as_deref(), Some("from/5"));
     others.wait_for(
@@ -416,12 +416,12 @@ async fn a_watch_goes_on_elsewhere_and_so_does_a_mirror() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_released_however_its_holder_ends() {
+async fn lock_is_released_however_its_holder_exits() {
     let cluster = Cluster::start(1).await;
     let pontoon = Pontoon::of(&cluster);
     let first = pontoon.start(&["lock", "l", "--ttl", "60"]);
     assert!(first.line().starts_with("l/"));
-    // Waits for the first, far shorter than for its lease.
+    // The second command gets the lock long before the first one's lease would expire.
     let second = pontoon.start(&[
         "lock",
         "l",
@@ -435,7 +435,7 @@ async fn a_lock_is_released_however_its_holder_ends() {
     let line = second.line();
     let (key, revision) = line.split_once(' ').expect("two words");
     assert!(key.starts_with("l/") && revision.parse::<i64>().is_ok(), "{line}");
-    // The command is told to end, and its end is ours.
+    // The child command is terminated, and `lock` exits with its status.
     assert_eq!(second.interrupt(), Some(128 + 15));
     assert_eq!(pontoon.says(&["get", "l", "--prefix"]), "");
     let holder = pontoon.start(&["lock", "l", "--ttl", "60"]);
@@ -461,7 +461,7 @@ async fn a_lock_is_released_however_its_holder_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_survives_a_member_that_falls_silent_and_is_not_held_in_vain() {
+async fn lock_survives_a_paused_member_and_reports_lease_loss() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
     let (mut silent, mut others) = (Pontoon::of(&cluster), Pontoon::of(&cluster));
@@ -496,7 +496,7 @@ async fn a_lock_survives_a_member_that_falls_silent_and_is_not_held_in_vain() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_goes_on_elsewhere_too() {
+async fn authentication_fails_over_to_another_member() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
     let follower = cluster.follower().await;
     let mut pontoon = Pontoon::of(&cluster);
@@ -506,7 +506,7 @@ async fn a_login_goes_on_elsewhere_too() {
     pontoon.says(&["user", "add", "root:r"]);
     pontoon.says(&["user", "grant-role", "root", "root"]);
     pontoon.says(&["auth", "enable"]);
-    // It answers, but knows no leader.
+    // The member still responds, but has no leader.
     cluster.set_link(follower, Link::Cut);
     wait_for(PATIENCE, "it to miss its leader", || async {
         (get(first, "/health").await.status == 503).then_some(())
@@ -520,7 +520,7 @@ async fn a_login_goes_on_elsewhere_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_load_test_that_is_interrupted_leaves_no_keys() {
+async fn interrupted_check_leaves_no_keys() {
     let cluster = Cluster::start(1).await;
     let pontoon = Pontoon::of(&cluster);
     for (args, prefix) in [

@@ -1,9 +1,10 @@
-//! Clients that nobody here wrote, on three members whose leader is killed while they work: `tests/clients/over_json.py`
-//! over the JSON gateway, `tests/clients/over_grpc.py` over gRPC, and beside them programs with Rust's `etcd-client`, Go's
-//! `clientv3`, Java's `jetcd` and Node.js's `etcd3`.
+//! Runs third-party clients against three members and kills the leader while they work.
+//! `tests/clients/over_json.py` uses the JSON gateway and `tests/clients/over_grpc.py` uses gRPC. Further
+//! programs use Rust's `etcd-client`, Go's `clientv3`, Java's `jetcd` and Node.js's `etcd3`.
 //!
-//! Their libraries come from the package indexes into `target/clients`; where that can't be done the cases say so and
-//! end. `etcd-client` needs protoc and its include files; `clientv3` is that of Debian's `golang-etcd-server-dev`.
+//! The libraries are installed from their package registries into `target/clients`. If that fails, the test
+//! prints a message and is skipped. `etcd-client` needs protoc and its include files. `clientv3` comes from
+//! Debian's `golang-etcd-server-dev`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,9 +15,9 @@ use tokio::sync::Mutex;
 
 use crate::support::cluster::Cluster;
 
-/// What the scripts use.
+/// The Python packages that the scripts use.
 const LIBRARIES: [&str; 2] = ["etcd3gw==2.7.0", "aetcd==1.0.0"];
-/// How long a script may take in all.
+/// Overall timeout for a client program.
 const LIMIT: Duration = Duration::from_secs(180);
 
 fn succeeds(command: &mut Command) -> bool {
@@ -33,7 +34,7 @@ fn succeeds(command: &mut Command) -> bool {
     }
 }
 
-/// The program in `tests/clients/rust`, built where there is protoc.
+/// Builds the program in `tests/clients/rust`, if protoc is installed.
 fn rust_client() -> Option<Command> {
     let (source, target) = places("rust");
     let mut build = Command::new("cargo");
@@ -45,7 +46,7 @@ fn rust_client() -> Option<Command> {
     is_built.then(|| Command::new(target.join("debug/over-rust")))
 }
 
-/// Where the program in a language is, and where its libraries go.
+/// Returns the source directory and the library directory for a language.
 fn places(language: &str) -> (PathBuf, PathBuf) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     (
@@ -111,9 +112,9 @@ async fn run_if_available(library: &str, client: fn() -> Option<Command>) {
     }
 }
 
-/// A Python that has the libraries.
+/// Returns a Python interpreter that has the client libraries installed.
 pub async fn python() -> Option<PathBuf> {
-    // Made once, by the case that comes first.
+    // The first test to get here creates the virtual environment.
     static MAKING: Mutex<()> = Mutex::const_new(());
     let _making = MAKING.lock().await;
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients");
@@ -146,7 +147,7 @@ async fn run_python(script: &str) {
     run(script, command).await;
 }
 
-/// Runs a client to its end; kills the member that it names.
+/// Runs a client program to completion, and kills the member that it names.
 async fn run(script: &str, command: Command) {
     let mut cluster = Cluster::start(3).await;
     let urls: Vec<&str> = cluster
@@ -186,31 +187,31 @@ async fn run(script: &str, command: Command) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd3gw_works_over_the_gateway_while_the_leader_dies() {
+async fn etcd3gw_survives_a_leader_kill_over_the_gateway() {
     run_python("over_json.py").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn aetcd_works_over_grpc_while_the_leader_dies() {
+async fn aetcd_survives_a_leader_kill_over_grpc() {
     run_python("over_grpc.py").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_client_works_while_the_leader_dies() {
+async fn etcd_client_survives_a_leader_kill() {
     run_if_available("etcd-client", rust_client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clientv3_works_while_the_leader_dies() {
+async fn clientv3_survives_a_leader_kill() {
     run_if_available("clientv3", go_client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jetcd_works_while_the_leader_dies() {
+async fn jetcd_survives_a_leader_kill() {
     run_if_available("jetcd", java_client).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd3_works_while_the_leader_dies() {
+async fn etcd3_survives_a_leader_kill() {
     run_if_available("etcd3", node_client).await;
 }

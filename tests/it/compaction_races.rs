@@ -1,12 +1,13 @@
-//! Compactions that race with writes, reads and watches, here and at a real etcd.
+//! Races compactions against writes, reads and watches, on Pontoon and on a real etcd.
 //!
-//! What one call finds depends on who came first, so two servers can't be compared call by call while it lasts. Instead
-//! every answer is held against what the specification allows at some moment between the call and the answer: the value
-//! that was there at that revision, "compacted" only if a compaction beyond it was asked for, "future" only if it was not
-//! written before the call. One client writes, so that what each revision holds is known. When all is quiet, both are
-//! compacted at the same revision, and from then on they must answer alike: every revision, and watches from each.
+//! The result of a call depends on timing, so two servers can't be compared call by call during the race.
+//! Instead, each response must be one that the specification allows at some instant during the call: the
+//! value at the requested revision, "compacted" only if a later compaction was requested, and "future" only
+//! if the revision was not written before the call. There is a single writer, so the contents of each
+//! revision are known. After the race, both servers are compacted at the same revision and must then return
+//! identical results for reads at every revision and for watches.
 //!
-//! `PONTOON_SEED` and `PONTOON_RACES` replace seed and number of writes.
+//! `PONTOON_SEED` and `PONTOON_RACES` override the seed and the number of writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,14 +26,15 @@ use crate::support::from_env;
 use crate::support::rpc::{Client, Refusal, Request, Response, everything, put_request};
 use crate::support::watcher::{WatchStream, revision, short, watch_all};
 
-/// How many writes a run makes by default.
+/// The default number of writes in a run.
 const WRITES: u64 = 500;
-/// Compactions stay so many revisions below the last write, where both servers are compacted in the end.
+/// Racing compactions stay this many revisions below the last write, which leaves room for the final
+/// compaction of both servers.
 const UNTOUCHED: i64 = 30;
-/// A store's first revision is the empty one.
+/// The revision of an empty store.
 const EMPTY: i64 = 1;
 
-/// What each revision changed: a key, and its value, if it has one now.
+/// The change at each revision: a key and its new value, or `None` for a delete.
 struct History(Vec<(String, Option<String>)>);
 
 impl History {
@@ -41,7 +43,7 @@ impl History {
         let mut there = BTreeSet::new();
         let write = |n| {
             let key = format!("k{}", rng.random_range(0..8));
-            // A delete of nothing is no revision.
+            // Deleting a missing key does not create a revision.
             if there.contains(&key) && rng.random_bool(0.3) {
                 there.remove(&key);
                 return (key, None);
@@ -56,7 +58,7 @@ impl History {
         EMPTY + self.0.len() as i64
     }
 
-    /// All pairs as they are at a revision.
+    /// Returns all key-value pairs at a revision.
     fn at(&self, revision: i64) -> BTreeMap<&str, &str> {
         let mut pairs = BTreeMap::new();
         for (key, value) in &self.0[..(revision - EMPTY) as usize] {
@@ -68,7 +70,7 @@ impl History {
         pairs
     }
 
-    /// What a watcher is told of a revision.
+    /// Returns the watch event for a revision.
     fn event(&self, revision: i64) -> String {
         match &self.0[(revision - EMPTY - 1) as usize] {
             (key, Some(value)) => format!("+{key}={value} @{revision}"),
@@ -91,8 +93,8 @@ impl History {
     }
 }
 
-/// What is known of a server while everybody is at it. A call that begins after something was acknowledged must see it;
-/// nothing that was not asked for yet can be seen.
+/// Bounds on a server's state during the race. A call must see everything that was acknowledged before it
+/// began, and can't see anything that has not been requested yet.
 struct Known {
     written: AtomicI64,
     asked_to_write: AtomicI64,
@@ -107,11 +109,11 @@ struct Side {
     endpoints: Vec<String>,
     history: Arc<History>,
     known: Arc<Known>,
-    /// etcd may not tell of a delete at the compacted revision to who watches from there.
+    /// etcd may omit a delete at the compacted revision from a watch that starts there.
     forgets: bool,
 }
 
-/// What a side answered while it raced, by kind.
+/// Counts of a side's responses during the race, by kind.
 type Tally = BTreeMap<&'static str, usize>;
 
 impl Side {
@@ -154,7 +156,7 @@ impl Side {
         self.known.is_over.store(true, SeqCst);
     }
 
-    /// Near what is compacted, or near what is new.
+    /// Picks a revision, usually near the compacted or the latest revision.
     fn somewhere(&self, rng: &mut StdRng) -> i64 {
         let (compacted, written) = (self.known.compacted.load(SeqCst), self.known.written.load(SeqCst));
         let near = match rng.random_range(0..5) {
@@ -211,7 +213,7 @@ impl Side {
             let kind = kind(&answer);
             match kind {
                 "done" => {
-                    // A member that is behind may not know of the compaction yet, if it answers by itself.
+                    // For a serializable read, a lagging member may not have applied the compaction yet.
                     assert!(
                         serializable || revision >= compacted,
                         "{}, compacted at {compacted}",
@@ -233,7 +235,7 @@ impl Side {
         tally
     }
 
-    /// One watch after the other, each until it has been told some revisions, or of its end.
+    /// Runs watches one after another, each until it has received a few revisions or is canceled.
     async fn watch(&self, number: usize, seed: u64) -> Tally {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut tally = Tally::new();
@@ -245,7 +247,8 @@ impl Side {
         let idle = stream.next().await.expect("created").watch_id;
         stream.cancel(idle).await;
         while !self.known.is_over.load(SeqCst) {
-            // A start in the future is told of when it comes; one beyond the last write never.
+            // A watch on a future revision fires once that revision is written, so never start beyond the
+            // last write.
             let start = self.somewhere(&mut rng).min(self.history.last() - UNTOUCHED);
             let some = rng.random_range(1..40);
             let id = stream.create(watch_all(start)).await.watch_id;
@@ -255,14 +258,14 @@ impl Side {
         tally
     }
 
-    /// Holds what a watcher is told against the history: every revision from its start on, one after the other.
+    /// Checks a watch against the history: it must receive every revision from its start, in order.
     async fn follow(&self, stream: &mut WatchStream, id: i64, start: i64, some: i64) -> &'static str {
         let mut next = start;
         let until = (start + some).min(self.history.last());
         while next < until {
             let response = stream.next().await.expect("the stream goes on");
             if response.watch_id != id {
-                // What was on its way to an earlier one.
+                // A late response for an earlier watch.
                 continue;
             }
             if response.canceled {
@@ -278,7 +281,7 @@ impl Side {
         "done"
     }
 
-    /// The revision after the last one that a response tells of.
+    /// Checks a response's events and returns the next expected revision.
     fn check_events(&self, response: &WatchResponse, start: i64, next: i64) -> i64 {
         // The first revision changed nothing.
         let mut next = if response.events.is_empty() {
@@ -303,7 +306,7 @@ impl Side {
         next
     }
 
-    /// Everybody at once.
+    /// Runs the writer, compactors, readers and watchers concurrently.
     async fn race(self: &Arc<Side>, seed: u64) {
         let mut tasks = Vec::new();
         for number in 0..3_usize {
@@ -346,7 +349,7 @@ impl Side {
         }
     }
 
-    /// What a member answers for each revision, and to watches from some, now that all is quiet.
+    /// Returns a member's responses after the race: reads at every revision, and watches from a few.
     async fn answers(&self, number: usize, compacted: i64) -> Vec<String> {
         let mut client = self.client(number);
         let mut answers = Vec::new();
@@ -377,7 +380,7 @@ impl Side {
         answers
     }
 
-    /// All that a watch is told, and the compacted revision that ended it.
+    /// Returns all events of a watch, and the compacted revision if the watch was canceled.
     async fn told_from(&self, number: usize, start: i64) -> (Vec<String>, i64) {
         let first = watch_all(start);
         let mut stream = WatchStream::open_and_create(self.endpoint(number), first)
@@ -420,10 +423,10 @@ fn pairs(answer: &Result<Response, Refusal>) -> BTreeMap<&str, &str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_races_with_compactions_is_answered_as_the_specification_allows() {
+async fn requests_racing_with_compaction_get_valid_responses() {
     let seed = from_env("PONTOON_SEED", 1);
     let history = Arc::new(History::random(seed, from_env("PONTOON_RACES", WRITES)));
-    // A put: etcd forgets deletes at the compacted revision once it has cleaned up.
+    // Compact at a put, because etcd drops deletes at the compacted revision once it has cleaned up.
     let compacted = (history.last() - UNTOUCHED + 1..history.last())
         .find(|revision| !history.is_delete(*revision))
         .expect("not all are deletes");

@@ -1,4 +1,5 @@
-//! Lock and Election: one owner at a time, in the order of arrival, together with clients that do it themselves.
+//! The Lock and Election services: mutual exclusion, FIFO order, and interoperation with client-side
+//! implementations.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
@@ -20,7 +21,7 @@ use crate::support::leases::{Leases, attach};
 use crate::support::process::{kill_and_reap, signal, wait_for};
 use crate::support::rpc::{Client, Request, Response, channel, everything};
 
-/// A client of one member, with a lease of its own.
+/// A client of one member, with its own lease.
 #[derive(Clone)]
 struct Party {
     lease: i64,
@@ -43,7 +44,7 @@ impl Party {
         Party::at(endpoint, lease)
     }
 
-    /// The key that owns the lock.
+    /// Acquires the lock and returns the key that owns it.
     async fn lock(&mut self, name: &str) -> Result<String, Status> {
         let request = LockRequest {
             name: name.as_bytes().to_vec().into(),
@@ -116,13 +117,13 @@ fn value(response: &LeaderResponse) -> String {
     String::from_utf8_lossy(&kv.value).into_owned()
 }
 
-/// The next leader that is told of.
+/// Returns the value of the next observed leader.
 async fn next(observed: &mut Streaming<LeaderResponse>) -> String {
     let next = tokio::time::timeout(PATIENCE, observed.message()).await;
     value(&next.expect("in time").expect("no error").expect("no end"))
 }
 
-/// Every pair that there is.
+/// Returns all key-value pairs.
 async fn pairs(client: &mut Client) -> Vec<KeyValue> {
     match client.call(Request::Range(everything())).await.expect("a range") {
         Response::Range(range) => range.kvs,
@@ -138,7 +139,7 @@ async fn keys(client: &mut Client) -> Vec<String> {
         .collect()
 }
 
-/// Waits until a key is there, or is gone.
+/// Waits until a key exists or is deleted, depending on `there`.
 async fn await_key(cluster: &Cluster, key: &str, there: bool) {
     wait_for(PATIENCE, &format!("{key} there: {there}"), || async {
         let found = keys(&mut cluster.client(0)).await.contains(&key.to_string());
@@ -153,7 +154,7 @@ async fn ended<T>(waiting: JoinHandle<Result<T, Status>>) -> Result<T, Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_goes_from_one_to_the_next_in_order_of_arrival() {
+async fn lock_is_granted_in_arrival_order() {
     let cluster = Cluster::start(3).await;
     let mut first = Party::with_lease(&cluster, 0, 0xa).await;
     let second = Party::with_lease(&cluster, 1, 0xb).await;
@@ -168,13 +169,13 @@ async fn a_lock_goes_from_one_to_the_next_in_order_of_arrival() {
     let last = fourth.locking("job");
     await_key(&cluster, "job/d", true).await;
     assert!(!waiting.is_finished() && !last.is_finished());
-    // A waiter that goes away leaves the queue, and wakes nobody by that.
+    // A waiter that disconnects leaves the queue without waking another waiter.
     gives_up.abort();
     await_key(&cluster, "job/c", false).await;
     first.unlock("job/a").await.expect("unlocked");
     assert_eq!(ended(waiting).await.expect("the lock"), "job/b");
     assert!(!last.is_finished(), "two own the lock");
-    // The owner's lease ends, and the lock with it.
+    // Revoking the holder's lease releases the lock.
     Leases::new(&cluster.members[2].client_url)
         .revoke(0xb)
         .await
@@ -184,7 +185,7 @@ async fn a_lock_goes_from_one_to_the_next_in_order_of_arrival() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_waiter_whose_lease_ends_is_told() {
+async fn waiter_fails_when_its_lease_is_revoked() {
     let cluster = Cluster::start(1).await;
     let mut owner = Party::with_lease(&cluster, 0, 0xa).await;
     let other = Party::with_lease(&cluster, 0, 0xb).await;
@@ -210,7 +211,7 @@ async fn a_waiter_whose_lease_ends_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leaders_are_observed_one_after_the_other() {
+async fn observers_see_each_leader_in_order() {
     let cluster = Cluster::start(3).await;
     let mut first = Party::with_lease(&cluster, 0, 0xa).await;
     let second = Party::with_lease(&cluster, 1, 0xb).await;
@@ -256,7 +257,7 @@ async fn leaders_are_observed_one_after_the_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_handed_on_while_the_leader_is_killed() {
+async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (here, there) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -278,9 +279,9 @@ async fn a_lock_is_handed_on_while_the_leader_is_killed() {
     owner.resign(Some(post)).await.expect("resigned");
 }
 
-/// A request that ended leaves nothing behind that takes the place of a later one.
+/// The cleanup of a canceled request must not affect the queue position of a later request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiters_keep_their_place_when_their_member_stands_still_or_stops() {
+async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (silent, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -302,7 +303,7 @@ async fn waiters_keep_their_place_when_their_member_stands_still_or_stops() {
     assert_eq!(ended(asked_again).await.expect("the lock"), "job/b");
     cluster.resume(silent);
     cluster.await_serving(silent).await;
-    // Time for what the member still does for the first request.
+    // Give the member time to clean up after the first request.
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!stopped.is_finished(), "two own the lock");
 
@@ -316,7 +317,7 @@ async fn waiters_keep_their_place_when_their_member_stands_still_or_stops() {
     assert_eq!(third.lock("job").await.expect("the lock"), "job/c");
 }
 
-/// What is said to a series of calls, by any server.
+/// Makes a fixed series of calls to Pontoon or etcd and returns the responses.
 async fn script(endpoint: &str) -> Vec<String> {
     let mut leases = Leases::new(endpoint);
     for id in [7, 8] {
@@ -338,7 +339,7 @@ async fn script(endpoint: &str) -> Vec<String> {
     say("unlock nothing", none(seven.unlock("").await));
     say("unlock what is not there", none(seven.unlock("no/key").await));
     say("unlock", none(seven.unlock("job/7").await));
-    // Without revisions: whoever asks for the second time puts the key again here, and not at etcd.
+    // Omit revisions: on a repeated request, Pontoon puts the key again and etcd doesn't.
     let plain = |LeaderKey { name, key, lease, .. }: LeaderKey| format!("{name:?} {key:?} {lease}");
     let led = seven.campaign("post", "one").await;
     let leader = led.as_ref().ok().cloned();
@@ -395,7 +396,7 @@ async fn script(endpoint: &str) -> Vec<String> {
         none(seven.resign(changed(&|key| key.name.clear())).await),
     );
     say("leader", seven.leader("post").await);
-    // Without a lease: the server grants one, for a minute.
+    // Without a lease in the request, the server grants one with a TTL of one minute.
     let mut nobody = Party::at(endpoint, 0);
     say(
         "lock without a lease",
@@ -421,18 +422,18 @@ async fn script(endpoint: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_are_etcds() {
+async fn responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(script).await;
 }
 
-/// A running etcdctl, ended when dropped.
+/// A running etcdctl process, killed on drop.
 struct Etcdctl {
     child: Child,
     lines: BufReader<std::process::ChildStdout>,
 }
 
 impl Etcdctl {
-    /// Starts it, if this machine has one.
+    /// Starts etcdctl, if it is installed.
     fn start(cluster: &Cluster, args: &[&str]) -> Option<Etcdctl> {
         let endpoints: Vec<&str> = cluster.members.iter().map(|member| &*member.client_url).collect();
         let mut command = Command::new("etcdctl");
@@ -449,14 +450,14 @@ impl Etcdctl {
         Some(Etcdctl { child, lines })
     }
 
-    /// The next line that it prints; waits for it.
+    /// Waits for the next line of output.
     fn line(&mut self) -> String {
         let mut line = String::new();
         tokio::task::block_in_place(|| self.lines.read_line(&mut line)).expect("a line");
         line.trim_end().to_string()
     }
 
-    /// Everything else, until it ends.
+    /// Reads the remaining output until the process exits.
     fn rest(&mut self) -> String {
         let mut rest = String::new();
         tokio::task::block_in_place(|| self.lines.read_to_string(&mut rest)).expect("text");
@@ -475,10 +476,10 @@ impl Drop for Etcdctl {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcdctl_stands_in_the_same_queue() {
+async fn etcdctl_shares_lock_and_election_queues() {
     let cluster = Cluster::start(3).await;
     let mut party = Party::with_lease(&cluster, 0, 0xa).await;
-    // It owns, we wait.
+    // etcdctl holds the lock and our client waits.
     let Some(mut owner) = Etcdctl::start(&cluster, &["lock", "job"]) else {
         return;
     };
@@ -491,7 +492,7 @@ async fn etcdctl_stands_in_the_same_queue() {
     owner.interrupt();
     assert_eq!(ended(waiting).await.expect("the lock"), "job/a");
     assert_eq!(owner.rest().trim(), "");
-    // We own, it waits.
+    // Our client holds the lock and etcdctl waits.
     let mut waiter = Etcdctl::start(&cluster, &["lock", "job", "echo", "mine"]).expect("as before");
     wait_for(PATIENCE, "etcdctl to wait", || async {
         (keys(&mut cluster.client(0)).await.len() == 2).then_some(())
@@ -518,9 +519,9 @@ async fn etcdctl_stands_in_the_same_queue() {
     party.resign(Some(leader)).await.expect("resigned");
 }
 
-/// A key of somebody else below the same name is no exception: whoever created first is at the head.
+/// Unrelated keys under the lock's prefix count too: the key that was created first is the head of the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_key_below_the_name_stands_in_the_queue() {
+async fn any_key_under_the_prefix_joins_the_queue() {
     let cluster = Cluster::start(1).await;
     let party = Party::with_lease(&cluster, 0, 0xa).await;
     let mut client = cluster.client(0);
@@ -528,7 +529,7 @@ async fn any_key_below_the_name_stands_in_the_queue() {
         .call(Request::Put(attach("job/foreign", 0)))
         .await
         .expect("a put");
-    // Changed, not deleted: that is no turn.
+    // Modifying the head key does not release the lock. Only deleting it does.
     let waiting = party.locking("job");
     await_key(&cluster, "job/a", true).await;
     client

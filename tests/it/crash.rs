@@ -1,8 +1,10 @@
-//! kill -9 of random members under load: nothing acknowledged is lost, and the story adds up.
+//! Kills random members with SIGKILL under load. No acknowledged write is lost, and the history is
+//! linearizable.
 //!
-//! Clients on every member write, read, swap and delete a few shared keys while members are killed and come back.
-//! Then the whole past is read from the store, both checkers judge what the clients saw, and the members are compared
-//! with each other. `PONTOON_KILLS` sets the number of kills (50 and more for the long form), `PONTOON_SEED` the seed.
+//! Clients on every member put, get, compare-and-swap and delete a few shared keys while members are killed
+//! and restarted. The test then reads every revision from the store, runs both checkers on the clients'
+//! history, and compares the members with each other. `PONTOON_KILLS` sets the number of kills (50 or more
+//! for a long run), and `PONTOON_SEED` sets the seed.
 
 use std::time::Duration;
 
@@ -17,13 +19,13 @@ use crate::support::rpc::{Client, Request, Response, everything};
 use crate::support::workload::Workload;
 use crate::support::{from_env, linearize, order};
 
-/// Kills in the short form.
+/// The default number of kills.
 const KILLS: u64 = 8;
 
 /// Clients on each member.
 const CLIENTS: usize = 3;
 
-/// What happens to the cluster in one round.
+/// The fault that is injected in one round.
 #[derive(Debug, Clone, Copy)]
 pub enum Fault {
     KillLeader,
@@ -44,7 +46,7 @@ pub const FAULTS: [Fault; 8] = [
     Fault::KillLeader,
 ];
 
-/// Does it, and undoes it; returns how many processes were killed.
+/// Injects a fault and heals it. Returns the number of processes killed.
 pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> u64 {
     let any = rng.random_range(0..cluster.members.len());
     let down = Duration::from_millis(rng.random_range(0..1500));
@@ -74,7 +76,7 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> u6
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_under_load_lose_nothing() {
     let (seed, kills) = (from_env("PONTOON_SEED", 1), from_env("PONTOON_KILLS", KILLS));
-    // Small, so that snapshots are taken, logs purged and members caught up by a snapshot on the way.
+    // A small snapshot count, so that the run includes snapshots, log purges and catch-up from a snapshot.
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "300"]).await;
     let endpoints: Vec<String> = cluster
         .members
@@ -101,7 +103,7 @@ async fn kills_under_load_lose_nothing() {
     members_are_equal(&cluster, revision).await;
 }
 
-/// A round counts only if the clients got something done in it.
+/// Waits for more writes, since a round only counts if the clients made progress in it.
 pub async fn await_progress(recorder: &Recorder, writes: usize) {
     wait_for(PATIENCE, "writes to go on", || async {
         (Tally::of(&recorder.operations()).writes > writes + 20).then_some(())
@@ -109,7 +111,7 @@ pub async fn await_progress(recorder: &Recorder, writes: usize) {
     .await;
 }
 
-/// Everything that clients saw fits the store's own past; its last revision.
+/// Checks the clients' history against the store's revisions, and returns the last revision.
 pub async fn judge(client: &Client, recorder: &Recorder, seed: u64) -> i64 {
     let operations = recorder.operations();
     let tally = Tally::of(&operations);
@@ -134,7 +136,7 @@ pub async fn judge(client: &Client, recorder: &Recorder, seed: u64) -> i64 {
     past.last()
 }
 
-/// Each member by itself holds the same pairs at the same revision.
+/// Asserts that every member's local state has the same key-value pairs at `revision`.
 pub async fn members_are_equal(cluster: &Cluster, revision: i64) {
     let mut first: Option<Response> = None;
     for member in 0..cluster.members.len() {

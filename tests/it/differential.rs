@@ -1,11 +1,11 @@
-//! The same random requests to two stores give the same answers, field by field.
+//! Sends the same random requests to several stores and compares the responses field by field.
 //!
-//! Three stores take part: a member of ours, a real etcd, and the sequential model. Ours is compared with etcd where
-//! one is installed, and with the model everywhere; the model is compared with etcd, which is what lets the other
-//! tests trust it. Cluster id, member id and term are left out. `PONTOON_SEED` and `PONTOON_REQUESTS` replace seed and
-//! length; a difference prints the seed, the request and both answers.
+//! The stores are a Pontoon member, a real etcd and the sequential model. Pontoon is always compared with the
+//! model, and with etcd if it is installed. Comparing the model with etcd is what lets other tests rely on
+//! the model. The cluster ID, member ID and term are ignored. `PONTOON_SEED` and `PONTOON_REQUESTS` override
+//! the seed and the number of requests. A mismatch prints the seed, the request and the responses.
 //!
-//! Left out on purpose, because etcd itself is wrong or its versions differ: see [`excluded`].
+//! Some requests are skipped because etcd has a bug or its versions disagree: see [`excluded`].
 
 use std::collections::BTreeMap;
 
@@ -21,16 +21,16 @@ use crate::support::model::Model;
 use crate::support::rpc::{Answer, Client, Request, is_read_only};
 use crate::support::ties::settle;
 
-/// How many requests a run makes by default.
+/// The default number of requests in a run.
 const REQUESTS: u64 = 20_000;
 
-/// Why a request is not sent, if it isn't.
+/// Returns the reason to skip a request, if there is one.
 ///
-/// | excluded | because |
+/// | excluded | reason |
 /// |---|---|
-/// | a txn with a delete up to `\0` and a put with `ignore_value` or `ignore_lease` | etcd takes the `\0` literally when it looks for duplicate keys, applies the delete, and the put panics on every member, again at each restart; ours answers "key not found" |
-/// | sort targets and orders that don't exist | 3.5.1 crashes on such a target; later versions answer "invalid sort option", and so do we. The generator makes none |
-/// | messages above the transport's limit | the text is the gRPC library's. The generator makes none |
+/// | a txn with a delete up to `\0` and a put with `ignore_value` or `ignore_lease` | etcd treats the `\0` literally when it checks for duplicate keys and applies the delete. The put then panics on every member, and again at each restart. Pontoon returns "key not found" |
+/// | invalid sort targets and orders | etcd 3.5.1 crashes on an invalid target. Later versions and Pontoon return "invalid sort option". The generator produces none |
+/// | messages above the transport's limit | The error text comes from the gRPC library. The generator produces none |
 pub fn excluded(request: &Request) -> Option<&'static str> {
     let Request::Txn(txn) = request else { return None };
     let mut found = (false, false);
@@ -42,7 +42,7 @@ pub fn excluded(request: &Request) -> Option<&'static str> {
     (found == (true, true)).then_some("a delete up to \\0 with an ignoring put")
 }
 
-/// Every operation of both branches, also nested ones.
+/// Visits every operation in both branches, including nested transactions.
 fn visit(txn: &TxnRequest, see: &mut dyn FnMut(&Op)) {
     for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
         match request {
@@ -53,7 +53,7 @@ fn visit(txn: &TxnRequest, see: &mut dyn FnMut(&Op)) {
     }
 }
 
-/// Something that answers.
+/// A store under comparison.
 enum Store {
     Model(Box<Model>),
     Server(Client),
@@ -68,11 +68,11 @@ impl Store {
     }
 }
 
-/// How often each kind of request had each kind of answer.
+/// Counts by request kind and outcome.
 #[derive(Default)]
 struct Coverage(BTreeMap<(&'static str, String), usize>);
 
-/// What a run must have met, or it says little. With an error's text: at least once refused so.
+/// Outcomes that a run must cover to be meaningful. Each is "ok" or the text of an error.
 const MUST_MEET: [(&str, &str); 30] = [
     ("range", "ok"),
     ("range", "etcdserver: key is not provided"),
@@ -137,7 +137,7 @@ impl Coverage {
         *self.0.entry((kind, outcome)).or_default() += 1;
     }
 
-    /// Prints the counts; panics if something was never met.
+    /// Prints the counts, and panics if a required outcome never occurred.
     fn check(&self) {
         for ((kind, outcome), count) in &self.0 {
             println!("{count:>8}  {kind}: {outcome}");
@@ -157,7 +157,7 @@ async fn compare(mut stores: Vec<(String, Store)>) {
     let seed = from_env("PONTOON_SEED", 1);
     let requests = from_env("PONTOON_REQUESTS", REQUESTS);
     let mut generator = Generator::new(seed);
-    // Runs along only to know which revisions are interesting.
+    // This model only tracks the current and compacted revisions for the generator.
     let mut guide = Model::default();
     let mut coverage = Coverage::default();
     let mut sent = 0;
@@ -192,13 +192,13 @@ async fn compare(mut stores: Vec<(String, Store)>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_answers_as_the_model_and_etcd_do() {
+async fn kv_responses_match_the_model_and_etcd() {
     let cluster = Cluster::start(1).await;
     let mut stores = vec![
         ("the model".to_string(), Store::Model(Box::default())),
         ("a member".to_string(), Store::Server(cluster.client(0))),
     ];
-    // Kept to the end: it ends when dropped.
+    // Keep the handle until the end, because dropping it stops etcd.
     let etcd = start_etcd().await;
     if let Some(etcd) = &etcd {
         stores.push((format!("etcd {}", etcd.version), Store::Server(etcd.client())));

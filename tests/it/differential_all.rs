@@ -1,11 +1,13 @@
-//! The differential test beyond KV: leases, watches, members, alarms and maintenance, between KV requests.
+//! The differential test beyond KV: lease, watch, membership, alarm and maintenance calls, mixed with KV
+//! requests.
 //!
-//! The same seeded calls go to a member of ours and to a real etcd, one after another, and their answers must be
-//! alike, field by field. Left out of the comparison is what differs between any two clusters: ids, terms, names, sizes,
-//! hashes; a remaining TTL may differ by a few seconds, and the order of leases and of a lease's keys is not compared.
-//! Watches are compared by their history: all events that a watch saw, in order, and how it ended.
+//! The same seeded calls are sent in sequence to a Pontoon member and to a real etcd, and the responses must
+//! match field by field. Fields that differ between any two clusters are ignored: IDs, terms, names, sizes
+//! and hashes. A remaining TTL may differ by a few seconds, and the order of leases and of a lease's keys is
+//! not compared. Watches are compared by their history: all events in order, and how the watch ended.
 //!
-//! `PONTOON_SEED` and `PONTOON_CALLS` replace seed and length. Without an etcd on the machine there is nothing to do.
+//! `PONTOON_SEED` and `PONTOON_CALLS` override the seed and the number of calls. The test is skipped if etcd
+//! is not installed.
 
 mod server;
 mod source;
@@ -34,11 +36,11 @@ use crate::support::from_env;
 use crate::support::generate::Generator;
 use crate::support::rpc::{Request, put_request};
 
-/// Calls of a run by default.
+/// The default number of calls in a run.
 const CALLS: u64 = 4_000;
-/// Watches open at once.
+/// The maximum number of concurrent watches.
 const WATCHES: usize = 4;
-/// What a run must have met, or it says little.
+/// Outcomes that a run must cover to be meaningful.
 const MUST_MEET: [(&str, &str); 18] = [
     ("Grant", "ok"),
     ("Grant", "etcdserver: lease already exists"),
@@ -81,11 +83,11 @@ fn kind(call: &Call) -> String {
 /// A watch on one server.
 struct Watching {
     responses: Streaming<WatchResponse>,
-    /// The stream ends with it.
+    /// Dropping this sender closes the stream.
     _requests: mpsc::Sender<WatchRequest>,
     history: Vec<String>,
     ended: bool,
-    /// Up to which revision events have come.
+    /// The revision of the last event received.
     seen: i64,
 }
 
@@ -111,7 +113,7 @@ impl Watching {
         Ok(watching)
     }
 
-    /// Takes in one response.
+    /// Receives one response and records it.
     async fn hear(&mut self) -> Result<(), Status> {
         let next = tokio::time::timeout(PATIENCE, self.responses.message()).await;
         let Some(response) = next.map_err(|_| Status::deadline_exceeded("no more events"))?? else {
@@ -178,7 +180,8 @@ impl Run {
         }
     }
 
-    /// Begins a watch. One that reads the past is followed to its end at once: a compaction could come in between.
+    /// Starts a watch. A watch on past revisions is finished immediately, so that no compaction can
+    /// interfere.
     async fn watch(&mut self) {
         let create = self.source.watch(self.servers[0].revision);
         let started = join_all(
@@ -202,7 +205,7 @@ impl Run {
         self.done += 1;
     }
 
-    /// Writes what ends the watch's history, and compares the histories.
+    /// Writes final events for the watch, waits for them, and compares the histories.
     async fn finish(&mut self, create: WatchCreateRequest, mut watches: Vec<Watching>) {
         let key = match create.key.is_empty() {
             true => Bytes::from_static(&[0]),
@@ -248,7 +251,7 @@ impl Run {
         }
     }
 
-    /// Raises an alarm, sees what is refused, and takes it back.
+    /// Raises an alarm, compares which calls are rejected, and clears the alarm.
     async fn alarm(&mut self) {
         let alarm = |action, alarm| {
             Call::Alarm(AlarmRequest {
@@ -257,12 +260,12 @@ impl Run {
                 alarm,
             })
         };
-        // Not CORRUPT: etcd serves reads all the same, ours refuses them.
+        // Not CORRUPT: etcd still serves reads under that alarm, and Pontoon rejects them.
         let which = 1;
         self.call(alarm(1, which)).await;
         for _ in 0..6 {
             let call = self.source.call(self.revision());
-            // etcd looks for puts in the outermost transaction only.
+            // etcd checks only the outermost transaction for puts.
             if !is_nested(&call) {
                 self.call(call).await;
             }
@@ -286,7 +289,7 @@ impl Run {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_does_what_etcd_does() {
+async fn responses_of_all_services_match_etcd() {
     let Some(binary) = Etcd::find() else {
         println!("no etcd on this machine: nothing to compare with");
         return;

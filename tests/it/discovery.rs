@@ -1,4 +1,5 @@
-//! `--discovery-srv`: members and clients that find a cluster by DNS, of which a name server on loopback tells.
+//! `--discovery-srv`: members and clients find a cluster through SRV records, served by a DNS server on
+//! loopback.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,7 +13,7 @@ use tokio::net::UdpSocket;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::process::{tail, wait_for};
 
-/// A name server: the ports on `localhost` that each name stands for.
+/// A DNS server that maps each SRV name to ports on `localhost`.
 struct NameServer {
     address: SocketAddr,
     records: Arc<Mutex<BTreeMap<String, Vec<u16>>>>,
@@ -67,7 +68,7 @@ fn answer(question: &[u8], records: &BTreeMap<String, Vec<u16>>) -> Vec<u8> {
     packet.build_bytes_vec_compressed().expect("a message")
 }
 
-/// `pontoon` as a client that knows the domain alone.
+/// Runs `pontoon` as a client that is given only the domain.
 fn pontoon(dns: &NameServer, args: &[&str]) -> Output {
     Command::new(BINARY)
         .args(["--discovery-srv", "example.test", "--discovery-srv-name", "blue"])
@@ -83,7 +84,7 @@ fn stderr(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_founded_found_and_come_back_to_by_dns() {
+async fn srv_discovery_bootstraps_and_rejoins() {
     let dns = NameServer::start().await;
     let server = dns.address.to_string();
     let finds = [
@@ -99,7 +100,7 @@ async fn a_cluster_is_founded_found_and_come_back_to_by_dns() {
         cluster.set_finds(member, &finds);
         cluster.spawn(member);
     }
-    // They wait for records, and say so.
+    // The members wait for the records, and log that they are waiting.
     let log = cluster.members[0].log_file();
     wait_for(PATIENCE, "a member that says what it waits for", || async {
         let said = "DNS has no SRV record for _etcd-server-ssl-blue._tcp.example.test";
@@ -150,7 +151,7 @@ async fn a_cluster_is_founded_found_and_come_back_to_by_dns() {
         stderr(&output)
     );
 
-    // A disk that was lost comes back by the same records, under the same name.
+    // A member that lost its disk rejoins through the same records, under the same name.
     cluster.kill(1);
     cluster.wipe(1);
     cluster.restart(1).await;
@@ -160,7 +161,7 @@ async fn a_cluster_is_founded_found_and_come_back_to_by_dns() {
     })
     .await;
 
-    // Without a name server, who has a place goes on.
+    // An existing member restarts without the DNS server.
     dns.task.abort();
     cluster.kill(2);
     cluster.restart(2).await;
@@ -176,7 +177,7 @@ async fn a_cluster_is_founded_found_and_come_back_to_by_dns() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_no_record_names_founds_nothing() {
+async fn member_without_srv_record_does_not_bootstrap() {
     let dns = NameServer::start().await;
     let mut cluster = Cluster::prepare(2, &[]).await;
     let server = dns.address.to_string();
@@ -197,7 +198,7 @@ async fn a_member_that_no_record_names_founds_nothing() {
         .take(1)
         .map(|member| member.peer_url.clone());
     dns.set("_etcd-server._tcp.example.test", named);
-    // The first is not there yet: the other one waits for it.
+    // The first member has not started yet, so the second waits for it.
     cluster.spawn(1);
     let log = cluster.members[1].log_file();
     wait_for(PATIENCE, "it to wait", || async {

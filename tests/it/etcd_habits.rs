@@ -1,4 +1,5 @@
-//! What people and programs do who come from etcd: units, manifests, restores by the book, lists with a comma too many.
+//! Usage carried over from etcd: systemd units, manifests, documented restore procedures and sloppy endpoint
+//! lists.
 
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixDatagram;
@@ -19,7 +20,8 @@ use crate::support::memory::memory_dir;
 use crate::support::process::{await_exit, free_port, kill_and_reap, signal, spawn_logged, tail, wait_for};
 use crate::support::rpc::Client;
 
-/// A directory in which binaries are called by etcd's names, and where members find their ports again.
+/// A directory with `etcd` and `etcdctl` symlinks to Pontoon, and member ports that stay fixed across
+/// restarts.
 struct Machine {
     dir: TempDir,
     /// Client and peer port of each member.
@@ -55,7 +57,8 @@ impl Machine {
         format!("http://127.0.0.1:{}", self.ports[member].1)
     }
 
-    /// `etcd` with the URLs of a member, as in a manifest: no verb, and single dashes too.
+    /// Returns an `etcd` command with a member's URLs, written as in a manifest: no subcommand, and one flag
+    /// with a single dash.
     fn etcd(&self, member: usize, flags: &[&str]) -> Command {
         let mut command = Command::new(self.path("etcd"));
         command
@@ -129,7 +132,7 @@ impl Drop for Machine {
 
 /// Debian's and Kubespray's units have `Type=notify`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn systemd_hears_when_a_member_serves_and_stops() {
+async fn systemd_is_notified_of_readiness_and_shutdown() {
     let mut machine = Machine::new(1).await;
     let socket = machine.path("notify");
     let systemd = UnixDatagram::bind(&socket).expect("a socket");
@@ -152,7 +155,7 @@ async fn systemd_hears_when_a_member_serves_and_stops() {
         .env("WATCHDOG_USEC", "400000");
     machine.start(&mut command);
     tokio::task::block_in_place(|| heard("READY=1"));
-    // At once, and without a leader that is still to come.
+    // After `READY=1`, a write succeeds immediately, with no election still to wait for.
     Client::new(&machine.client_url(0))
         .put("k", "v")
         .await
@@ -165,9 +168,9 @@ async fn systemd_hears_when_a_member_serves_and_stops() {
     tokio::task::block_in_place(|| heard("STOPPING=1"));
 }
 
-/// kubeadm's users restore with `--data-dir` alone, and start with the flags that they always had.
+/// kubeadm users restore with only `--data-dir`, then start with their usual flags.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_is_restored_as_kubernetes_manuals_say() {
+async fn kubernetes_restore_procedure_works() {
     let mut machine = Machine::new(1).await;
     let own = format!("cp1={}", machine.peer_url(0));
     let flags = ["--name=cp1", "--initial-cluster", &own];
@@ -186,9 +189,10 @@ async fn a_backup_is_restored_as_kubernetes_manuals_say() {
     }
 }
 
-/// etcd's page on disaster recovery: what the members were restored with is in their directories.
+/// Follows etcd's disaster recovery page, which relies on the restore flags being stored in the data
+/// directories.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_members_are_restored_as_etcds_manual_says() {
+async fn etcd_disaster_recovery_procedure_works() {
     let mut machine = Machine::new(3).await;
     let mut command = machine.etcd(0, &["--name=m1", "--data-dir=old"]);
     machine.start(&mut command);
@@ -226,7 +230,7 @@ async fn three_members_are_restored_as_etcds_manual_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn endpoints_are_understood_as_scripts_write_them() {
+async fn etcdctl_endpoint_forms_and_abbreviations_are_accepted() {
     let mut machine = Machine::new(1).await;
     let limit = "--max-request-bytes=10485760";
     let mut command = machine.etcd(0, &["--name=m1", "--data-dir=m1", limit]);
@@ -252,7 +256,7 @@ async fn endpoints_are_understood_as_scripts_write_them() {
             .success()
     );
 
-    // The limit is about the value, not about its base64.
+    // The limit applies to the decoded value, not to its base64 encoding.
     let body = |length: usize| {
         let value = BASE64_STANDARD.encode(vec![0; length]);
         format!(
@@ -264,7 +268,7 @@ async fn endpoints_are_understood_as_scripts_write_them() {
     assert_eq!(post(&url, "/v3/kv/put", &body(9_000_000)).await.status, 200);
     assert_ne!(post(&url, "/v3/kv/put", &body(12_000_000)).await.status, 200);
     let own = format!("127.0.0.1:{port}");
-    // Verbs may be shortened, and a range may come in pieces.
+    // Subcommands can be abbreviated, and a range can be streamed.
     for verb in [
         &["member", "list", "--consistency=s"][..],
         &["mem", "l", "--max-recv-bytes=1"],
@@ -296,9 +300,9 @@ async fn endpoints_are_understood_as_scripts_write_them() {
     assert!(version.contains("etcd Version: 3."), "{version}");
 }
 
-/// Tests of others and sidecars talk to their store through a file.
+/// Third-party test suites and sidecars connect to their store through a Unix socket.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_and_members_meet_at_socket_files() {
+async fn client_and_peer_urls_accept_unix_sockets() {
     let mut machine = Machine::new(1).await;
     let mut start = || {
         let mut command = Command::new(machine.path("etcd"));
@@ -330,9 +334,9 @@ async fn clients_and_members_meet_at_socket_files() {
     assert!(!machine.path("clients.sock:1").exists());
 }
 
-/// The log of entries on a disk of its own, the log for people in a file of its own.
+/// The WAL can be on its own disk, and log output can go to its own file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_logs_lie_where_they_are_wanted() {
+async fn wal_dir_and_log_outputs_are_honored() {
     let mut machine = Machine::new(1).await;
     let flags = [
         "--name=m1",
@@ -347,7 +351,7 @@ async fn both_logs_lie_where_they_are_wanted() {
         machine.put(value).await;
         machine.stop().await;
     }
-    // Found again without the flag.
+    // The member finds its WAL without the flag.
     let mut command = machine.etcd(0, &["--name=m1", "--data-dir=m1"]);
     machine.start(&mut command);
     assert_eq!(machine.value(0).await, "second");
@@ -374,9 +378,9 @@ async fn both_logs_lie_where_they_are_wanted() {
     );
 }
 
-/// Clients that compress get compressed answers, as large ones are worth it.
+/// Clients that compress their requests get compressed responses, which pays off for large ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn compressed_requests_are_answered_so() {
+async fn compressed_requests_get_compressed_responses() {
     let mut machine = Machine::new(1).await;
     let mut command = machine.etcd(0, &["--name=m1", "--data-dir=m1"]);
     machine.start(&mut command);

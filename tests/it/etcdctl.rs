@@ -1,4 +1,4 @@
-//! etcd's own command-line client works unmodified: it is the judge that people will use first.
+//! An unmodified etcdctl works against Pontoon. It is the first client that most users will try.
 
 use std::io::Write;
 use std::process::{Command, Output, Stdio};
@@ -13,7 +13,7 @@ struct Etcdctl {
 }
 
 impl Etcdctl {
-    /// Where it is installed.
+    /// Returns `None` if etcdctl is not installed.
     fn of(cluster: &Cluster) -> Option<Etcdctl> {
         let endpoints: Vec<&str> = cluster
             .members
@@ -42,12 +42,12 @@ impl Etcdctl {
         command
     }
 
-    /// What it prints.
+    /// Runs a command that must succeed and returns its stdout.
     fn says(&self, args: &[&str]) -> String {
         succeeded(args, self.command(args).output().expect("etcdctl runs"))
     }
 
-    /// The same, with input.
+    /// Like `says`, with `input` on stdin.
     fn told(&self, args: &[&str], input: &str) -> String {
         let mut command = self.command(args);
         command
@@ -68,7 +68,7 @@ impl Etcdctl {
         serde_json::from_str(&self.says(&[args, &["-w", "json"]].concat())).expect("JSON")
     }
 
-    /// The exit code and what is said on stderr.
+    /// Runs a command that must fail and returns its exit code and stderr.
     fn fails(&self, args: &[&str]) -> (Option<i32>, String) {
         let output = self.command(args).output().expect("etcdctl runs");
         assert!(!output.status.success(), "etcdctl {args:?} should have failed");
@@ -148,7 +148,7 @@ async fn etcdctl_reads_and_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcdctl_gets_json_as_from_etcd() {
+async fn etcdctl_json_output_has_etcd_fields() {
     let cluster = Cluster::start(1).await;
     let Some(etcdctl) = Etcdctl::of(&cluster) else {
         return;
@@ -214,7 +214,7 @@ async fn etcdctl_runs_transactions_and_compacts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcdctl_sees_the_members_and_their_health() {
+async fn etcdctl_lists_members_and_their_health() {
     let mut cluster = Cluster::start(3).await;
     let Some(etcdctl) = Etcdctl::of(&cluster) else {
         return;

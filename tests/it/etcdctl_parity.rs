@@ -1,6 +1,6 @@
-//! Two judges of the command line. The same commands by etcd's own etcdctl and by ours, against the same server, give
-//! the same output and the same exit code. And `scripts/etcdctl-tour.sh`, which takes etcd's etcdctl through every
-//! service, prints the same of a real etcd and of ours.
+//! Two parity checks for the command line. First, etcdctl and Pontoon's CLI must produce the same output and
+//! exit code for the same commands against the same server. Second, `scripts/etcdctl-tour.sh`, which runs
+//! etcdctl against every service, must print the same output for etcd and for Pontoon.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -28,12 +28,12 @@ const TOUR: &[&str] = &[
     "auth",
 ];
 
-/// How long a line may take to come.
+/// Timeout for one line of output.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// One command a line, with what it reads behind `<`. Of one behind `!`, etcdctl prints its help, and only the exit code
-/// is compared. `''` is an empty word. Known by name, from what was printed
-/// before: `$lease` and `$member`, the last that was made, and `$now`, the revision.
+/// One command per line, with its stdin after `<`. For a command marked `!`, etcdctl prints its help, so only
+/// the exit code is compared. `''` is an empty argument. `$lease` and `$member` are the most recently created
+/// IDs, taken from earlier output, and `$now` is the current revision.
 const SCRIPT: &str = r#"
 put a 1
 put a 2 --prev-kv
@@ -219,7 +219,7 @@ user delete u3 -w json
 user delete u
 "#;
 
-/// A program that speaks etcdctl's language to a server.
+/// An etcdctl-compatible program and the endpoint that it connects to.
 struct Ctl<'a> {
     program: &'a str,
     endpoint: &'a str,
@@ -238,7 +238,7 @@ impl Ctl<'_> {
         command
     }
 
-    /// What it prints, and its exit code.
+    /// Returns the command's stdout and exit code.
     fn outcome(&self, words: &[String], input: Option<&str>) -> (String, Option<i32>) {
         let mut command = self.command(words);
         command.stdin(if input.is_some() {
@@ -248,7 +248,7 @@ impl Ctl<'_> {
         });
         let mut child = command.spawn().expect("it runs");
         if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
-            // It may have seen enough before it has read all.
+            // The command may exit before it has read all of its input.
             let _ = stdin.write_all(input.as_bytes());
         }
         let output = child.wait_with_output().expect("it ends");
@@ -262,7 +262,7 @@ impl Ctl<'_> {
         self.outcome(&words(line), None).0
     }
 
-    /// Forgets what an earlier run left behind; returns the revision from which this one counts.
+    /// Deletes the keys of an earlier run and returns the base revision for this run.
     fn begin(&self) -> i64 {
         self.says("del '' --prefix");
         self.revision()
@@ -275,7 +275,7 @@ impl Ctl<'_> {
         digits.parse().expect("a number")
     }
 
-    /// Every command of the script, with what came of it.
+    /// Runs the script and returns each command with its result.
     fn play(&self) -> Vec<(String, String)> {
         let base = self.begin();
         let mut known = BTreeMap::new();
@@ -300,7 +300,7 @@ impl Ctl<'_> {
             learn(&said, &mut known);
             let all_numbers = command.starts_with("endpoint");
             let said = normalised(&said, base, all_numbers);
-            // Members come in the order of their ids, which are random.
+            // Members are listed by ID, and IDs are random.
             let said = if command.starts_with("member") {
                 sorted(&said)
             } else {
@@ -312,7 +312,7 @@ impl Ctl<'_> {
         played
     }
 
-    /// A command that goes on: lines are written to it, and after each so many lines are read of it.
+    /// Runs an interactive command. Each step writes one line and reads the given number of lines.
     fn converse(&self, command: &str, steps: &[(&str, usize)], base: i64) -> String {
         let (mut child, lines) = self.start(command);
         let mut said = String::new();
@@ -331,7 +331,7 @@ impl Ctl<'_> {
         normalised(&said, base, false)
     }
 
-    /// A command and the lines that it prints.
+    /// Starts a command and streams its output lines.
     fn start(&self, command: &str) -> (Child, Receiver<String>) {
         let mut command = self.command(&words(command));
         let mut child = command.stdin(Stdio::piped()).spawn().expect("it runs");
@@ -347,7 +347,8 @@ impl Ctl<'_> {
         (child, lines)
     }
 
-    /// A lock or an election: its first lines, what others see of it, and how it ends when told to.
+    /// Runs a lock or election command. Returns its first lines, the keys that it created, and the result of
+    /// interrupting it.
     fn hold(&self, command: &str, lines_of_it: usize, name: &str) -> String {
         let (mut child, lines) = self.start(command);
         let mut said = String::new();
@@ -363,7 +364,7 @@ impl Ctl<'_> {
         normalised(&said, 0, false)
     }
 
-    /// Watches, locks and elections.
+    /// Runs the watch, lock and election commands.
     fn play_streams(&self) -> Vec<(String, String)> {
         let base = self.begin();
         let from = base + 1;
@@ -408,7 +409,7 @@ impl Ctl<'_> {
     }
 }
 
-/// Words of a line; `''` is an empty one, quotes keep blanks.
+/// Splits a line into arguments. `''` is an empty argument, and double quotes preserve spaces.
 fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = line.trim();
@@ -436,7 +437,7 @@ fn unescaped(text: &str) -> String {
     text.replace("\\n", "\n")
 }
 
-/// Ids that later commands need.
+/// Records the IDs that later commands need.
 fn learn(said: &str, known: &mut BTreeMap<&'static str, String>) {
     let words: Vec<&str> = said.split_whitespace().collect();
     match words.as_slice() {
@@ -446,9 +447,10 @@ fn learn(said: &str, known: &mut BTreeMap<&'static str, String>) {
     };
 }
 
-/// Without what differs between two runs: revisions count from `base`; ids, times and sizes are replaced.
+/// Removes differences between runs: revisions become relative to `base`, and IDs, times and sizes are
+/// replaced.
 fn normalised(said: &str, base: i64, all_numbers: bool) -> String {
-    // Debian's etcdctl 3.4 is built with other names for the members of a union.
+    // Debian's build of etcdctl 3.4 uses different names for oneof fields.
     let mut text = said
         .replace("\"ResponsePut\"", "\"response_put\"")
         .replace("\"ResponseRange\"", "\"response_range\"")
@@ -531,7 +533,7 @@ fn compare(endpoint: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ours_says_of_etcd_what_etcdctl_says() {
+async fn cli_matches_etcdctl_against_etcd() {
     let Some(binary) = Etcd::find().filter(|_| etcdctl_is_here()) else {
         println!("skipped: no etcd on this machine");
         return;
@@ -541,7 +543,7 @@ async fn ours_says_of_etcd_what_etcdctl_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ours_says_of_pontoon_what_etcdctl_says() {
+async fn cli_matches_etcdctl_against_pontoon() {
     if !etcdctl_is_here() {
         return;
     }
@@ -549,7 +551,7 @@ async fn ours_says_of_pontoon_what_etcdctl_says() {
     compare(&cluster.members[0].client_url);
 }
 
-/// What the tour prints.
+/// Runs the tour script and returns its output.
 fn tour(endpoint: &str) -> String {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/etcdctl-tour.sh");
     let output = Command::new(script)
@@ -559,14 +561,14 @@ fn tour(endpoint: &str) -> String {
         .stdin(Stdio::null())
         .output()
         .expect("bash runs");
-    // Of a reference and of a member of ours, by their names.
+    // Normalize the member names of etcd and Pontoon.
     String::from_utf8_lossy(&output.stdout)
         .replace("reference", "NAME")
         .replace("n1", "NAME")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_tour_through_all_services_is_the_same_as_with_etcd() {
+async fn etcdctl_tour_output_matches_etcd() {
     let Some(binary) = Etcd::find().filter(|_| etcdctl_is_here()) else {
         println!("skipped: no etcd on this machine");
         return;

@@ -16,10 +16,10 @@ use crate::support::proxy::Link;
 use crate::support::rpc::{Request, Response, everything, put_request};
 use crate::support::workload::get;
 
-/// Keys that are put while a leader is lost.
+/// The number of keys written during a leader failure.
 const KEYS: usize = 40;
 
-/// Puts through any member that answers; returns how long it took until one did.
+/// Puts through any member that responds, and returns the time until the put was acknowledged.
 async fn put_somewhere(cluster: &Cluster, key: &str, value: &str) -> Duration {
     let start = Instant::now();
     wait_for(PATIENCE, "a put to be acknowledged", || async {
@@ -43,7 +43,7 @@ async fn term(cluster: &Cluster, member: usize) -> u64 {
         .raft_term
 }
 
-/// Waits until a member's own status, as the web page gets it, meets a condition.
+/// Waits until a member's own status in `/ui/state` meets a condition.
 async fn await_status(
     cluster: &Cluster,
     member: usize,
@@ -77,7 +77,7 @@ fn library_client(cluster: &Cluster, member: usize) -> pontoon::client::Client {
     pontoon::client::Client::new(&endpoint, PATIENCE, PATIENCE).expect("a client")
 }
 
-/// A serializable get: what this member holds by itself.
+/// Reads the member's local state with a serializable get.
 async fn local(cluster: &Cluster, member: usize, key: &str) -> Option<String> {
     let answer = cluster.client(member).call(get(key, true)).await;
     let Ok(Response::Range(range)) = answer else {
@@ -89,7 +89,7 @@ async fn local(cluster: &Cluster, member: usize, key: &str) -> Option<String> {
         .map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
 }
 
-/// Waits until a member holds a value by itself.
+/// Waits until the member's local state has the value.
 async fn await_local(cluster: &Cluster, member: usize, key: &str, value: &str) {
     let what = format!("{} to hold {key}={value}", cluster.members[member].name);
     wait_for(PATIENCE, &what, || async {
@@ -99,14 +99,14 @@ async fn await_local(cluster: &Cluster, member: usize, key: &str, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_member_takes_writes_and_reads() {
+async fn every_member_serves_writes_and_reads() {
     let cluster = Cluster::start(3).await;
     for writer in 0..3 {
         let value = format!("by member {writer}");
         let revision = cluster.client(writer).put("key", &value).await.expect("a put");
         assert_eq!(revision, 2 + writer as i64);
         for reader in 0..3 {
-            // Linearizable: no waiting, whichever member is asked.
+            // Reads are linearizable, so every member returns the new value immediately.
             let found = cluster.client(reader).get("key").await.expect("a get");
             assert_eq!(
                 found.as_deref(),
@@ -117,9 +117,9 @@ async fn every_member_takes_writes_and_reads() {
     }
 }
 
-/// As with etcd, which answers a write where it was sent once it is applied there.
+/// As in etcd, a member responds to a write only after it has applied the write itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_wrote_through_a_member_finds_it_there() {
+async fn serializable_read_sees_writes_made_through_the_same_member() {
     let cluster = Cluster::start(3).await;
     for member in 0..3 {
         let mut client = cluster.client(member);
@@ -136,7 +136,7 @@ async fn who_wrote_through_a_member_finds_it_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_agree_on_who_they_are() {
+async fn members_agree_on_the_member_list() {
     let cluster = Cluster::start(3).await;
     let lists = futures::future::join_all((0..3).map(|member| cluster.member_list(member))).await;
     let mut ids = Vec::new();
@@ -160,17 +160,17 @@ async fn members_agree_on_who_they_are() {
     }
 }
 
-/// The slowest timers that may be set,
+/// The slowest timers allowed.
 const SLOW_TIMERS: [&str; 2] = ["--election-timeout=50000", "--heartbeat-interval=100"];
-/// and the shortest of them after a start: 0.35 of that.
+/// The shortest election timeout after a start with `SLOW_TIMERS`: 0.35 times the configured value.
 const TIMER: Duration = Duration::from_millis(17_500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_starts_again_does_not_wait_for_its_timers() {
+async fn restarted_cluster_does_not_wait_for_the_election_timeout() {
     for (size, starts) in [(1, 1), (3, 8)] {
         let mut cluster = Cluster::start_with(size, &SLOW_TIMERS).await;
         put_somewhere(&cluster, "before", "1").await;
-        // Only in some starts do two members campaign at once.
+        // Repeat, because two members campaign simultaneously only in some starts.
         for _ in 0..starts {
             (0..size).for_each(|member| cluster.kill(member));
             (0..size).for_each(|member| cluster.spawn(member));
@@ -182,7 +182,7 @@ async fn a_cluster_that_starts_again_does_not_wait_for_its_timers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_starts_does_not_depose_a_leader() {
+async fn restarted_follower_does_not_depose_the_leader() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let (leader, follower) = (cluster.leader().await, cluster.follower().await);
     let term = cluster.status(leader).await.expect("its status").raft_term;
@@ -200,7 +200,7 @@ async fn a_member_that_starts_does_not_depose_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_leader_is_replaced_and_catches_up() {
+async fn killed_leader_is_replaced_and_catches_up() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     put_somewhere(&cluster, "before", "1").await;
@@ -215,7 +215,7 @@ async fn a_killed_leader_is_replaced_and_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_told_to_stop_hands_over_first() {
+async fn leader_transfers_leadership_on_graceful_shutdown() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     put_somewhere(&cluster, "before", "1").await;
@@ -234,7 +234,7 @@ async fn a_leader_told_to_stop_hands_over_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_members_killed_at_once_come_back_with_everything() {
+async fn killing_all_members_at_once_loses_nothing() {
     let mut cluster = Cluster::start(3).await;
     let mut client = cluster.client(0);
     for number in 0..200 {
@@ -294,11 +294,11 @@ async fn without_a_quorum_nothing_is_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_leader_serves_no_stale_read() {
+async fn paused_leader_serves_no_stale_read() {
     let cluster = Cluster::start(3).await;
     put_somewhere(&cluster, "key", "old").await;
     let leader = cluster.leader().await;
-    // Connected before the pause, so that the request waits at the paused process's door.
+    // Connect before the pause, so that the request waits in the paused process's socket buffer.
     let mut waiting = cluster.client(leader);
     waiting.get("key").await.expect("a get");
     cluster.pause(leader);
@@ -318,7 +318,7 @@ async fn a_paused_leader_serves_no_stale_read() {
     })
     .await;
     cluster.resume(leader);
-    // The paused read began before the put, so "old" would be allowed for it; one that begins now has no excuse.
+    // The first read began before the put, so it may return "old". A read that begins now must not.
     let fresh = cluster.client(leader).get("key").await;
     if let Ok(found) = fresh {
         assert_eq!(
@@ -333,14 +333,14 @@ async fn a_paused_leader_serves_no_stale_read() {
     await_local(&cluster, leader, "key", "new").await;
 }
 
-/// So that members are connected, and all know the leader.
+/// Puts through every member, so that all are connected and have a leader.
 async fn put_through_each(cluster: &Cluster) {
     for member in 0..3 {
         cluster.client(member).put("warm", "1").await.expect("a put");
     }
 }
 
-/// Puts so many keys through both of a leader's followers at once, within five seconds each.
+/// Puts `count` keys concurrently through both followers, with a timeout of five seconds each.
 fn put_through_followers(cluster: &Cluster, leader: usize, count: usize) -> JoinHandle<()> {
     let puts = (0..count).map(|number| {
         let mut client = cluster.client((leader + 1 + number % 2) % 3);
@@ -358,7 +358,7 @@ fn put_through_followers(cluster: &Cluster, leader: usize, count: usize) -> Join
     })
 }
 
-/// Waits until a member has so many proposals under way.
+/// Waits until a member has `count` pending proposals.
 async fn await_proposals(cluster: &Cluster, member: usize, count: usize) {
     wait_for(PATIENCE, "proposals to be under way", || async {
         let page = http::get(&cluster.members[member].client_url, "/metrics")
@@ -370,7 +370,7 @@ async fn await_proposals(cluster: &Cluster, member: usize, count: usize) {
     .await;
 }
 
-/// Every one of the keys is there, and was put once.
+/// Asserts that every key exists and was put exactly once.
 async fn assert_put_once(cluster: &Cluster, count: usize) {
     for member in 0..3 {
         let all = Request::Range(everything());
@@ -385,27 +385,27 @@ async fn assert_put_once(cluster: &Cluster, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_finish_what_a_paused_leader_was_handed() {
+async fn writes_forwarded_to_a_paused_leader_apply_once() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     put_through_each(&cluster).await;
     cluster.pause(leader);
     let puts = put_through_followers(&cluster, leader, KEYS);
     puts.await.expect("all are put");
-    // It wakes with all of it at its door.
+    // The old leader resumes with all the forwarded writes in its socket buffers.
     cluster.resume(leader);
     await_local(&cluster, leader, "key 0", "once").await;
     assert_put_once(&cluster, KEYS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn followers_finish_what_a_killed_leader_was_handed() {
+async fn writes_forwarded_to_a_killed_leader_apply_once() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     put_through_each(&cluster).await;
     cluster.pause(leader);
     let puts = put_through_followers(&cluster, leader, KEYS);
-    // At its door, or about to be.
+    // The writes have reached the leader's sockets, or are about to.
     await_proposals(&cluster, (leader + 1) % 3, KEYS / 2).await;
     cluster.kill(leader);
     puts.await.expect("all are put");
@@ -415,7 +415,7 @@ async fn followers_finish_what_a_killed_leader_was_handed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wiped_member_rejoins_under_a_new_id() {
+async fn wiped_member_rejoins_under_a_new_id() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "200"]).await;
     let mut client = cluster.client(0);
     for number in 0..600 {
@@ -447,21 +447,21 @@ async fn a_wiped_member_rejoins_under_a_new_id() {
         id, id_before,
         "an id whose votes are forgotten must not vote again"
     );
-    // It serves while it takes the old one's place, in two steps.
+    // The member already serves requests during the two steps in which it replaces its old ID.
     wait_for(PATIENCE, "the old member to leave the list", || async {
         let list = cluster.member_list(0).await.ok()?;
         let is_gone = list.members.iter().all(|member| member.id != id_before);
         (list.members.len() == 3 && is_gone).then_some(())
     })
     .await;
-    // It counts again: with another member gone, the two are a quorum.
+    // The member is a voter again: with another member down, the remaining two form a quorum.
     cluster.kill(0);
     put_somewhere(&cluster, "at last", "2 of 3").await;
     await_local(&cluster, wiped, "at last", "2 of 3").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_cannot_be_reached_stops_nobody() {
+async fn unreachable_follower_does_not_block_writes() {
     let cluster = Cluster::start(3).await;
     put_somewhere(&cluster, "key", "1").await;
     for link in [Link::Cut, Link::Hold] {

@@ -1,5 +1,4 @@
-//! The JSON gateway: the same requests to a real etcd and to ours get the same status and the same JSON; streams come
-//! message by message.
+//! The JSON gateway returns the same status and JSON as a real etcd, and sends streams message by message.
 
 use serde_json::{Value, json};
 
@@ -7,12 +6,12 @@ use crate::support::cluster::Cluster;
 use crate::support::etcd::Etcd;
 use crate::support::http::{Answer, Http, ask, get, post};
 
-/// Requests in this order: path, body. The store is empty before the first.
+/// The path and body of each request, in order. The store starts empty.
 const SCRIPT: &[(&str, &str)] = &[
     ("/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
     ("/v3/kv/range", r#"{"key":"Zm9v"}"#),
     ("/v3beta/kv/range", r#"{"key":"Zm9v"}"#),
-    // Both spellings, numbers and names, what nobody knows, and something behind it.
+    // Both field spellings, enums by number and by name, an unknown field, and trailing data.
     (
         "/v3/kv/range",
         r#"{"key":"Zm9v","sortOrder":"DESCEND","sort_target":1,"bogus":{"a":[1]},"limit":"5"} trailing"#,
@@ -49,13 +48,13 @@ const SCRIPT: &[(&str, &str)] = &[
     ("/v3/kv/compaction", r#"{"revision":"3"}"#),
     ("/v3/kv/compaction", r#"{"revision":"3"}"#),
     ("/v3/kv/range", r#"{"key":"Zm9v","revision":2}"#),
-    // Refused by the service.
+    // Rejected by the service.
     ("/v3/kv/range", ""),
     ("/v3/kv/range", "null"),
     ("/v3/kv/range", r#"{"key":null}"#),
     ("/v3/kv/put", r#"{"value":"YmF6"}"#),
     ("/v3/kv/put", r#"{"key":"YQ==","lease":"4242"}"#),
-    // Refused by the gateway: the text is the JSON library's.
+    // Rejected by the gateway. The error text comes from the JSON library.
     ("/v3/kv/range", r#"{"key":"!!!"}"#),
     ("/v3/kv/range", r#"{"key":"Zm8="#),
     ("/v3/kv/range", "[]"),
@@ -63,7 +62,7 @@ const SCRIPT: &[(&str, &str)] = &[
     ("/v3/kv/range", r#"{"key":"Zm9v","revision":"x"}"#),
     ("/v3/kv/range", r#"{"key":"Zm9v","limit":1.5}"#),
     ("/v3/kv/range", "{"),
-    // Leases; a keep-alive's body may hold several, and ends them.
+    // Leases. A keep-alive body may contain several requests, and the stream ends with the body.
     ("/v3/lease/grant", r#"{"TTL":1000,"ID":7}"#),
     ("/v3/lease/grant", r#"{"TTL":"1000","ID":"7"}"#),
     ("/v3/lease/keepalive", r#"{"ID":7}"#),
@@ -78,7 +77,7 @@ const SCRIPT: &[(&str, &str)] = &[
     ("/v3/lease/revoke", r#"{"ID":77}"#),
     ("/v3/kv/lease/revoke", r#"{"ID":7}"#),
     ("/v3/kv/range", r#"{"key":"bGVhc2Vk"}"#),
-    // Others than KV.
+    // Other services.
     ("/v3/maintenance/alarm", r#"{"action":"GET"}"#),
     ("/v3/maintenance/status", "{}"),
     ("/v3/cluster/member/list", ""),
@@ -102,23 +101,23 @@ const SCRIPT: &[(&str, &str)] = &[
     ("/v2/keys", "{}"),
 ];
 
-/// Without what differs between any two clusters or releases.
+/// Removes the fields that differ between clusters or releases.
 fn comparable(path: &str, status: u16, body: &[u8]) -> (u16, Value) {
-    // One value, or a line for each of a stream.
+    // Either a single value, or one line per stream message.
     let values: Result<Vec<Value>, _> = serde_json::Deserializer::from_slice(body).into_iter().collect();
     let mut body = match values {
         Ok(mut values) if values.len() == 1 && !body.ends_with(b"\n") => values.remove(0),
         Ok(values) => Value::from(values),
         Err(_) => return (status, Value::from(String::from_utf8_lossy(body))),
     };
-    // 3.4 answers a refused alarm's GET, and FAILED_PRECONDITION, differently from later releases; 3.5 is followed.
+    // etcd 3.4 differs from later releases for an alarm GET and for FAILED_PRECONDITION. Pontoon follows 3.5.
     let status = if status == 412 { 400 } else { status };
     if path == "/v3/maintenance/alarm" && body == json!({}) {
         body = json!({"header": {"revision": "*"}});
     }
     strip(&mut body);
     if path == "/v3/kv/lease/timetolive" {
-        // It ticks.
+        // The remaining TTL changes over time.
         body["TTL"] = json!(body["TTL"].is_string());
     }
     if path == "/v3/maintenance/alarm" {
@@ -141,7 +140,7 @@ fn comparable(path: &str, status: u16, body: &[u8]) -> (u16, Value) {
         body = json!(body["hash"].is_u64());
     }
     if path == "/v3/cluster/member/promote" {
-        // 3.4 and 3.5 forget the code of this refusal.
+        // etcd 3.4 and 3.5 lose the status code of this error.
         body = json!(body["message"]);
         return (0, body);
     }
@@ -154,10 +153,10 @@ fn comparable(path: &str, status: u16, body: &[u8]) -> (u16, Value) {
             let shape: Vec<String> = member.as_object().expect("a member").keys().cloned().collect();
             *member = json!(shape);
         }
-        // They come by their ids, which differ.
+        // Members are listed by ID, and the IDs differ.
         members.sort_by_key(ToString::to_string);
     }
-    // What a JSON library says of bad JSON is its own.
+    // The error text for invalid JSON depends on the JSON library.
     let is_ours = |text: &str| text.starts_with("etcdserver: ") || text.starts_with("election: ");
     if let Some(error) = body.get("error").and_then(Value::as_str)
         && !is_ours(error)
@@ -182,7 +181,7 @@ fn strip(value: &mut Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_json_gets_the_same_answer_as_from_etcd() {
+async fn json_responses_match_etcd() {
     let Some(binary) = Etcd::find() else {
         println!("skipped: no etcd on this machine");
         return;
@@ -234,7 +233,7 @@ async fn the_same_json_gets_the_same_answer_as_from_etcd() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_content_type_works_and_a_token_is_passed_on() {
+async fn any_content_type_is_accepted_and_tokens_are_forwarded() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     for kind in [
@@ -292,12 +291,12 @@ async fn any_content_type_works_and_a_token_is_passed_on() {
         answer.text()
     );
     assert_eq!(get(url, "/kv/a").await.status, 400);
-    // Whoever looks after the member needs no name.
+    // Health checks need no authentication.
     assert_eq!(get(url, "/health").await.status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_comes_as_lines() {
+async fn snapshot_is_streamed_as_json_lines() {
     let cluster = Cluster::start(1).await;
     let mut http = Http::connect(&cluster.members[0].client_url).await;
     http.ask("POST", "/v3/maintenance/snapshot", &[], b"{}").await;
@@ -318,7 +317,7 @@ async fn a_snapshot_comes_as_lines() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_gateway_can_be_switched_off_and_hosts_and_origins_bounded() {
+async fn gateway_can_be_disabled_and_hosts_and_origins_restricted() {
     let flags = [
         "--enable-grpc-gateway=false",
         "--host-whitelist=good.example,127.0.0.1",
@@ -356,7 +355,7 @@ async fn the_gateway_can_be_switched_off_and_hosts_and_origins_bounded() {
     assert_eq!(answer.header("access-control-allow-origin"), None);
 }
 
-/// What a watch that begins with `body` says, up to `lines` lines, without what differs between clusters.
+/// Starts a watch with `body` and returns the first `lines` lines, without cluster-specific fields.
 async fn watched(endpoint: &str, body: &str, lines: usize) -> (u16, Vec<Value>) {
     let mut http = Http::connect(endpoint).await;
     http.ask("POST", "/v3/watch", &[], body.as_bytes()).await;
@@ -371,7 +370,7 @@ async fn watched(endpoint: &str, body: &str, lines: usize) -> (u16, Vec<Value>) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_says_what_etcds_says_chunk_by_chunk() {
+async fn watch_stream_matches_etcd_chunk_by_chunk() {
     let Some(binary) = Etcd::find() else {
         println!("skipped: no etcd on this machine");
         return;
@@ -415,10 +414,10 @@ async fn a_watch_says_what_etcds_says_chunk_by_chunk() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_after_its_body_and_with_more_of_it() {
+async fn watch_outlives_its_request_body_and_accepts_more_requests() {
     let cluster = Cluster::start(3).await;
     let url = &cluster.members[cluster.follower().await].client_url;
-    // The body ends at once: the watch does not.
+    // The request body ends immediately, but the watch continues.
     let mut ended = Http::connect(url).await;
     ended
         .ask("POST", "/v3/watch", &[], br#"{"create_request":{"key":"YQ=="}}"#)
@@ -428,7 +427,7 @@ async fn a_watch_goes_on_after_its_body_and_with_more_of_it() {
         ended.json_chunk().await.expect("a line")["result"]["created"],
         true
     );
-    // The body goes on: more watches are made, and ended.
+    // The request body stays open, and creates and cancels further watches.
     let mut open = Http::connect(url).await;
     let piece = |text: &str| format!("{:x}\r\n{text}\r\n", text.len());
     open.send("POST /v3/watch HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -458,8 +457,8 @@ async fn a_watch_goes_on_after_its_body_and_with_more_of_it() {
     );
 }
 
-/// What a server says to calls of which each needs what an earlier one said: a lock, an election that is observed, and a
-/// member that comes and goes.
+/// Returns a server's responses to calls that depend on earlier responses: a lock, an observed election, and
+/// adding and removing a member.
 async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
     let mut said = Vec::new();
     let mut call = async |path: &'static str, body: Value| {
@@ -523,7 +522,7 @@ async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
     )
     .await;
     call("/v3/cluster/member/add", json!({"peerURLs": ["nowhere"]})).await;
-    // Not of the learner, which 3.4 and 3.5 then list as a voter.
+    // Don't update the learner, because etcd 3.4 and 3.5 would then list it as a voter.
     call(
         "/v3/cluster/member/update",
         json!({"ID": 7, "peerURLs": place(3)}),
@@ -543,6 +542,6 @@ async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_needs_an_earlier_answer_is_answered_as_by_etcd() {
+async fn lock_election_and_member_responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(locks_elections_and_members).await;
 }

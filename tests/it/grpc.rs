@@ -1,5 +1,4 @@
-//! What a gRPC server does beside etcd's services: health, reflection, deadlines; answers without a limit, and requests
-//! with one.
+//! General gRPC server behavior: health, reflection, deadlines, unlimited response size, and request limits.
 
 use futures::future::join_all;
 use futures::stream;
@@ -19,7 +18,7 @@ use crate::support::process::wait_for;
 use crate::support::rpc::{Request, Response, channel, everything, put_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_reflection_and_large_answers() {
+async fn health_reflection_and_large_responses_work() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     health_is_told_of_the_whole(url).await;
@@ -47,7 +46,8 @@ async fn health_is_told_of_the_whole(url: &str) {
     assert_eq!(told.message().await.expect("no error"), Some(serving));
 }
 
-/// The names of the services, and what is told of one: by the protocol as it is, and as older tools speak it.
+/// Checks the service list and one service's descriptor, over reflection v1 and the v1alpha that older tools
+/// use.
 async fn reflection_tells_every_service(url: &str) {
     const SERVICES: [&str; 8] = [
         "etcdserverpb.Auth",
@@ -124,7 +124,7 @@ async fn an_answer_may_be_larger_than_any_request(cluster: &Cluster) {
     assert_eq!((range.count, bytes), (VALUES as i64, VALUES * VALUE));
 }
 
-/// And does not hold it up.
+/// A health watch ends when the member shuts down, and does not delay the shutdown.
 async fn health_ends_with_the_member(mut cluster: Cluster) {
     let mut health = HealthClient::new(channel(&cluster.members[0].client_url));
     let told = health.watch(HealthCheckRequest::default()).await;
@@ -138,7 +138,7 @@ async fn health_ends_with_the_member(mut cluster: Cluster) {
     assert!(!log.contains("cut off"), "{log}");
 }
 
-/// Calls that wait for something that does not come, each with the answer of a member whose client has set a deadline.
+/// Makes blocking calls with a client deadline, and returns the response to each.
 async fn overdue(endpoint: &str) -> Vec<String> {
     for id in [7, 8] {
         let grant = json!({"ID": id, "TTL": 600}).to_string();
@@ -164,7 +164,7 @@ async fn overdue(endpoint: &str) -> Vec<String> {
         last.sort_all_objects();
         said.push(format!("{path}: {} {last}", answer.status));
     }
-    // Who stopped waiting is in nobody's way.
+    // A waiter that timed out is removed from the queue.
     wait_for(PATIENCE, "the place to be given back", || async {
         let place = post(endpoint, "/v3/kv/range", r#"{"key":"bG9jay84"}"#).await;
         place.json().get("kvs").is_none().then_some(())
@@ -174,7 +174,7 @@ async fn overdue(endpoint: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deadline_is_kept_by_the_server_too() {
+async fn server_enforces_client_deadlines() {
     let cluster = Cluster::start(1).await;
     let expected = [
         r#"/v3/lock/lock: 504 {"code":4,"error":"context deadline exceeded","message":"context deadline exceeded"}"#,
@@ -183,7 +183,7 @@ async fn a_deadline_is_kept_by_the_server_too() {
     assert_eq!(overdue(&cluster.members[0].client_url).await, expected);
     let Some(binary) = Etcd::find() else { return };
     let etcd = Etcd::start(&binary).await;
-    // It is a matter of luck there whether the code is kept.
+    // In etcd, whether the status code is preserved depends on a race.
     for said in overdue(&etcd.endpoint).await {
         assert!(
             said.contains("context deadline exceeded"),
@@ -194,12 +194,12 @@ async fn a_deadline_is_kept_by_the_server_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_writes_at_once_than_allowed_are_refused_and_not_made() {
+async fn writes_over_the_in_flight_limit_are_rejected_and_not_applied() {
     let cluster = Cluster::start_with(1, &["--max-in-flight", "1"]).await;
     let client = cluster.client(0);
     let (mut made, mut refused) = (0, 0);
     let mut round = 0;
-    // On an idle machine the first round will do.
+    // On an idle machine, the first round is enough.
     while made == 0 || refused == 0 {
         let puts = (0..100).map(|number| {
             let mut client = client.clone();
@@ -230,7 +230,7 @@ async fn more_writes_at_once_than_allowed_are_refused_and_not_made() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_served_nowhere_is_said_so() {
+async fn unsupported_http_paths_return_404() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     for path in ["/debug/pprof/", "/config/local/log", "/v2/keys/a"] {

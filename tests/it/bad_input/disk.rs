@@ -1,4 +1,4 @@
-//! A disk that is full, or nearly: nothing is lost, and the member says what is wrong.
+//! A full or nearly full disk loses no data, and the member reports the cause.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ async fn await_serving(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_loses_nothing() {
+async fn full_disk_loses_no_acknowledged_write() {
     let Some(disk) = SmallDisk::new("300m") else {
         println!("skipped: this process may not mount a small disk");
         return;
@@ -32,7 +32,7 @@ async fn a_full_disk_loses_nothing() {
     let log = disk.path().with_extension("log");
     let data_dir = disk.path().join("data");
     let member = Lone::new("n1", &data_dir);
-    // Without the early warning, so that it really fills up.
+    // Disable the reserve so that the disk really fills up.
     let mut command = member.command();
     command.args(["--disk-reserve-bytes", "0"]);
     let mut process = spawn_logged(&mut command, &log);
@@ -80,7 +80,7 @@ async fn a_full_disk_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_is_nearly_full_stops_writes_and_not_the_member() {
+async fn nearly_full_disk_rejects_writes_but_member_keeps_running() {
     let Some(disk) = SmallDisk::new("300m") else {
         println!("skipped: this process may not mount a small disk");
         return;
@@ -105,7 +105,7 @@ async fn a_disk_that_is_nearly_full_stops_writes_and_not_the_member() {
     };
     println!("nearly full after {acknowledged} MiB");
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
-    // The member goes on: what is there can be read, and room can be made.
+    // The member keeps running, and serves reads as well as deletes that free space.
     assert_eq!(client.get("key 0").await.expect("a read"), Some(value.clone()));
     client
         .call(Request::Delete(delete("key 0", "")))
@@ -156,9 +156,10 @@ async fn alarms(cluster: &Cluster, member: usize) -> usize {
     listed.into_inner().alarms.len()
 }
 
-/// The others go on, also if it leads. It falls behind, and catches up by itself when there is room.
+/// The other members keep serving, even if the full member is the leader. It falls behind, and catches up
+/// automatically once there is space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_full_disk_among_three_stops_nobody_else() {
+async fn cluster_keeps_serving_when_one_disk_is_full() {
     const SMALL: usize = 0;
     let reserve = (64 << 20).to_string();
     let mut cluster = Cluster::prepare(3, &["--disk-reserve-bytes", &reserve]).await;
@@ -175,7 +176,7 @@ async fn one_full_disk_among_three_stops_nobody_else() {
     for number in 0..300 {
         wait_for(PATIENCE, "a put", || {
             let (mut client, value) = (client.clone(), value.clone());
-            // Its leader may be handing over.
+            // The leader may be transferring leadership.
             async move { client.put(&format!("key {number}"), &value).await.ok() }
         })
         .await;

@@ -1,4 +1,4 @@
-//! Bytes that are no requests, on both ports.
+//! Sends garbage to the client and peer ports.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::{KEPT, is_unharmed, keep};
 use crate::support::cluster::Cluster;
 use crate::support::rpc::channel;
 
-/// What a stranger may send: nothing, noise, other protocols, and a good beginning with a bad end.
+/// Returns invalid inputs: nothing, random bytes, other protocols, and a valid preface followed by garbage.
 fn noises() -> Vec<Vec<u8>> {
     let mut rng = StdRng::seed_from_u64(7);
     let mut noise = vec![0; 64 << 10];
@@ -41,13 +41,13 @@ fn shout(port: u16, noise: &[u8]) {
         return;
     };
     let _ = stream.set_read_timeout(Some(Duration::from_millis(50)));
-    // The server may hang up at any point: that is its right.
+    // The server may close the connection at any point.
     let _ = stream.write_all(noise);
     let _ = stream.read(&mut [0; 4096]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn noise_on_both_ports_disturbs_nobody() {
+async fn garbage_on_both_ports_is_harmless() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     for url in [
@@ -70,7 +70,7 @@ async fn noise_on_both_ports_disturbs_nobody() {
     is_unharmed(&mut cluster).await;
 }
 
-/// Sends bytes as they are.
+/// A codec that passes bytes through unchanged.
 #[derive(Default)]
 struct RawCodec;
 
@@ -121,7 +121,7 @@ pub async fn call_raw(url: &str, method: &str, message: Bytes) -> Result<Bytes, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_make_no_sense_are_refused_on_both_ports() {
+async fn malformed_messages_are_rejected_on_both_ports() {
     const KV: [&str; 5] = ["Range", "Put", "DeleteRange", "Txn", "Compact"];
     const PEER: [&str; 10] = [
         "Identify",
@@ -151,7 +151,8 @@ async fn messages_that_make_no_sense_are_refused_on_both_ports() {
             let call = call_raw(url, &method, message.clone().into());
             let answer = tokio::time::timeout(Duration::from_secs(5), call).await;
             let answer = answer.unwrap_or_else(|_| panic!("{method} never answers to {message:?}"));
-            // Noise that happens to be a valid message may be executed on the client port; no peer is so welcome.
+            // Random bytes that happen to be a valid message may be executed on the client port, but never on
+            // the peer port.
             let is_peer = method.starts_with("/pontoon.peer");
             assert!(
                 !is_peer || answer.is_err(),

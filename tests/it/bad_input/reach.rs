@@ -1,4 +1,4 @@
-//! Members and clients that can't come together: both sides say why, with the cause in the first line.
+//! When a connection fails, both sides report the cause in the first line of the error.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -24,7 +24,7 @@ fn first_line(args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn both_sides_of_a_refused_connection_name_the_cause() {
+async fn both_sides_report_why_a_connection_failed() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let (ours, theirs) = (
@@ -57,7 +57,8 @@ async fn both_sides_of_a_refused_connection_name_the_cause() {
             text(&files.key),
         ]
     });
-    // What is wrong; what the client reads, and what is in the member's log, if it can know.
+    // Each case: description, client options, expected client error, and expected text in the member's log if
+    // the member can detect the cause.
     let cases: [(&str, Vec<&str>, &str, &str); 8] = [
         (
             "a certificate of the past",
@@ -135,7 +136,7 @@ async fn both_sides_of_a_refused_connection_name_the_cause() {
     }
 }
 
-/// A founder whose partner is not there, with these flags more.
+/// Returns the command for an initial member whose peer is not running yet.
 fn founder(dir: &Path, client: u16, peer: u16, initial_cluster: &str) -> Command {
     let mut command = Command::new(BINARY);
     command
@@ -154,7 +155,7 @@ fn founder(dir: &Path, client: u16, peer: u16, initial_cluster: &str) -> Command
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_waits_says_for_whom_and_serves_who_waits_with_it() {
+async fn waiting_member_names_missing_peers_and_completes_queued_writes() {
     let _machine = machine().await;
     let [client, peer, other_client, other_peer] = [free_port(), free_port(), free_port(), free_port()];
     let all = format!("n1=http://127.0.0.1:{peer},n2=http://127.0.0.1:{other_peer}");
@@ -185,7 +186,7 @@ async fn a_member_that_waits_says_for_whom_and_serves_who_waits_with_it() {
     let said = String::from_utf8_lossy(&said).into_owned();
     assert!(said.contains("fail  start") && said.contains(&missing), "{said}");
 
-    // A write that has begun to wait is made once the other member comes.
+    // A waiting write completes once the other member starts.
     let mut put = Command::new(BINARY)
         .args([
             "put",

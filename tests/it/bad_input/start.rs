@@ -1,4 +1,4 @@
-//! A member that is started wrongly refuses to, and says why; one that belongs elsewhere disturbs nobody.
+//! A misconfigured member refuses to start and reports why. A member of another cluster does no harm.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -11,7 +11,7 @@ use crate::support::memory::memory_dir;
 use crate::support::process::{free_port, kill_and_reap, remove_settings, spawn_logged, tail, wait_for};
 use crate::support::rpc::{Client, Request};
 
-/// A member by itself, to be started wrongly.
+/// A standalone member, for tests of invalid configurations.
 pub struct Lone<'a> {
     name: &'a str,
     data_dir: &'a Path,
@@ -68,7 +68,7 @@ impl<'a> Lone<'a> {
         command
     }
 
-    /// Runs it until it ends by itself, which it must soon; returns how, and what it said.
+    /// Runs the member until it exits, which must be soon. Returns its exit status and output.
     async fn refused(&self) -> (ExitStatus, String) {
         let mut command = self.command();
         command
@@ -84,7 +84,7 @@ impl<'a> Lone<'a> {
         (output.status, String::from_utf8_lossy(&said).into_owned())
     }
 
-    /// It must refuse to start, saying all of `words`, and without a panic.
+    /// Asserts that startup fails without a panic and that the output contains all of `words`.
     async fn must_refuse(&self, words: &[&str]) {
         let (status, said) = self.refused().await;
         assert!(!status.success(), "it should not have started: {said}");
@@ -96,7 +96,7 @@ impl<'a> Lone<'a> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_data_directory_belongs_to_one_process() {
+async fn data_directory_in_use_fails_startup() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     let data_dir = cluster.members[0].data_dir();
@@ -109,7 +109,7 @@ async fn a_data_directory_belongs_to_one_process() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_of_a_newer_format_is_left_alone() {
+async fn newer_or_corrupt_directory_format_fails_startup() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     cluster.kill(0);
@@ -132,7 +132,7 @@ async fn a_directory_of_a_newer_format_is_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_port_in_use_is_named() {
+async fn port_in_use_fails_startup() {
     let dir = memory_dir();
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("an address").port();
@@ -154,7 +154,7 @@ async fn a_port_in_use_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_that_cannot_be_written_is_named() {
+async fn unwritable_data_directory_fails_startup() {
     let dir = memory_dir();
     let file = dir.path().join("a file");
     std::fs::write(&file, "").expect("it can be written");
@@ -165,11 +165,11 @@ async fn a_directory_that_cannot_be_written_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stranger_at_the_peer_port_is_kept_out() {
+async fn peer_with_another_cluster_token_is_rejected() {
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
     let before = cluster.member_list(0).await.expect("a member list").members;
-    // Says it belongs to a cluster with our member, but has another token.
+    // This member lists ours in its initial cluster, but has a different cluster token.
     let dir = memory_dir();
     let log = dir.path().join("log");
     let data_dir = dir.path().join("data");
@@ -201,12 +201,12 @@ async fn a_stranger_at_the_peer_port_is_kept_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_with_the_directory_of_another_cluster_joins_neither() {
+async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     let mut cluster = Cluster::start(3).await;
     keep(&cluster).await;
     let victim = cluster.follower().await;
     let name = cluster.members[victim].name.clone();
-    // The same name, alone, somewhere else: its directory belongs to another cluster.
+    // Run a standalone member with the same name, to get a data directory of another cluster.
     let other = cluster.dir().join("other");
     let lone = Lone::new(&name, &other);
     let mut process = spawn_logged(&mut lone.command(), &cluster.dir().join("other log"));
@@ -221,7 +221,7 @@ async fn a_member_with_the_directory_of_another_cluster_joins_neither() {
     cluster.wipe(victim);
     std::fs::rename(&other, cluster.members[victim].data_dir()).expect("directories can be moved");
     cluster.spawn(victim);
-    // It is alone in its own cluster, and leads that; the two others go on without it.
+    // The member leads its own single-member cluster, and the other two continue without it.
     wait_for(PATIENCE, "it to serve its own cluster", || async {
         let status = cluster.status(victim).await;
         status.filter(|status| status.leader != 0)
@@ -255,7 +255,7 @@ async fn a_member_with_the_directory_of_another_cluster_joins_neither() {
     assert!(!log.contains("panicked"), "{log}");
 }
 
-/// What is wrong, the flags, and what the first line says of it.
+/// Each case: description, flags, and the words expected in the first line of the error.
 const WRONG_FLAGS: [(&str, &[&str], &[&str]); 11] = [
     (
         "a URL without a scheme",
@@ -327,7 +327,7 @@ const WRONG_FLAGS: [(&str, &[&str], &[&str]); 11] = [
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_line_names_the_flag_and_what_is_wrong_with_it() {
+async fn startup_error_names_the_invalid_flag_in_its_first_line() {
     let dir = memory_dir();
     for (what, flags, words) in WRONG_FLAGS {
         let data_dir = dir.path().join("data");

@@ -1,4 +1,4 @@
-//! A server that is asked, ours or etcd's: what it says to a call, as text that can be compared.
+//! Sends calls to a Pontoon or etcd server and formats the responses as comparable text.
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -19,10 +19,10 @@ use tonic::{Code, Status};
 use crate::support::rpc::{Client, Refusal, Request, channel};
 use crate::support::ties::settle;
 
-/// A remaining TTL may differ by so much.
+/// The tolerance for a remaining TTL, in seconds.
 const TTL_SLACK: i64 = 30;
 
-/// One call, the same for each server but for the ids that it has itself.
+/// A call that is identical for each server, except for server-assigned IDs.
 #[derive(Debug, Clone)]
 pub enum Call {
     Kv(Request),
@@ -30,7 +30,7 @@ pub enum Call {
         id: i64,
         ttl: i64,
     },
-    /// With an id that the server chooses, and revoked again.
+    /// Grants a lease with a server-assigned ID, then revokes it.
     GrantAny {
         ttl: i64,
     },
@@ -49,17 +49,17 @@ pub enum Call {
         linearizable: bool,
     },
     AddLearner(&'static str),
-    /// With the address that the member itself has.
+    /// Adds a member with the server's own peer URL.
     AddItself,
-    /// The learner that was added, or nobody.
+    /// Promotes the learner that was added, or a nonexistent member.
     PromoteLearner,
-    /// Of a member that isn't there: etcd forgets by an update that a learner is one.
+    /// Updates a nonexistent member, because in etcd an update clears a member's learner flag.
     UpdateNobody(&'static str),
     RemoveLearner,
     MoveLeader(u64),
 }
 
-/// What a server said, as text that can be compared.
+/// A server's response as comparable text.
 pub type Said = Result<String, Refusal>;
 
 pub struct Server {
@@ -70,7 +70,7 @@ pub struct Server {
     pub cluster: ClusterClient<Channel>,
     pub maintenance: MaintenanceClient<Channel>,
     learner: u64,
-    /// The revision of its last answer.
+    /// The revision of the last response.
     pub revision: i64,
 }
 
@@ -286,8 +286,8 @@ impl Server {
 }
 
 impl Server {
-    /// etcd makes a member's id of its address and the time in seconds, and an id that was removed never comes back:
-    /// within the second in which the same address was removed it answers that the member is not found.
+    /// etcd derives a member ID from the peer URL and the time in seconds, and never reuses a removed ID.
+    /// Adding a URL within the second of its removal therefore fails with "member not found", so retry.
     async fn add_member(&mut self, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
         let next_second = Instant::now() + Duration::from_secs(2);
         loop {
@@ -301,8 +301,8 @@ impl Server {
     }
 }
 
-/// etcd makes a member's id of its address and the time in seconds: one that is added twice within a second is refused
-/// by its id, later by its address.
+/// etcd derives a member ID from the peer URL and the time in seconds. A duplicate add is therefore rejected
+/// for its ID within the same second, and for its URL later.
 fn settle_refusal(mut refusal: Refusal) -> Refusal {
     if refusal.text == "etcdserver: member ID already exist" {
         refusal.text = "etcdserver: Peer URLs already exists".to_string();

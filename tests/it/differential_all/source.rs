@@ -1,4 +1,4 @@
-//! Where the calls come from: drawn at random, from few keys, leases and addresses, so that they meet.
+//! Generates random calls over a few keys, leases and addresses, so that the calls interact.
 
 use pontoon::pb::etcdserverpb::WatchCreateRequest;
 use rand::Rng;
@@ -9,16 +9,16 @@ use super::server::Call;
 use crate::differential::excluded;
 use crate::support::generate::{Generator, Near};
 
-/// The leases that are granted and asked for; few, so that calls meet.
+/// The lease IDs in use. There are few, so that calls interact.
 pub const LEASES: [i64; 6] = [1, 2, 3, 7, 4711, i64::MAX];
-/// Long enough that none runs out in a test, or too long.
+/// TTLs that are too long to expire during a test. The last exceeds the maximum.
 const TTLS: [i64; 4] = [1_000, 5_000, 20_000, 10_000_000_000];
-/// Granted and revoked at once: the shortest run out soon.
+/// TTLs for leases that are revoked immediately, since the short ones would soon expire.
 const ANY_TTLS: [i64; 4] = [1_000, 1, 0, -1];
-/// An address where no member is.
+/// An address with no member behind it.
 const NOBODY: &str = "http://127.0.0.1:9";
 
-/// Makes calls.
+/// A generator of random calls.
 pub struct Source {
     pub rng: StdRng,
     pub kv: Generator,
@@ -98,7 +98,7 @@ impl Source {
         }
     }
 
-    /// Not the compacted one: etcd before 3.5.6 refuses it, later ones and we hash it.
+    /// Avoids the compacted revision: etcd before 3.5.6 rejects it, while later versions and Pontoon hash it.
     pub fn hash_revision(&mut self, revision: i64) -> i64 {
         match self.rng.random_range(0..6) {
             1 => revision + 1,
@@ -113,9 +113,10 @@ impl Source {
         let start_revision = match self.rng.random_range(0..8) {
             0..3 => 0,
             3 => revision + self.rng.random_range(1..4),
-            // Not negative: etcd before 3.6 takes that for the oldest there is, later ones and we refuse it.
+            // Not negative: etcd before 3.6 treats that as the oldest revision, while later versions and
+            // Pontoon reject it.
             4 => (self.compacted - 1).max(0),
-            // Nor the compacted one: etcd tells of the deletions there only until it has cleaned up.
+            // Not the compacted revision either: etcd sends its delete events only until it has cleaned up.
             _ if self.compacted < revision => self.rng.random_range(self.compacted + 1..=revision),
             _ => 0,
         };

@@ -1,6 +1,7 @@
-//! A crashed leader is replaced at once, and connections that are merely reset depose no leader.
+//! A crashed leader is replaced immediately, but a mere connection reset does not depose a leader.
 //!
-//! The election timeout here is longer than any wait, so every failover in these tests is the fast one.
+//! The election timeout here is longer than any wait, so every failover in these tests comes from crash
+//! detection.
 
 use std::time::Duration;
 
@@ -62,7 +63,7 @@ async fn crashed_leader_is_replaced_without_a_timeout() {
     }
 }
 
-/// Starts a cluster whose peer URLs, advertised and listened on, are those that `urls` returns.
+/// Starts a cluster with the advertised and listen peer URLs that `urls` returns.
 async fn start_at(flags: &[&str], urls: impl Fn(&Cluster, usize) -> (String, String)) -> Cluster {
     let mut cluster = Cluster::prepare(3, &[&SLOW_TIMERS[..], flags].concat()).await;
     for number in 0..3 {
@@ -127,14 +128,14 @@ async fn reset_connections_do_not_depose_the_leader() {
     let leader = cluster.leader().await;
     let before = term(&cluster, leader).await;
     let follower = (leader + 1) % 3;
-    // With the leader's proxy and one follower's, that follower loses the leader in both directions.
+    // Cutting both the leader's proxy and a follower's disconnects the two in both directions.
     for members in [&[follower][..], &[leader, follower], &[0, 1, 2]] {
         for outage in [1, 30, 300].map(Duration::from_millis) {
             await_links(&cluster).await;
             members
                 .iter()
                 .for_each(|member| cluster.set_link(*member, Link::Cut));
-            // The length of the fault: the proxies refuse connections meanwhile.
+            // The duration of the fault. The proxies refuse connections during this time.
             tokio::time::sleep(outage).await;
             members
                 .iter()

@@ -105,7 +105,7 @@ async fn outage_of_the_quorum_does_not_count_against_a_lease() {
     let client = library_client(&cluster, leader);
     let lease = grant_lease(&cluster, leader, 4).await;
     followers.iter().for_each(|member| cluster.pause(*member));
-    // The length of the fault: longer than the TTL.
+    // The duration of the fault, which is longer than the TTL.
     tokio::time::sleep(Duration::from_secs(5)).await;
     followers.iter().for_each(|member| cluster.resume(*member));
     let renewal = wait_for(PATIENCE, "a renewal", || async {
@@ -140,7 +140,7 @@ async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
     );
 
     cluster.pause(paused);
-    // The length of the fault: streams end after three seconds without a leader.
+    // The duration of the fault. Streams are closed after three seconds without a leader.
     tokio::time::sleep(Duration::from_secs(4)).await;
     cluster
         .client((paused + 1) % 3)

@@ -1,4 +1,4 @@
-//! Faults of disks and firewalls, injected through `pontoon cluster`. Each lasts until the test ends.
+//! Disk and firewall faults, injected through `pontoon cluster`. Each lasts until the test ends.
 
 use pontoon::pb::etcdserverpb::PutRequest;
 use serde_json::json;
@@ -9,7 +9,7 @@ use crate::support::playground::Playground;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request};
 
-/// The two other members. Members are counted from 1.
+/// Returns the two other members. Members are numbered from 1.
 fn others(member: u16) -> [u16; 2] {
     [member % 3 + 1, (member + 1) % 3 + 1]
 }
@@ -54,7 +54,7 @@ async fn leader_that_cannot_dial_out_is_replaced_while_followers_read() {
         .expect("a put");
     playground.set(sick, "firewall", "outbound").await;
     playground.act(link("up")).await;
-    // Each read index from the leader names an entry that this member lacks.
+    // Each read index from the leader refers to an entry that this member lacks.
     let mut reader = Client::new(&playground.url(behind));
     let reads = async {
         loop {
