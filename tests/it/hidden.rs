@@ -1,11 +1,11 @@
-//! What somebody may not see makes no difference to them.
+//! Noninterference: data that a user may not read has no effect on that user's responses.
 //!
-//! Two runs differ in nothing but keys, leases, users and roles that alice may not see: their names, not their number. She,
-//! somebody without a login and somebody with a made-up token then send the same random requests to every method, with the
-//! hidden names of both runs among the guesses. The answers are the same. `PONTOON_SEED` and `PONTOON_REQUESTS` replace seed
-//! and number of requests.
+//! Two runs differ only in the names, not the number, of the keys, leases, users and roles that alice may not
+//! see. Alice, an unauthenticated client and a client with a forged token then send the same random requests
+//! to every method, with the hidden names of both runs among their guesses. The responses must be identical.
+//! `PONTOON_SEED` and `PONTOON_REQUESTS` override the seed and the number of requests.
 //!
-//! Ids of leases are not guessed: they are random, and whoever grants a lease under a chosen id finds out whether it is
+//! Lease IDs are not guessed. They are random, and a grant with a chosen ID always reveals whether that ID is
 //! taken.
 
 use bytes::{Buf, BufMut, Bytes};
@@ -27,14 +27,14 @@ use crate::support::http::ask;
 use crate::support::rpc::channel;
 
 const REQUESTS: u64 = 1500;
-/// Hidden keys, leases, users and roles of a run: of each as many.
+/// The number of hidden keys, leases, users and roles in a run.
 const HIDDEN: usize = 4;
 /// Packages whose services are called.
 const PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", "pontoon.client"];
-/// What she may see.
+/// The keys that alice may see.
 const VISIBLE: [&str; 4] = ["a", "a1", "b", "b1"];
 const LEASES: [i64; 2] = [101, 102];
-/// What differs between any two clusters, or from moment to moment.
+/// Fields that differ between clusters or over time.
 const VARYING: [&str; 13] = [
     "cluster_id",
     "clusterId",
@@ -51,7 +51,7 @@ const VARYING: [&str; 13] = [
     "TTL",
 ];
 
-/// The hidden names of a run, all of one length.
+/// Returns the hidden names of a run, which all have the same length.
 fn hidden(run: usize) -> Vec<String> {
     (0..HIDDEN).map(|at| format!("s{run}{at}")).collect()
 }
@@ -64,7 +64,7 @@ fn client(cluster: &Cluster, login: Option<&str>) -> Client {
     Client::with(&[cluster.members[0].client_url.clone()], options).expect("an address")
 }
 
-/// A cluster with alice, who may do what she likes with `a…` and `b…`, and with what is hidden from her.
+/// Starts a cluster with the hidden data and the user alice, who can read and write `a…` and `b…`.
 async fn start(run: usize) -> Cluster {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let setup = client(&cluster, None);
@@ -114,7 +114,7 @@ async fn start(run: usize) -> Cluster {
     cluster
 }
 
-/// Random requests for any method, from its descriptor.
+/// Generates random requests for any method from its descriptor.
 struct Generator {
     rng: StdRng,
     names: Vec<String>,
@@ -124,7 +124,7 @@ impl Generator {
     fn message(&mut self, of: &MessageDescriptor, depth: usize) -> DynamicMessage {
         let mut message = DynamicMessage::new(of.clone());
         for field in of.fields() {
-            // A lease without an id gets a random one.
+            // Always set these fields. For example, a lease without an ID would get a random one.
             let is_needed = ["ID", "lease", "TTL", "name"].contains(&field.name());
             if !is_needed && self.rng.random_bool(0.4) || depth > 3 {
                 continue;
@@ -170,7 +170,7 @@ impl Generator {
     }
 }
 
-/// Messages as their descriptors say.
+/// A codec for messages that are described at run time.
 struct Dynamic(MessageDescriptor);
 
 impl Codec for Dynamic {
@@ -211,7 +211,7 @@ impl Decoder for Dynamic {
     }
 }
 
-/// The first message of the answer, or the refusal.
+/// Returns the first response message, or the error.
 async fn answer(
     url: &str,
     method: &MethodDescriptor,
@@ -256,8 +256,8 @@ fn remove_varying(json: &mut serde_json::Value) {
     }
 }
 
-/// Some requests wait for others: so only one lease takes part in elections, only what is refused is observed, and a watch
-/// begins with its creation.
+/// Keeps requests from blocking: locks and elections use a single lease, only a forbidden name is observed,
+/// and a watch stream starts with a create request.
 fn avoid_waiting(method: &MethodDescriptor, message: &mut DynamicMessage, generator: &mut Generator) {
     if ["Lock", "Campaign"].contains(&method.name()) {
         message.set_field_by_name("lease", Value::I64(LEASES[0]));
@@ -272,7 +272,7 @@ fn avoid_waiting(method: &MethodDescriptor, message: &mut DynamicMessage, genera
     }
 }
 
-/// Everything that is answered in one run.
+/// Returns every request and response of one run.
 async fn transcript(run: usize, seed: u64, requests: u64) -> Vec<String> {
     let cluster = start(run).await;
     let url = &cluster.members[0].client_url;
@@ -330,7 +330,7 @@ async fn no_page_names_them(url: &str, token: &str, hidden: &[String]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_hidden_makes_no_difference() {
+async fn hidden_data_does_not_affect_responses() {
     let (seed, requests) = (
         from_env("PONTOON_SEED", 1),
         from_env("PONTOON_REQUESTS", REQUESTS),

@@ -1,4 +1,5 @@
-//! Plain HTTP beside gRPC on the client port: health, metrics, keys and values for curl, and what does no harm.
+//! Plain HTTP alongside gRPC on the client port: health, metrics, the `/kv/` API for curl, and invalid
+//! requests.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::support::process::{free_port, wait_for};
 use crate::support::rpc::{channel, everything, put_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_says_why_a_member_is_not_well() {
+async fn health_endpoints_report_why_a_member_is_unhealthy() {
     let mut cluster = Cluster::start(3).await;
     let member = cluster.follower().await;
     let url = cluster.members[member].client_url.clone();
@@ -45,7 +46,7 @@ async fn health_says_why_a_member_is_not_well() {
         (status.leader, &status.errors[..]),
         (0, &["etcdserver: no leader".to_string()][..])
     );
-    // Alone is not broken: a local read works, and a restart would not help.
+    // A member without a quorum is still live: local reads work, and a restart would not help.
     assert_eq!(get(&url, "/health?serializable=true").await.status, 200);
     assert_eq!(get(&url, "/livez").await.status, 200);
     let ready = get(&url, "/readyz").await;
@@ -65,7 +66,7 @@ async fn health_says_why_a_member_is_not_well() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_waits_for_its_cluster_says_so_and_for_whom() {
+async fn health_endpoints_name_the_peers_missing_for_bootstrap() {
     let mut cluster = Cluster::prepare(2, &[]).await;
     let port = free_port();
     let url = format!("http://127.0.0.1:{port}");
@@ -100,7 +101,7 @@ async fn a_member_that_waits_for_its_cluster_says_so_and_for_whom() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn curl_reads_and_writes_without_json() {
+async fn kv_endpoint_reads_and_writes_without_json() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
     let url = &cluster.members[follower].client_url;
@@ -191,7 +192,7 @@ async fn curl_reads_and_writes_without_json() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_that_are_not_listed_change_nothing() {
+async fn unlisted_origins_cannot_write() {
     let cluster = Cluster::start_with(1, &["--cors", "https://listed.example"]).await;
     let url = &cluster.members[0].client_url;
     let put = async |value: &str, origin: &str| {
@@ -210,7 +211,7 @@ async fn pages_that_are_not_listed_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_request_does_no_harm() {
+async fn malformed_http_requests_are_harmless() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "10000"]).await;
     let url = &cluster.members[0].client_url;
     let mut held = Vec::new();
@@ -230,7 +231,7 @@ async fn what_is_no_request_does_no_harm() {
         http.send(junk).await;
         held.push(http);
     }
-    // A good request, and garbage right behind it.
+    // Valid requests, immediately followed by garbage.
     let mut http = Http::connect(url).await;
     http.send("GET /version HTTP/1.1\r\nHost: x\r\n\r\nGET /version HTTP/1.1\r\nHost: x\r\n\r\n\x01\x02 garbage\r\n\r\n").await;
     for _ in 0..2 {
@@ -251,7 +252,7 @@ async fn what_is_no_request_does_no_harm() {
     http.ask("GET", "/version", &many, b"").await;
     assert!(http.head().await.is_none_or(|answer| answer.status == 431));
 
-    // Bodies end at the limit of gRPC messages: 512 KiB above the flag, and a third more where they are JSON.
+    // Bodies have the gRPC message limit: the flag plus 512 KiB, and a third more for JSON.
     let large = vec![b'v'; (10_000 + 512 * 1024) * 4 / 3 + 64 * 1024 + 1];
     for (method, path) in [("PUT", "/kv/a"), ("POST", "/v3/kv/put"), ("POST", "/v3/watch")] {
         let answer = ask(url, method, path, &[], &large).await;
@@ -276,7 +277,7 @@ async fn what_is_no_request_does_no_harm() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_stops_while_connections_are_open() {
+async fn member_shuts_down_with_open_connections() {
     let mut cluster = Cluster::start(1).await;
     let url = cluster.members[0].client_url.clone();
     let silent = Http::connect(&url).await;
@@ -294,7 +295,7 @@ async fn a_member_stops_while_connections_are_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn curl_watches_and_puts_for_a_time() {
+async fn kv_endpoint_supports_watches_and_ttls() {
     let cluster = Cluster::start(3).await;
     let url = &cluster.members[cluster.follower().await].client_url;
     for value in ["one", "two"] {
@@ -330,7 +331,7 @@ async fn curl_watches_and_puts_for_a_time() {
         Some(lease.as_str())
     );
     assert_eq!(ask(url, "PUT", "/kv/none?lease=123", &[], b"").await.status, 404);
-    // No lease stays behind without its key, and nothing is passed over that was meant for one.
+    // A failed put leaves no lease behind, and a mistyped lease parameter is rejected rather than ignored.
     let leases = || async { post(url, "/v3/lease/leases", "{}").await.text() };
     let before = leases().await;
     let only_if_new = [("If-None-Match", "*")];
@@ -347,8 +348,8 @@ async fn curl_watches_and_puts_for_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streams_of_a_connection_are_bounded_if_that_is_asked_for() {
-    // Of HTTP/2: an empty SETTINGS, and the number of SETTINGS_MAX_CONCURRENT_STREAMS.
+async fn max_concurrent_streams_is_advertised_only_if_set() {
+    // An empty HTTP/2 SETTINGS frame, and the identifier of SETTINGS_MAX_CONCURRENT_STREAMS.
     const EMPTY_SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
     const MAX_CONCURRENT_STREAMS: u16 = 3;
     for (flags, expected) in [
@@ -378,9 +379,9 @@ async fn streams_of_a_connection_are_bounded_if_that_is_asked_for() {
     }
 }
 
-/// What HTTP says of an answer: a date, and a length. gRPC has no use for either, so neither is sent at each call.
+/// gRPC has no use for the `date` and `content-length` headers, so only plain HTTP responses have them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_of_grpc_have_no_headers_that_nobody_reads() {
+async fn grpc_responses_omit_date_and_content_length() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     let mut client = KvClient::new(channel(url));

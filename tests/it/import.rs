@@ -49,7 +49,7 @@ impl Pair {
         let log = self.cluster.dir().join("import.log");
         std::fs::write(&log, "").expect("truncated");
         let mut command = Command::new(BINARY);
-        // Scripts leave a trailing comma.
+        // Scripts often leave a trailing comma.
         command.args(["import", "--from", &format!("{},", self.from), "--to", &self.to]);
         let child = spawn_logged(command.args(flags), &log);
         Import { child, log }
@@ -63,7 +63,7 @@ impl Pair {
             .expect("granted");
     }
 
-    /// Creates leased keys against their key order.
+    /// Creates leased keys in descending key order.
     async fn create_descending(&self, prefix: &str) {
         let mut source = Client::new(&self.from);
         for number in (100..300).rev() {
@@ -72,7 +72,8 @@ impl Pair {
         }
     }
 
-    /// The target has the source's pairs as of `revision`, and its leased keys have the same creation order.
+    /// Asserts that the target has the source's key-value pairs as of `revision`, with the leased keys in the
+    /// same creation order.
     async fn assert_imported(&self, revision: i64) {
         let (source, target) = (pairs(&self.from, revision).await, pairs(&self.to, 0).await);
         let content = |kv: &KeyValue| (kv.key.clone(), kv.value.clone(), kv.lease);
@@ -161,7 +162,7 @@ async fn leased_keys_keep_their_order_when_copied_resumed_and_followed() {
     pair.assert_imported(pair.import(&["--until-caught-up"]).finished().await)
         .await;
 
-    // A participant leaves the queue and joins again, with the same key, value and lease.
+    // A participant leaves the queue and rejoins with the same key, value and lease.
     let mut source = Client::new(&pair.from);
     let rejoin = |key| [delete(key), Request::Put(leased(key, LEASE))];
     for request in rejoin("copied/200") {
@@ -171,7 +172,7 @@ async fn leased_keys_keep_their_order_when_copied_resumed_and_followed() {
     import.caught_up().await;
     pair.assert_imported(0).await;
 
-    // The changes pile up, so that the import receives them together.
+    // Let the changes accumulate, so that the import receives them in one batch.
     freeze(&import.child);
     pair.create_descending("followed").await;
     for request in rejoin("followed/299") {
@@ -183,7 +184,7 @@ async fn leased_keys_keep_their_order_when_copied_resumed_and_followed() {
     pair.assert_imported(0).await;
 }
 
-/// etcd runs the requests of one connection concurrently, and so reorders them.
+/// etcd runs the requests of one connection concurrently, so it may reorder them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leased_keys_keep_their_order_at_a_target_that_reorders_requests() {
     let Some(mut pair) = Pair::start().await else {
@@ -272,7 +273,7 @@ async fn write_randomly(endpoint: &str, seed: u64) {
             }),
         };
         client.call(request).await.expect("written");
-        // Leaves CPU time to an unoptimized target.
+        // Leave some CPU time for an unoptimized target.
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }

@@ -1,4 +1,5 @@
-//! Whatever clients ask for, and however far or dead a member is: the leader keeps its place, and the others are served.
+//! Expensive requests and distant or dead members don't cause the leader to lose leadership or block other
+//! clients.
 
 use std::path::Path;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use crate::support::proxy::Link;
 use crate::support::rpc::{Client, Request, Response, channel, enable_auth, everything, op, put_request};
 use crate::support::watcher::{WatchStream, watch, watch_all};
 
-/// Enough keys that one worker thread would need several heartbeats to answer a range of them.
+/// Enough keys that a range over them would occupy a worker thread for several heartbeat intervals.
 const KEYS: usize = 100_000;
 const PUTS_PER_TXN: usize = 100;
 
@@ -63,7 +64,7 @@ async fn term(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_requests_cost_nobody_the_lead() {
+async fn large_requests_do_not_trigger_an_election() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (mut client, url) = (cluster.client(leader), &cluster.members[leader].client_url);
@@ -111,7 +112,7 @@ fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_does_not_build_the_large_response_of_a_forwarded_delete() {
+async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     const MEGABYTES: usize = 250;
     let cluster = Cluster::start_with(3, &["--election-timeout", "3000"]).await;
     let leader = cluster.leader().await;
@@ -143,7 +144,7 @@ async fn the_leader_does_not_build_the_large_response_of_a_forwarded_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_with_very_many_keys_does_not_stall_consensus() {
+async fn lease_with_many_keys_does_not_stall_consensus() {
     const LEASE: i64 = 7;
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let url = &cluster.members[0].client_url;
@@ -215,7 +216,7 @@ async fn small_values_do_not_keep_large_log_entries_in_memory() {
 async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
     let mut cluster = Cluster::start(1).await;
     fill(&cluster.client(0), KEYS).await;
-    // After a restart, the previous pairs must be read from the disk.
+    // After a restart, the previous key-value pairs must be read from disk.
     cluster.terminate(0).await;
     cluster.restart(0).await;
     let url = &cluster.members[0].client_url;
@@ -233,7 +234,7 @@ async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
         .expect("deleted");
 
     let (began, mut longest_wait) = (Instant::now(), Duration::ZERO);
-    // The counter rises when the events are queued.
+    // The counter increases when the events are queued.
     let is_queued = async || {
         let metrics = http::get(url, "/metrics").await.text();
         !metrics
@@ -264,7 +265,7 @@ async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
     );
 }
 
-/// How often a member's consensus thread was held for longer than an election timeout.
+/// Returns how often a member's consensus thread was blocked for longer than an election timeout.
 async fn consensus_stalls(url: &str) -> u64 {
     let metrics = http::get(url, "/metrics").await;
     let bucket = |line: &str| -> Option<(f64, u64)> {
@@ -286,9 +287,10 @@ async fn consensus_stalls(url: &str) -> u64 {
     buckets[buckets.len() - 1].1 - buckets[0].1
 }
 
-/// By their keys they are a short read. It is made again as a long one, and then as a bulk read.
+/// Judging by its few keys, the range is a short read. The server retries it as a long read, and then as a
+/// bulk read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_few_very_large_values_come_whole_through_every_door() {
+async fn few_large_values_are_returned_intact_by_every_api() {
     let cluster = Cluster::start(1).await;
     let (mut client, url) = (cluster.client(0), &cluster.members[0].client_url);
     let values: Vec<String> = ('a'..'u')
@@ -315,7 +317,7 @@ async fn a_few_very_large_values_come_whole_through_every_door() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_read_ends_however_often_roles_change_meanwhile() {
+async fn long_read_completes_while_roles_keep_changing() {
     let cluster = Cluster::start(1).await;
     let (mut client, url) = (cluster.client(0), &cluster.members[0].client_url);
     fill(&client, 40_000).await;
@@ -340,9 +342,9 @@ async fn a_long_read_ends_however_often_roles_change_meanwhile() {
     }
 }
 
-/// Such ranges are read after the transaction, or in its place if they stand between its writes.
+/// Bulk ranges are read after the transaction, or in place if they come between its writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bulk_ranges_of_a_transaction_see_the_writes_before_them_and_no_others() {
+async fn bulk_ranges_in_a_transaction_see_only_earlier_writes() {
     const STORED: usize = 10_400;
     let cluster = Cluster::start(3).await;
     let mut client = cluster.client(cluster.follower().await);
@@ -441,7 +443,7 @@ fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_is_gone_is_not_called_all_the_time() {
+async fn connection_attempts_to_a_dead_member_are_rate_limited() {
     let mut cluster = Cluster::start(3).await;
     let gone = cluster.follower().await;
     cluster.kill(gone);
@@ -457,17 +459,17 @@ async fn a_member_that_is_gone_is_not_called_all_the_time() {
     let (mut calls, end) = (0, Instant::now() + Duration::from_secs(3));
     while Instant::now() < end {
         client.put("key", "value").await.expect("two are enough");
-        // Whoever calls is hung up on.
+        // Accept each connection and close it immediately.
         while let Ok(Ok(_)) = tokio::time::timeout(Duration::from_millis(5), listener.accept()).await {
             calls += 1;
         }
     }
-    // Heartbeats, ten a second, and some from the other member.
+    // Ten heartbeats per second, plus some attempts from the other member.
     assert!((1..200).contains(&calls), "{calls} calls in 3 s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_are_far_apart_keep_their_leader() {
+async fn high_latency_does_not_trigger_an_election() {
     let cluster = Cluster::start_with(3, &["--election-timeout", "1000"]).await;
     let mut client = cluster.client(cluster.leader().await);
     client.put("key", "near").await.expect("written");
@@ -475,7 +477,7 @@ async fn members_that_are_far_apart_keep_their_leader() {
     for member in 0..3 {
         cluster.set_link(member, Link::Late(Duration::from_millis(400)));
     }
-    // Ten times what a member without a leader waits before it campaigns.
+    // Ten election timeouts.
     let end = Instant::now() + Duration::from_secs(10);
     while Instant::now() < end {
         client.put("key", "far").await.expect("written");
@@ -497,10 +499,10 @@ fn size_of(dir: &Path) -> u64 {
     sizes.sum()
 }
 
-/// 500 MB through three keys. What is compacted goes, from the log too, though it has few entries, and though one member
-/// takes nothing.
+/// Writes 500 MB to three keys. Compacted data is freed from the log too, even though the log has few entries
+/// and one member is not receiving any.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_disk_holds_what_is_stored_and_a_little_more() {
+async fn disk_usage_stays_close_to_the_stored_data() {
     let cluster = Cluster::start(3).await;
     let (leader, slow) = (cluster.leader().await, cluster.follower().await);
     let mut client = cluster.client(leader);

@@ -1,4 +1,5 @@
-//! Signed tokens: any member that has the public key knows whose they are, until they end or users change.
+//! JWT authentication: any member with the public key accepts a token until it expires or the auth store
+//! changes.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,11 +22,11 @@ use crate::support::tls::Addresses;
 const BAD: (Code, &str) = (Code::Unauthenticated, "etcdserver: invalid auth token");
 const OLD: (Code, &str) = (Code::InvalidArgument, "etcdserver: revision of auth store is old");
 
-/// Files of keys, made by openssl as etcd's documents tell.
+/// Key files, generated with openssl as etcd's documentation describes.
 struct Keys(PathBuf);
 
 impl Keys {
-    /// None without openssl.
+    /// Returns `None` if openssl is not installed.
     fn make(dir: &Path) -> Option<Keys> {
         let openssl = |command: &str| {
             let run = Command::new("openssl")
@@ -42,7 +43,7 @@ impl Keys {
             "genrsa -out rsa.pem 2048",
             "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ec.pem",
             "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-384 -out ec384.pem",
-            // The older form: with the curve before the key, or without it.
+            // The older format, with and without the curve parameters before the key.
             "ecparam -genkey -name prime256v1 -out ec-old.pem",
             "ecparam -genkey -noout -name secp384r1 -out ec384-old.pem",
             "genpkey -algorithm ED25519 -out ed.pem",
@@ -60,7 +61,7 @@ impl Keys {
         std::fs::read(self.0.join(name)).expect("made before")
     }
 
-    /// `--auth-token` for a method with a key.
+    /// Returns the `--auth-token` value for a signing method and key.
     fn flag(&self, method: &str, key: &str) -> String {
         let dir = self.0.display();
         match method.starts_with("HS") {
@@ -72,7 +73,7 @@ impl Keys {
     }
 }
 
-/// The auth revision behind [`guard`]: it begins at 1, and each of three changes adds one.
+/// The auth revision after [`guard`]: it starts at 1, and each of the three changes adds one.
 const REVISION: u64 = 4;
 
 async fn guard(cluster: &Cluster) {
@@ -134,7 +135,7 @@ fn refused(answer: Result<(), Status>, expected: (Code, &str)) {
     assert_eq!((status.code(), status.message()), expected);
 }
 
-/// A token of etcd's form, signed by whoever has `key`; it ends so many seconds from now.
+/// Returns a token in etcd's format that is signed with `key` and expires in `ends` seconds.
 fn forge(algorithm: Algorithm, key: &EncodingKey, revision: u64, ends: i64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
     let exp = now.as_secs() as i64 + ends;
@@ -143,7 +144,7 @@ fn forge(algorithm: Algorithm, key: &EncodingKey, revision: u64, ends: i64) -> S
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_signed_token_is_good_on_every_member_until_it_ends_or_users_change() {
+async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some(keys) = Keys::make(dir.path()) else {
         return;
@@ -173,7 +174,7 @@ async fn a_signed_token_is_good_on_every_member_until_it_ends_or_users_change() 
         put(&cluster, 1, &forge(Algorithm::RS256, &ours, REVISION - 1, 60)).await,
         OLD,
     );
-    // Members keep nothing of tokens, so they outlive a restart.
+    // Members store nothing about tokens, so tokens survive a restart.
     assert!(cluster.terminate(2).await.success());
     cluster.spawn(2);
     wait_for(PATIENCE, "the member to know the token", || async {
@@ -185,7 +186,7 @@ async fn a_signed_token_is_good_on_every_member_until_it_ends_or_users_change() 
         put(&cluster, 2, &alice).await,
         (Code::PermissionDenied, "etcdserver: permission denied"),
     );
-    // Any change of users or roles ends all of them.
+    // Any change to users or roles invalidates all tokens.
     let role = AuthRoleAddRequest {
         name: "role".to_string(),
     };
@@ -194,7 +195,7 @@ async fn a_signed_token_is_good_on_every_member_until_it_ends_or_users_change() 
         .await
         .expect("added");
     for member in 0..3 {
-        // A write is judged by the log, whatever a member has seen of it.
+        // A write is authorized at its position in the log, even if this member is lagging.
         refused(put(&cluster, member, &token).await, OLD);
     }
     let again = log_in(&cluster, 2, "root").await.expect("a token");
@@ -261,7 +262,8 @@ async fn check_time_claims(url: &str, is_etcd: bool) {
     }
 }
 
-/// By another key, by none, and by the public key taken for a shared secret; or changed after it was signed.
+/// Tries tokens that are signed with another key, unsigned, signed with the public key as an HMAC secret, or
+/// modified after signing.
 async fn forged_tokens_are_refused(cluster: &Cluster, keys: &Keys, token: &str) {
     let other = EncodingKey::from_ed_pem(&keys.read("ed.pem")).expect("a key");
     let public = EncodingKey::from_secret(&keys.read("rsa.pub"));
@@ -285,7 +287,7 @@ async fn forged_tokens_are_refused(cluster: &Cluster, keys: &Keys, token: &str) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_method_signs_what_it_verifies() {
+async fn every_signing_method_verifies_its_own_tokens() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some(keys) = Keys::make(dir.path()) else {
         return;
@@ -305,7 +307,7 @@ async fn every_method_signs_what_it_verifies() {
         ("EdDSA", "ed"),
     ] {
         assert!(cluster.terminate(0).await.success());
-        // The private key has the public one in it.
+        // The public key is derived from the private key.
         let public = format!("pub-key={}/{key}.pub,", keys.0.display());
         cluster.set_flags(&["--auth-token", &keys.flag(method, key).replace(&public, "")]);
         cluster.spawn(0);
@@ -321,7 +323,7 @@ async fn every_method_signs_what_it_verifies() {
             refused(put(&cluster, 0, &earlier).await, BAD);
         }
     }
-    // With the public key alone a member knows tokens, and makes none.
+    // With only the public key, a member verifies tokens but can't issue them.
     let token = earlier.expect("the last one");
     assert!(cluster.terminate(0).await.success());
     let public = format!("jwt,sign-method=EdDSA,pub-key={}/ed.pub", keys.0.display());
@@ -335,7 +337,7 @@ async fn every_method_signs_what_it_verifies() {
     tokens_end(&mut cluster, &keys).await;
 }
 
-/// Pauses grow until one is too long for the token.
+/// Uses a token with a one-second TTL until it expires.
 async fn tokens_end(cluster: &mut Cluster, keys: &Keys) {
     assert!(cluster.terminate(0).await.success());
     let flag = keys.flag("EdDSA", "ed").replace("ttl=1h", "ttl=1s");
@@ -354,7 +356,7 @@ async fn tokens_end(cluster: &mut Cluster, keys: &Keys) {
 }
 
 #[tokio::test]
-async fn keys_that_are_no_use_are_named() {
+async fn invalid_keys_and_options_fail_startup() {
     use crate::support::cluster::BINARY;
     let dir = tempfile::tempdir().expect("a directory");
     std::fs::write(dir.path().join("noise.pem"), "no key").expect("written");

@@ -1,4 +1,5 @@
-//! A learner: what it refuses, what it serves all the same, and its way to the leadership, all by the JSON gateway.
+//! Which requests a learner rejects and serves, and its promotion to voter and leader through the JSON
+//! gateway.
 
 use pontoon::client::Client;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
@@ -21,7 +22,7 @@ const REFUSAL: (Code, &str) = (
 );
 const LEARNER: usize = 1;
 
-/// The answer of a member, which must be one.
+/// Sends a gateway request that must succeed, and returns the response.
 async fn call(cluster: &Cluster, member: usize, path: &str, body: Value) -> Value {
     let answer = post(&cluster.members[member].client_url, path, &body.to_string()).await;
     assert_eq!(answer.status, 200, "{path} {body}: {}", answer.text());
@@ -29,7 +30,7 @@ async fn call(cluster: &Cluster, member: usize, path: &str, body: Value) -> Valu
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_refuses_what_only_voters_answer_until_it_is_one() {
+async fn learner_rejects_voter_only_requests_until_promoted() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("key", "value").await.expect("a put");
     assert_eq!(cluster.one_more().await, LEARNER);
@@ -57,7 +58,7 @@ async fn a_learner_refuses_what_only_voters_answer_until_it_is_one() {
     it_becomes_the_leader(&mut cluster, &id).await;
 }
 
-/// Read without asking anybody, which a learner serves; a linearizable read it does not.
+/// A learner serves serializable reads, but not linearizable ones.
 async fn it_has_what_the_leader_has(cluster: &Cluster) {
     let mut request = everything();
     request.serializable = true;
@@ -84,7 +85,7 @@ async fn every_other_method_is_refused(cluster: &Cluster) {
             _ => served.push(method),
         }
     }
-    // An empty range is refused too, but for a reason of its own.
+    // An empty range is rejected too, but for a different reason.
     let range = post(&cluster.members[LEARNER].client_url, "/v3/kv/range", "{}").await;
     assert_eq!(range.status, 400);
     assert_eq!(served, ["Maintenance/Snapshot", "Maintenance/Status"]);

@@ -1,7 +1,7 @@
-//! Leases: what they answer, when they end, and that they end neither early nor never, whatever happens to members.
+//! Leases: responses, expiry, and that a lease expires eventually but never early under member faults.
 //!
-//! `PONTOON_LEASES` sets how many leases live at once (100,000 for the long form), `PONTOON_LEASE_FAULTS` the number of
-//! faults of the property test, `PONTOON_SEED` its seed.
+//! `PONTOON_LEASES` sets the number of concurrent leases (100,000 for a long run). `PONTOON_LEASE_FAULTS`
+//! sets the number of faults in the property test, and `PONTOON_SEED` its seed.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use crate::support::leases::{Leases, attach};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response};
 
-/// How long one call of a client may take before it tries elsewhere.
+/// Timeout for one call before the client tries another member.
 const CALL: Duration = Duration::from_secs(3);
 
 fn leases(cluster: &Cluster, member: usize) -> Leases {
@@ -30,7 +30,7 @@ async fn put(client: &mut Client, key: &str, lease: i64) -> Result<i64, Status> 
     Ok(client.call(Request::Put(attach(key, lease))).await?.revision())
 }
 
-/// The pairs below a prefix, and the revision at which they were read.
+/// Returns the key-value pairs under a prefix, and the revision at which they were read.
 async fn below(client: &mut Client, prefix: &str) -> Result<(Vec<KeyValue>, i64), Status> {
     let mut end = prefix.as_bytes().to_vec();
     *end.last_mut().expect("a prefix") += 1;
@@ -45,7 +45,7 @@ async fn below(client: &mut Client, prefix: &str) -> Result<(Vec<KeyValue>, i64)
     }
 }
 
-/// The members that run, in turn, until one does it.
+/// Tries each running member in turn until one succeeds.
 async fn somewhere<T, F>(cluster: &Cluster, what: &str, act: impl Fn(usize) -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,
@@ -69,7 +69,7 @@ fn refusal<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_lives_and_ends_alike_on_every_member() {
+async fn lease_lifecycle_is_the_same_on_every_member() {
     let cluster = Cluster::start(3).await;
     for member in 0..3 {
         let mut here = leases(&cluster, member);
@@ -81,7 +81,7 @@ async fn a_lease_lives_and_ends_alike_on_every_member() {
         for key in ["k/b", "k/a", "k/c"] {
             put(&mut client, key, id).await.expect("a put");
         }
-        // One detached, one attached elsewhere, one deleted.
+        // Detach one key from the lease and attach another.
         put(&mut client, "k/a", 0).await.expect("a put");
         let before = put(&mut client, "k/d", id).await.expect("a put");
         let times = elsewhere.times(id, true).await.expect("times");
@@ -115,12 +115,12 @@ async fn a_lease_lives_and_ends_alike_on_every_member() {
     }
 }
 
-/// An answer without what differs between clusters, and without what depends on the moment.
+/// Returns the revision, the only header field that is comparable between clusters and over time.
 fn plain(header: Option<ResponseHeader>) -> i64 {
     header.expect("a header").revision
 }
 
-/// A script of calls, and what is answered to each.
+/// Makes a fixed series of calls and returns the responses.
 async fn script(endpoint: &str) -> Vec<String> {
     let (mut leases, mut client) = (Leases::new(endpoint), Client::new(endpoint));
     let mut said = Vec::new();
@@ -208,12 +208,12 @@ async fn script(endpoint: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_are_etcds() {
+async fn responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(script).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_lease_takes_its_keys_in_one_revision() {
+async fn expiry_deletes_all_keys_in_one_revision() {
     let cluster = Cluster::start(3).await;
     let (mut leases, mut client) = (leases(&cluster, 0), cluster.client(1));
     let began = Instant::now();
@@ -244,7 +244,7 @@ async fn an_expired_lease_takes_its_keys_in_one_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_kept_alive_through_any_member_while_the_leader_is_killed() {
+async fn keep_alive_works_through_any_member_after_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 4).await.expect("a grant");
     put(&mut cluster.client(0), "held", 7).await.expect("a put");
@@ -267,7 +267,7 @@ async fn a_lease_is_kept_alive_through_any_member_while_the_leader_is_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_leader_a_stream_of_renewals_ends() {
+async fn keep_alive_stream_fails_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 1000).await.expect("a grant");
     let mut open = leases(&cluster, 0).open().await.expect("a stream");
@@ -279,7 +279,7 @@ async fn without_a_leader_a_stream_of_renewals_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopping_member_ends_its_streams_of_renewals() {
+async fn shutdown_closes_keep_alive_streams() {
     let mut cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 1000).await.expect("a grant");
     let mut open = leases(&cluster, 1).open().await.expect("a stream");
@@ -291,11 +291,11 @@ async fn a_stopping_member_ends_its_streams_of_renewals() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deposed_leader_renews_nothing() {
+async fn deposed_leader_does_not_renew_leases() {
     let cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 1000).await.expect("a grant");
     let leader = cluster.leader().await;
-    // Connected before the pause, so that the renewal waits at the paused process's door.
+    // Connect before the pause, so that the renewal waits in the paused process's socket buffer.
     let mut waiting = leases(&cluster, leader).open().await.expect("a stream");
     assert_eq!(waiting.renew(7).await.expect("an answer").ttl, 1000);
     cluster.pause(leader);
@@ -305,7 +305,7 @@ async fn a_deposed_leader_renews_nothing() {
         let revoke = async { leases(&cluster, other).revoke(7).await };
         match tokio::time::timeout(CALL, revoke).await {
             Ok(Ok(_)) => Some(()),
-            // An earlier attempt came through.
+            // An earlier attempt succeeded.
             Ok(Err(status)) if status.code() == Code::NotFound => Some(()),
             _ => None,
         }
@@ -320,17 +320,18 @@ async fn a_deposed_leader_renews_nothing() {
     }
 }
 
-/// What is left of lease 7, asked wherever it is answered.
+/// Returns the remaining TTL of lease 7 from any member that responds.
 async fn left(cluster: &Cluster) -> i64 {
     let times = |member: usize| async move { leases(cluster, member).times(7, false).await };
     somewhere(cluster, "the time left", times).await.ttl
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_time_left_survives_leaders_and_restarts() {
+async fn remaining_ttl_survives_failover_and_restart() {
     let mut cluster = Cluster::start_with(3, &["--lease-checkpoint-interval", "1s"]).await;
     leases(&cluster, 0).grant(7, 60).await.expect("a grant");
-    // Long enough ago that one interval, one election timeout and the rounding don't hide it.
+    // Let enough time pass that one checkpoint interval, one election timeout and rounding can't hide a
+    // reset.
     let seen = wait_for(PATIENCE, "some of the time to pass", || async {
         Some(left(&cluster).await).filter(|left| *left <= 56)
     })
@@ -351,12 +352,12 @@ async fn the_time_left_survives_leaders_and_restarts() {
         cluster.spawn(member);
     }
     let after_restart = left(&cluster).await;
-    // Checkpointed anew by the leader in between, or not.
+    // The intermediate leader may or may not have written a new checkpoint.
     assert!(
         after_restart <= bound + 2,
         "{after_restart} s after a restart of all, {seen} s before"
     );
-    // A renewal removes the checkpoint: no leader goes back to it.
+    // A renewal clears the checkpoint, so no later leader falls back to it.
     let renew = |member: usize| {
         let mut here = leases(&cluster, member);
         async move { here.keep_alive_within(CALL, 7).await }
@@ -373,16 +374,16 @@ async fn the_time_left_survives_leaders_and_restarts() {
     );
 }
 
-/// What one client of one lease saw.
+/// The observations of one lease's client.
 #[derive(Default)]
 struct Seen {
-    /// When each renewal that was answered had been sent.
+    /// The send time of each acknowledged renewal.
     renewed: Vec<Instant>,
-    /// When it was first known to be gone.
+    /// When the lease was first seen to be gone.
     gone: Option<Instant>,
 }
 
-/// Keeps one lease alive, through a random member each time, for `length`; then lets go and waits for its end.
+/// Renews a lease through random members for `length`, then stops and waits for it to expire.
 async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed: u64) -> Seen {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut seen = Seen::default();
@@ -406,7 +407,7 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
             began.elapsed() < length + PATIENCE + Duration::from_secs(ttl as u64),
             "lease {id} does not end"
         );
-        // Now and then nearly too late.
+        // Sometimes wait until just before expiry.
         let pause = rng.random_range(100..ttl as u64 * 900);
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
@@ -414,7 +415,7 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_lease_ends_early_whatever_happens_to_members() {
+async fn no_lease_ends_early_under_member_faults() {
     let (seed, faults) = (from_env("PONTOON_SEED", 1), from_env("PONTOON_LEASE_FAULTS", 3));
     println!("PONTOON_SEED={seed} PONTOON_LEASE_FAULTS={faults}");
     let mut rng = StdRng::seed_from_u64(seed);
@@ -425,11 +426,12 @@ async fn no_lease_ends_early_whatever_happens_to_members() {
         .iter()
         .map(|member| member.client_url.clone())
         .collect();
-    // Of all lengths: some are checkpointed, some are not.
+    // A mix of TTLs, so that some leases are checkpointed and some are not.
     let ttls: Vec<i64> = (0..12).map(|id| 2 + id % 4).collect();
     for (id, ttl) in (1..).zip(&ttls) {
         leases(&cluster, 0).grant(id, *ttl).await.expect("a grant");
-        // The key may not outlive it, nor may it be there before: a lease that ended already is no lease to test.
+        // The key shows whether the lease is alive. This put fails if the lease has already expired, which
+        // would make it useless for the test.
         put(&mut cluster.client(0), &format!("lease {id}"), id)
             .await
             .expect("a put");
@@ -478,7 +480,7 @@ async fn no_lease_ends_early_whatever_happens_to_members() {
     assert!(renewals > 12, "hardly anything was renewed");
 }
 
-/// Memory that a member's process uses, in KiB.
+/// Returns a member's resident memory in KiB.
 fn memory(cluster: &Cluster, member: usize) -> u64 {
     let path = format!(
         "/proc/{}/status",

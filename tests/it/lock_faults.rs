@@ -1,9 +1,9 @@
-//! Locks and elections while members are paused, cut off, killed and restarted in order.
+//! Locks and elections while members are paused, partitioned, killed and gracefully restarted.
 //!
-//! Those who take part: the Lock and Election services through our own client, `pontoon lock`, etcdctl, and a Python
-//! library, the last two if they are to be had. What holds is in `support/locks.rs`.
+//! The participants are the Lock and Election services through Pontoon's client library, `pontoon lock`, and,
+//! if installed, etcdctl and a Python library. `support/locks.rs` checks the invariants.
 //!
-//! `PONTOON_LOCK_SECONDS` sets the length (1,200 for the long form), `PONTOON_SEED` the seed.
+//! `PONTOON_LOCK_SECONDS` sets the duration (1,200 for a long run), and `PONTOON_SEED` the seed.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -26,12 +26,12 @@ use crate::support::proxy::Link;
 use crate::support::rpc::put_request;
 
 const SECONDS: u64 = 20;
-/// Writes while the command runs, fenced by its own lock.
+/// Writes while holding the lock, with each write fenced by the lock key.
 const SCRIPT: &str = r#"for write in 1 2 3; do
 printf 'c("%s") > "0"\n\nput log/job %s\n\n\n' "$ETCD_LOCK_KEY" "$ETCD_LOCK_KEY" | "$PONTOON" txn >/dev/null 2>&1
 done; true"#;
 
-/// Runs a program again and again that holds the lock while it runs [`SCRIPT`].
+/// Runs `program` in a loop, holding the lock while it runs [`SCRIPT`].
 fn hold_by(program: &str, endpoints: &[String]) -> Child {
     let again = "while true; do \"$LOCKER\" lock job sh -c \"$SCRIPT\" >/dev/null 2>&1; done";
     let mut command = Command::new("sh");
@@ -47,14 +47,14 @@ fn hold_by(program: &str, endpoints: &[String]) -> Child {
     command.spawn().expect("a shell")
 }
 
-/// Ends a program with all that it has started.
+/// Kills a program and its process group.
 fn stop(program: &mut Child) {
-    // One that has ended already has no group.
+    // This fails if the program has already exited.
     let _ = kill_process_group(Pid::from_child(program), Signal::KILL);
     kill_and_reap(program);
 }
 
-/// One fault, and its end. A majority serves all the time.
+/// Injects one fault and heals it. A quorum stays available throughout.
 async fn strike(cluster: &mut Cluster, rng: &mut StdRng) {
     let member = rng.random_range(0..3);
     let length = Duration::from_millis(rng.random_range(500..8000));
@@ -109,7 +109,7 @@ async fn history(client: &Client) -> LockHistory {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_has_one_holder_whatever_happens_to_members() {
+async fn lock_has_one_holder_under_member_faults() {
     let (seed, seconds) = (
         from_env("PONTOON_SEED", 1),
         from_env("PONTOON_LOCK_SECONDS", SECONDS),

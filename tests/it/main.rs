@@ -1,4 +1,4 @@
-//! The test binary: each case is a module, what they share is in `tests/support`.
+//! The integration test binary. Each subject is a module, and shared helpers are in `tests/support`.
 
 #[allow(dead_code, reason = "what the cases share; the long forms use more of it")]
 #[path = "../support/mod.rs"]

@@ -1,4 +1,4 @@
-//! Maintenance of real members: the quota and how to recover from it, defragmenting, hashes.
+//! Maintenance on real members: the quota and recovery from it, defragmentation, and hashes.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -20,9 +20,9 @@ use crate::support::process::{await_exit, kill_and_reap, spawn_logged, wait_for}
 use crate::support::rpc::{Client, Request, channel, everything, put_request};
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
-/// Small enough to be filled in a moment, and larger than what an empty engine takes.
+/// Small enough to fill quickly, but larger than an empty engine.
 const QUOTA: &str = "16777216";
-/// Bytes of one value: many fit, and an engine does not keep it in a file of its own.
+/// The size of a value: many fit in the quota, and the engine does not give one its own file.
 const VALUE: usize = 64 << 10;
 
 /// More than ten values, and far less than the quota.
@@ -74,7 +74,8 @@ fn big_put(key: &str) -> PutRequest {
     put_request(key.as_bytes(), &[b'v'; VALUE])
 }
 
-/// Puts over a few keys, so that most of it is the past, until it is refused; how often it went well.
+/// Overwrites a few keys until the quota is exceeded, so most of the data is history. Returns the number of
+/// successful puts.
 async fn fill(client: &mut Client) -> usize {
     for count in 0..5000 {
         match client
@@ -94,7 +95,7 @@ async fn fill(client: &mut Client) -> usize {
     panic!("the quota did not trip");
 }
 
-/// Compacts all that there is, and waits until every member has reclaimed it: little more than the ten keys is left.
+/// Compacts all history and waits until every member has reclaimed it, leaving little more than the ten keys.
 async fn compact(cluster: &Cluster) {
     let revision = status(cluster, 0).await.header.expect("a header").revision;
     let request = CompactionRequest {
@@ -126,7 +127,7 @@ fn delete(key: &str) -> DeleteRangeRequest {
     }
 }
 
-/// Bytes of all files below.
+/// Returns the total size of all files under `dir`.
 fn bytes_below(dir: &Path) -> u64 {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -144,7 +145,7 @@ fn state_bytes(cluster: &Cluster, member: usize) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_quota_trips_alike_everywhere_and_compact_defrag_disarm_recovers() {
+async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
     let mut cluster = Cluster::start_with(3, &["--quota-backend-bytes", QUOTA]).await;
     let mut client = cluster.client(0);
     let written = fill(&mut client).await;
@@ -175,7 +176,7 @@ async fn a_quota_trips_alike_everywhere_and_compact_defrag_disarm_recovers() {
         .call(Request::Delete(delete("k1")))
         .await
         .expect("deletes go on");
-    // An alarm is a part of the state: it outlives a restart.
+    // Alarms are part of the applied state, so they survive a restart.
     cluster.kill(2);
     cluster.restart(2).await;
     assert!(cluster.client(2).put("small", "v").await.is_err());
@@ -202,7 +203,7 @@ async fn a_quota_trips_alike_everywhere_and_compact_defrag_disarm_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcdctl_recovers_from_the_quota_as_its_users_do() {
+async fn etcdctl_recovers_from_an_exceeded_quota() {
     let etcdctl = |arguments: &[&str], endpoint: &str| {
         let mut command = Command::new("etcdctl");
         command
@@ -249,7 +250,7 @@ async fn etcdctl_recovers_from_the_quota_as_its_users_do() {
     assert!(went_well, "{said}");
 }
 
-/// Writes on and on, and counts what was acknowledged: `key(n)` holds `n` for every n below it.
+/// Writes until `stop` is set. For every `n` below `acknowledged`, key `n` has the value `n`.
 async fn write_on(mut client: Client, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicUsize>) {
     while !stop.load(Ordering::Relaxed) {
         let number = acknowledged.load(Ordering::Relaxed);
@@ -258,7 +259,7 @@ async fn write_on(mut client: Client, stop: Arc<AtomicBool>, acknowledged: Arc<A
             .await
         {
             Ok(_) => drop(acknowledged.fetch_add(1, Ordering::Relaxed)),
-            // Of unknown outcome: the same again does no harm.
+            // The outcome is unknown, but the put is safe to retry.
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }
@@ -284,7 +285,7 @@ async fn fragment(cluster: &Cluster, rounds: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn defragmenting_under_load_shrinks_the_files_and_loses_nothing() {
+async fn defragmentation_under_load_shrinks_files_and_loses_nothing() {
     let mut cluster = Cluster::start(1).await;
     fragment(&cluster, 400).await;
     let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -304,7 +305,7 @@ async fn defragmenting_under_load_shrinks_the_files_and_loses_nothing() {
     let count = acknowledged.load(Ordering::Relaxed);
     let hash = hash_kv(&cluster, 0, 0).await.expect("a hash");
     assert_nothing_is_lost(&mut cluster.client(0), count).await;
-    // What is on disk is the same, too.
+    // The data on disk is intact too.
     assert!(cluster.terminate(0).await.success());
     cluster.restart(0).await;
     assert_nothing_is_lost(&mut cluster.client(0), count).await;
@@ -316,7 +317,7 @@ async fn defragmenting_under_load_shrinks_the_files_and_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_killed_while_it_defragments_comes_back_whole() {
+async fn kill_during_defragmentation_loses_nothing() {
     let mut cluster = Cluster::start(1).await;
     fragment(&cluster, 200).await;
     for number in 0..100 {
@@ -352,7 +353,7 @@ async fn a_member_killed_while_it_defragments_comes_back_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hashes_are_equal_on_all_members_and_say_what_they_cover() {
+async fn hashes_match_on_all_members_and_report_their_revisions() {
     let cluster = Cluster::start(3).await;
     let mut client = cluster.client(0);
     for number in 0..50 {
@@ -372,7 +373,7 @@ async fn hashes_are_equal_on_all_members_and_say_what_they_cover() {
     let all_equal = async |revision: i64| {
         let first = hash_kv(&cluster, 0, revision).await.expect("a hash");
         for member in 1..3 {
-            // A linearizable read: the member has caught up.
+            // A linearizable read ensures that the member has caught up.
             cluster.client(member).get("k1").await.expect("read");
             let other = hash_kv(&cluster, member, revision).await.expect("a hash");
             assert_eq!(
@@ -421,7 +422,7 @@ async fn compacted(cluster: &Cluster, member: usize) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_past_goes_by_itself_after_a_while() {
+async fn periodic_auto_compaction_discards_old_revisions() {
     let cluster = Cluster::start_with(1, &["--auto-compaction-retention", "1s"]).await;
     let mut client = cluster.client(0);
     let first = client.put("k", "old").await.expect("put");
@@ -444,7 +445,7 @@ async fn the_past_goes_by_itself_after_a_while() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_newest_revisions_are_kept_on_every_member() {
+async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
     let flags = [
         ["--auto-compaction-mode", "revision"],
         ["--auto-compaction-retention", "10"],
@@ -467,7 +468,7 @@ async fn the_newest_revisions_are_kept_on_every_member() {
     }
 }
 
-/// Changes a value in the files of a stopped member, as a bad disk would, but so that they still open.
+/// Corrupts a value in a stopped member's files in a way that still lets them open.
 fn corrupt(cluster: &Cluster, member: usize, from: &[u8], to: &[u8]) {
     use pontoon::internals::{Batch, keys, open_engine};
     let state = cluster.members[member].data_dir().join("state");
@@ -492,7 +493,7 @@ fn corrupt(cluster: &Cluster, member: usize, from: &[u8], to: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_whose_data_differs_is_found_and_nothing_is_read_any_more() {
+async fn diverged_member_raises_corrupt_alarm_and_blocks_requests() {
     let mut cluster = Cluster::start_with(3, &["--corrupt-check-time", "300ms"]).await;
     cluster.client(0).put("k", "precious").await.expect("put");
     let id = status(&cluster, 2).await.header.expect("a header").member_id;
@@ -529,7 +530,7 @@ async fn a_member_whose_data_differs_is_found_and_nothing_is_read_any_more() {
             (Code::DataLoss, "etcdserver: corrupt cluster")
         );
     }
-    // The member is told so by itself, too, if it is asked to look before it serves.
+    // With `--initial-corrupt-check`, the member detects the corruption itself before it serves.
     cluster.kill(2);
     let mut command = cluster.command(2);
     command.arg("--initial-corrupt-check");
@@ -540,7 +541,7 @@ async fn a_member_whose_data_differs_is_found_and_nothing_is_read_any_more() {
     let said = std::fs::read_to_string(&log).expect("a log");
     assert!(!ended.expect("it does not serve").success(), "{said}");
     assert!(said.contains("differs from that of the majority"), "{said}");
-    // With its disk wiped it is a new member, with a copy of what the others have; then the alarm may go.
+    // After a wipe it rejoins as a new member with a copy of the others' data, so the alarm can be cleared.
     cluster.wipe(2);
     disarm(&cluster, 0).await;
     cluster.restart(2).await;

@@ -1,5 +1,5 @@
-//! Members come and go, move, and lose their disks; nothing that was acknowledged is lost, and whoever asks for too much
-//! is refused with etcd's words.
+//! Members are added, removed, moved and wiped without losing acknowledged writes. Invalid changes fail with
+//! etcd's errors.
 
 mod life;
 mod script;
@@ -67,7 +67,8 @@ async fn move_leader(cluster: &Cluster, asked: usize, target_id: u64) -> Result<
     Ok(response.into_inner())
 }
 
-/// `n1 n2 n3(learner) ?`: the list, as a member has it; `?` has not started.
+/// Returns a member's view of the member list, such as `n1 n2 n3(learner) ?`. `?` is a member that has not
+/// started.
 async fn list(cluster: &Cluster, member: usize, linearizable: bool) -> Result<String, Status> {
     let request = MemberListRequest { linearizable };
     let list = cluster_client(cluster, member)
@@ -103,14 +104,14 @@ async fn id_of(cluster: &Cluster, member: usize) -> u64 {
     status.header.expect("a header").member_id
 }
 
-/// A refusal: code and text.
+/// Asserts that a request failed with this code and text.
 #[track_caller]
 fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
     let status = result.expect_err("must be refused");
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
-/// What this member holds by itself.
+/// Waits until the member's local state has the value.
 async fn await_local(cluster: &Cluster, member: usize, key: &str, value: &str) {
     let what = format!("{} to hold {key}={value}", cluster.members[member].name);
     wait_for(PATIENCE, &what, || async {
@@ -134,7 +135,7 @@ async fn await_put(cluster: &Cluster, member: usize, key: &str, value: &str) {
     .await;
 }
 
-/// The flags by which etcd's documents start a member that was added.
+/// Sets the flags that etcd's documentation gives for starting an added member.
 fn existing(cluster: &mut Cluster, member: usize) {
     let all = cluster.initial_cluster();
     cluster.set_finds(
@@ -148,7 +149,7 @@ fn join(cluster: &mut Cluster, member: usize, url: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn too_much_is_refused_with_etcds_words() {
+async fn invalid_changes_fail_with_etcd_errors() {
     const NOT_STARTED: &str = "etcdserver: re-configuration failed due to not enough started members";
     const IN_USE: &str = "etcdserver: Peer URLs already exists";
     const NOT_FOUND: &str = "etcdserver: member not found";
@@ -181,7 +182,7 @@ async fn too_much_is_refused_with_etcds_words() {
         Code::FailedPrecondition,
         "etcdserver: can only promote a learner member",
     );
-    // Nobody starts at these: the one member carries on alone all the time.
+    // No member ever starts at these URLs, so the first member keeps serving alone.
     let learner = add(&cluster, 0, "http://127.0.0.1:1", true).await.expect("added");
     let learner = learner.member.expect("the member");
     assert!(learner.is_learner && learner.name.is_empty() && learner.client_ur_ls.is_empty());
@@ -225,7 +226,7 @@ async fn too_much_is_refused_with_etcds_words() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_endangers_the_majority_is_refused() {
+async fn change_that_risks_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (down, up) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -253,7 +254,7 @@ async fn a_change_that_endangers_the_majority_is_refused() {
     println!("moving the leader took {:?}", start.elapsed());
     assert_eq!(cluster.leader().await, up);
     cluster.kill(down);
-    // Noticed after a moment.
+    // The leader takes a moment to detect the dead member.
     wait_for(PATIENCE, "the dead member to be missed", || async {
         let added = add(&cluster, leader, "http://127.0.0.1:1", false).await;
         let Ok(added) = added else { return Some(()) };
@@ -263,7 +264,7 @@ async fn a_change_that_endangers_the_majority_is_refused() {
         None
     })
     .await;
-    // Asked of a follower: the leader answers.
+    // These requests go to a follower, which forwards them to the leader.
     refused(
         add(&cluster, leader, "http://127.0.0.1:1", false).await,
         Code::Unavailable,
@@ -282,7 +283,7 @@ async fn a_change_that_endangers_the_majority_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_careful_a_cluster_is_can_be_set() {
+async fn max_learners_and_strict_reconfig_check_are_configurable() {
     let flags = ["--max-learners", "2", "--strict-reconfig-check=false"];
     let cluster = Cluster::start_with(1, &flags).await;
     let mut added = Vec::new();
@@ -298,7 +299,7 @@ async fn how_careful_a_cluster_is_can_be_set() {
     );
     let listed = list(&cluster, 0, true).await.expect("a list");
     assert_eq!(listed, "? ? ?(learner) ?(learner) n1");
-    // What is not a question of care is asked all the same.
+    // These checks apply even without `--strict-reconfig-check`.
     let me = id_of(&cluster, 0).await;
     refused(
         remove(&cluster, 0, me).await,

@@ -1,4 +1,4 @@
-//! `/metrics`: etcd's names, and numbers that say what happens.
+//! `/metrics` uses etcd's metric names, and the values reflect the member's activity.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ use crate::support::proxy::Link;
 use crate::support::rpc::{Request, channel};
 use crate::support::watcher::{WatchStream, watch_all};
 
-/// The samples of a page, by name and labels.
+/// Parses a `/metrics` response into samples, keyed by name and labels.
 fn samples(answer: &Answer) -> BTreeMap<String, f64> {
     assert_eq!(answer.status, 200);
     assert_eq!(
@@ -44,7 +44,7 @@ fn samples(answer: &Answer) -> BTreeMap<String, f64> {
     samples
 }
 
-/// What etcd's dashboard and alerts ask for, as far as it is a sample without labels.
+/// The unlabeled samples that etcd's dashboard and alerts query.
 const ON_DASHBOARDS: &[&str] = &[
     "etcd_server_has_leader",
     "etcd_server_is_leader",
@@ -105,7 +105,7 @@ const ON_DASHBOARDS: &[&str] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_alarm_is_seen_while_it_is_raised() {
+async fn alarm_gauge_is_set_while_the_alarm_is_raised() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     let alarm = async || {
@@ -122,7 +122,7 @@ async fn an_alarm_is_seen_while_it_is_raised() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metrics_have_etcds_names_and_move() {
+async fn metrics_have_etcd_names_and_track_requests() {
     let port = free_port();
     let metrics_url = format!("http://127.0.0.1:{port}");
     let flags = ["--listen-metrics-urls", &metrics_url, "--metrics", "extensive"];
@@ -137,7 +137,7 @@ async fn metrics_have_etcds_names_and_move() {
         let mut client = client.clone();
         client.put(&format!("k{n}"), "value").await.expect("put");
     }
-    // On the metrics port too, where there is nothing else.
+    // The metrics port serves them too, but no client APIs.
     let after = samples(&get(&metrics_url, "/metrics").await);
     assert_eq!(get(&metrics_url, "/health").await.status, 200);
     assert_eq!(get(&metrics_url, "/kv/k1").await.status, 404);
@@ -181,12 +181,12 @@ async fn metrics_have_etcds_names_and_move() {
     );
 }
 
-/// The samples of one member's page.
+/// Returns a member's samples.
 async fn page(cluster: &Cluster, member: usize) -> BTreeMap<String, f64> {
     samples(&get(&cluster.members[member].client_url, "/metrics").await)
 }
 
-/// Waits until a sample of a member's page satisfies `wanted`.
+/// Waits until one of a member's samples satisfies `wanted`.
 async fn await_sample(cluster: &Cluster, member: usize, name: &str, wanted: impl Fn(f64) -> bool) -> f64 {
     let what = format!("{name} of {}", cluster.members[member].name);
     wait_for(PATIENCE, &what, || async {
@@ -196,7 +196,7 @@ async fn await_sample(cluster: &Cluster, member: usize, name: &str, wanted: impl
     .await
 }
 
-/// Names that a page describes, and the kind of each.
+/// Returns the name and type of each metric on a page.
 fn described(page: &str) -> BTreeMap<String, String> {
     let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let pair = |line: &str| {
@@ -206,7 +206,7 @@ fn described(page: &str) -> BTreeMap<String, String> {
     types.map(pair).collect()
 }
 
-/// What etcd's pages have and ours does not, and why.
+/// etcd metrics that Pontoon does not export, with the reason.
 const NOT_OURS: &[(&str, &str)] = &[
     ("etcd_server_go_version", "there is no Go here"),
     (
@@ -252,14 +252,14 @@ const NOT_OURS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Kinds that differ, and why.
+/// Metrics whose type differs from etcd's, with the reason.
 const OTHER_KINDS: &[(&str, &str)] = &[(
     "etcd_disk_wal_write_bytes_total",
     "it only grows: a counter, which etcd calls a gauge",
 )];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_etcds_page_has_ours_has_or_there_is_a_reason() {
+async fn every_etcd_metric_is_exported_or_has_a_listed_reason() {
     let cluster = Cluster::start(1).await;
     let ours = described(&get(&cluster.members[0].client_url, "/metrics").await.text());
     let reason = |name: &str| {
@@ -295,7 +295,7 @@ async fn what_etcds_page_has_ours_has_or_there_is_a_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_count_what_they_exchange_with_those_that_are_members() {
+async fn peer_metrics_count_traffic_and_drop_removed_members() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let ids = ids(&cluster).await;
@@ -312,7 +312,7 @@ async fn members_count_what_they_exchange_with_those_that_are_members() {
             }
         }
     }
-    // What is written goes to the followers, and comes there from the leader.
+    // Writes count as bytes sent by the leader and as bytes received by the followers.
     let gone = (leader + 1) % 3;
     let to = format!("etcd_network_peer_sent_bytes_total{{To=\"{}\"}}", ids[gone]);
     let from = format!(
@@ -352,7 +352,7 @@ async fn members_count_what_they_exchange_with_those_that_are_members() {
     .await;
 }
 
-/// The members' ids, in hex.
+/// Returns the member IDs in hex.
 async fn ids(cluster: &Cluster) -> Vec<String> {
     let mut ids = Vec::new();
     for member in 0..cluster.members.len() {
@@ -363,7 +363,7 @@ async fn ids(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_are_counted_where_they_end() {
+async fn lease_expiry_is_counted_only_on_the_leader() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let mut leases = Leases::new(&cluster.members[leader].client_url);
@@ -383,7 +383,7 @@ async fn leases_are_counted_where_they_end() {
     let count = |name: &str| page_of_leader[name] as u64;
     assert_eq!(count("etcd_debugging_server_lease_expired_total"), 1);
     assert_eq!(count("etcd_debugging_lease_renewed_total"), 2);
-    // Every member sees them begin and end; only the leader ends them.
+    // Every member counts grants and revocations, but only the leader counts expiries.
     for member in 0..3 {
         await_sample(&cluster, member, "etcd_debugging_lease_revoked_total", |n| {
             n > 1.5
@@ -418,7 +418,7 @@ async fn deleted_keys_are_not_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn caches_show_how_full_they_are() {
+async fn cache_gauges_report_cached_bytes() {
     let cluster = Cluster::start(1).await;
     cluster
         .client(0)
@@ -431,7 +431,7 @@ async fn caches_show_how_full_they_are() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_store_does_is_counted_and_timed() {
+async fn store_operations_are_counted_and_timed() {
     let cluster = Cluster::start(1).await;
     let url = cluster.members[0].client_url.clone();
     let mut stream = WatchStream::open(&url).await.expect("a stream");
@@ -479,10 +479,10 @@ async fn what_the_store_does_is_counted_and_timed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_waits_for_a_member_that_is_cut_off() {
-    /// Entries that are kept in the log behind a snapshot, and some more.
+async fn snapshot_for_a_partitioned_member_is_delayed() {
+    /// More entries than the log retains before a snapshot.
     const ENTRIES: usize = 13_000;
-    /// Heartbeats that fail meanwhile.
+    /// The number of failed heartbeats to wait for.
     const HEARTBEATS: f64 = 40.0;
     let cluster = Cluster::start_with(3, &["--snapshot-count", "1000"]).await;
     let leader = cluster.leader().await;
@@ -513,7 +513,7 @@ async fn a_snapshot_waits_for_a_member_that_is_cut_off() {
     let tries = log.matches("sending a snapshot").count();
     let waited = log.matches(waits).count();
     println!("{HEARTBEATS} heartbeats later: {tries} tries, {waited} times waited");
-    // One may be under way when the link is cut, and after a while it is tried anyway.
+    // One attempt may be in flight when the partition starts, and the leader retries occasionally anyway.
     assert!(tries <= 3 && waited <= 4, "{tries} tries, {waited} times waited");
 
     cluster.set_link(behind, Link::Up);

@@ -1,5 +1,5 @@
-//! What each user may do, call by call. Asked over the JSON gateway, which passes tokens on to the same services; a real
-//! etcd, where there is one, is asked the same.
+//! Authorization of each call, tested through the JSON gateway, which forwards tokens to the gRPC services.
+//! The same calls are sent to a real etcd if one is installed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::support::process::wait_for;
 
 const OK: &str = "ok";
 const DENIED: &str = "7 etcdserver: permission denied";
-/// The same, as etcd says it for some methods.
+/// The form of `DENIED` that etcd returns for some methods.
 const DENIED_BARE: &str = "2 auth: permission denied";
 const NOBODY: &str = "3 etcdserver: user name is empty";
 const FORGED: &str = "16 etcdserver: invalid auth token";
@@ -25,7 +25,7 @@ fn bytes(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// A server, and who is known there.
+/// A server and the tokens of its users.
 struct Site {
     url: String,
     tokens: BTreeMap<&'static str, String>,
@@ -39,7 +39,7 @@ impl Site {
         }
     }
 
-    /// The whole answer, or code and text of the refusal.
+    /// Returns the response, or the error's code and text.
     async fn call(&self, who: &str, path: &str, body: &Value) -> Result<Value, String> {
         let token = self
             .tokens
@@ -75,7 +75,7 @@ impl Site {
         Ok(())
     }
 
-    /// root, and alice with one role for each kind of permission; access control is on.
+    /// Adds root and alice, gives alice one role for each permission type, and enables authentication.
     async fn guard(&mut self) {
         for name in ["root", "alice"] {
             self.must("", "auth/user/add", json!({"name": name, "password": "p"}))
@@ -103,7 +103,7 @@ impl Site {
         self.tokens.insert("forger", "abcdefghijklmnop.1".to_string());
     }
 
-    /// Leases 1 to 5, each with the keys that it is named for.
+    /// Grants leases 1 to 5, each with keys that match its name.
     async fn attach(&self) {
         for (lease, keys) in [
             (OWN, &["a"][..]),
@@ -132,7 +132,7 @@ const MIXED: i64 = 3;
 const READABLE: i64 = 4;
 const WRITABLE: i64 = 5;
 
-/// Whether etcd 3.4 and 3.5 say so too.
+/// Whether etcd 3.4 and 3.5 return the same result.
 #[derive(Clone, Copy, PartialEq)]
 enum Etcd34 {
     Agrees,
@@ -141,10 +141,10 @@ enum Etcd34 {
 }
 use Etcd34::{Agrees, Differs};
 
-/// Who asks what, and the answer.
+/// User, path, request body, expected result, and whether etcd agrees.
 type Line = (&'static str, &'static str, Value, &'static str, Etcd34);
 
-/// What ends a lease takes its keys away; what lists them tells of them.
+/// Revoking a lease deletes its keys, and listing a lease's keys reveals them, so both need key permissions.
 fn about_leases() -> Vec<Line> {
     let put = |key: &str, lease: i64| json!({"key": bytes(key), "lease": lease});
     let txn = |op: Value| json!({"failure": [{"request_put": op}]});
@@ -181,7 +181,7 @@ fn about_leases() -> Vec<Line> {
     ]
 }
 
-/// A previous pair is read.
+/// `prev_kv` requires read permission.
 fn about_previous_pairs() -> Vec<Line> {
     let put = |key: &str| json!({"key": bytes(key)});
     let told = |key: &str| json!({"key": bytes(key), "prev_kv": true});
@@ -214,7 +214,7 @@ fn about_previous_pairs() -> Vec<Line> {
     ]
 }
 
-/// One may look at oneself. The role root can be given without having been made, but not be looked at.
+/// Users may get their own user and roles. The root role can be granted before it is created, but not read.
 fn about_oneself() -> Vec<Line> {
     let user = |name: &str| json!({"name": name});
     let role = |name: &str| json!({"role": name});
@@ -241,7 +241,7 @@ fn about_oneself() -> Vec<Line> {
     ]
 }
 
-/// What is for root alone, asked by somebody who is known; and what is for anybody who is.
+/// Calls that only root may make, and calls that any authenticated user may make.
 fn about_root() -> Vec<Line> {
     let nothing = || json!({});
     let member = || json!({"ID": "1", "peerURLs": ["http://127.0.0.1:1"]});
@@ -297,7 +297,7 @@ fn about_root() -> Vec<Line> {
     ]
 }
 
-/// Lock and Election do what they do in the name of whoever asks; they forget the codes of refusals.
+/// The Lock and Election services act with the caller's permissions, and lose the status codes of errors.
 fn about_recipes() -> Vec<Line> {
     const DENIED: &str = "2 etcdserver: permission denied";
     const NOBODY: &str = "2 etcdserver: user name is empty";
@@ -317,7 +317,7 @@ fn about_recipes() -> Vec<Line> {
         ("alice", "election/campaign", campaign("z"), DENIED, Agrees),
         ("alice", "election/leader", leader("b"), OK, Agrees),
         ("alice", "election/leader", leader("z"), DENIED, Agrees),
-        // There the stream ends without a word.
+        // etcd closes this stream without an error.
         ("alice", "election/observe", leader("z"), DENIED, Differs),
     ]
 }
@@ -333,7 +333,7 @@ fn script() -> Vec<Line> {
     .concat()
 }
 
-/// Follows the script; what was answered otherwise than it says.
+/// Runs the script and returns the results that differ from the expected ones.
 async fn surprises(site: &Site, compare: impl Fn(Etcd34) -> bool) -> Vec<String> {
     let mut surprises = Vec::new();
     for (who, path, body, expected, etcd) in script() {
@@ -350,7 +350,7 @@ async fn surprises(site: &Site, compare: impl Fn(Etcd34) -> bool) -> Vec<String>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_call_is_refused_to_whoever_may_not() {
+async fn every_call_enforces_its_permissions() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let mut ours = Site::new(&cluster.members[0].client_url);
     ours.guard().await;
@@ -383,7 +383,7 @@ async fn ttl_is_reported_without_access_to_the_keys(site: &Site) {
     }
 }
 
-/// A hash that a client brings along is not taken for the one of the password: the field is for the log.
+/// A client-supplied hash is ignored and the server hashes the password. The field is only for the Raft log.
 async fn passwords_are_hashed_here(site: &mut Site) {
     let with_hash =
         |password: &str| json!({"name": "bob", "password": password, "hashedPassword": "Zm9vYmFy"});
@@ -398,7 +398,7 @@ async fn passwords_are_hashed_here(site: &mut Site) {
     assert!(site.log_in("bob", "first").await.is_err(), "the old password");
 }
 
-/// Pauses grow until one is too long for the token.
+/// Waits longer and longer between calls until the idle token expires.
 async fn a_token_that_is_not_used_runs_out(cluster: &mut Cluster) {
     assert!(cluster.terminate(0).await.success());
     cluster.set_flags(&["--bcrypt-cost", "4", "--auth-token-ttl", "1"]);

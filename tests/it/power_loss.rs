@@ -1,7 +1,8 @@
 //! Power cuts under load, on the real storage engine and a real file system (see `support::power`).
 //!
-//! After each cut, every member must start under its old id, without a repair, and hold every acknowledged write. The test
-//! runs for a minute. `PONTOON_POWER_CUTS` sets a number of cuts instead, and `PONTOON_SEED` the seed.
+//! After each cut, every member must start under its old ID, without a repair, and hold every acknowledged
+//! write. The test runs for a minute. `PONTOON_POWER_CUTS` sets a number of cuts instead, and `PONTOON_SEED`
+//! the seed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,9 +35,9 @@ const MEMBERS: usize = 3;
 const WRITERS: u64 = 4;
 const KEYS_PER_WRITER: u32 = 40;
 const DEFAULT_DURATION: Duration = Duration::from_secs(60);
-/// After this long a request is sent again, to another member.
+/// Timeout after which a request is retried on another member.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Every so many cuts, a member stays down until it needs a snapshot.
+/// Once in this many cuts, a member stays down until it needs a snapshot.
 const LONG_OUTAGE_INTERVAL: u64 = 40;
 /// Megabytes of log entries after which the leader has purged its log.
 const PURGED_MEGABYTES: usize = 110;
@@ -101,7 +102,7 @@ struct Run {
     writers: Vec<Arc<Mutex<Writer>>>,
     counts: Arc<Counts>,
     member_ids: Vec<u64>,
-    /// Words that some member's journal must contain, or the test has not exercised enough.
+    /// Events that must appear in some member's journal for the run to have enough coverage.
     unseen_events: Vec<&'static str>,
     rng: StdRng,
 }
@@ -242,7 +243,7 @@ async fn member_ids(cluster: &Cluster) -> Vec<u64> {
     ids
 }
 
-/// Repeats a request until it succeeds, on each of `clients` in turn.
+/// Retries a request until it succeeds, on each of `clients` in turn.
 async fn retry<C: Clone, T, F>(clients: &[C], first: usize, request: impl Fn(C) -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,
@@ -283,8 +284,8 @@ fn or_repeated<T>(result: Result<T, Status>, code: Code) -> Result<(), Status> {
 
 /// Writes to its own prefix, one step at a time, and keeps an exact model of that prefix.
 ///
-/// Each transaction compares and increments the version of a counter key. So it takes effect exactly once, however often
-/// it is sent, and a lost write is detected by the next one at the latest.
+/// Each transaction compares and increments the version of a counter key. It therefore takes effect exactly
+/// once however often it is retried, and a lost write is detected by the next transaction at the latest.
 struct Writer {
     prefix: String,
     clients: Vec<Client>,
@@ -293,7 +294,7 @@ struct Writer {
     model: BTreeMap<Bytes, (Bytes, i64)>,
     /// Acknowledged transactions, and thus the counter's version.
     txns: i64,
-    /// The lease in use, if it is granted. Ids are not used again.
+    /// The ID of the current lease, if it has been granted. IDs are never reused.
     lease: i64,
     is_lease_granted: bool,
     rng: StdRng,
@@ -321,7 +322,7 @@ impl Writer {
         format!("{}counter", self.prefix).into()
     }
 
-    /// From empty to large, so that values are stored inline, share a block, or fill one.
+    /// Returns a value from empty to large, so that values are stored inline, share a block, or fill one.
     fn value(&mut self) -> Bytes {
         let len = match self.rng.random_range(0..100) {
             0..45 => self.rng.random_range(0..100),
@@ -354,7 +355,7 @@ impl Writer {
         }
     }
 
-    /// A delete of some keys, or some puts. The model is updated already.
+    /// Returns a range delete or a few puts, and applies them to the model.
     fn next_ops(&mut self) -> Vec<Op> {
         let from = self.rng.random_range(0..KEYS_PER_WRITER);
         let until = from + self.rng.random_range(1..=3);
@@ -441,7 +442,7 @@ impl Writer {
     }
 }
 
-/// Compacts, defragments and lets leases expire. Any of it may fail because of a cut.
+/// Compacts, defragments and lets leases expire. Any of these may fail because of a power cut.
 async fn maintain(urls: Vec<String>, counts: Arc<Counts>, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     loop {

@@ -1,4 +1,4 @@
-//! A range in chunks is the range.
+//! A streamed range returns the same result as a unary range.
 
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -21,7 +21,7 @@ async fn chunks(
     Ok(chunks)
 }
 
-/// The chunks put together, each checked for what only the last may have.
+/// Merges the chunks, and checks that only the last has a header, `more` and `count`.
 fn whole(chunks: Vec<RangeResponse>) -> RangeResponse {
     let mut chunks = chunks.into_iter().rev();
     let mut whole = chunks.next().expect("at least one chunk");
@@ -36,7 +36,7 @@ fn whole(chunks: Vec<RangeResponse>) -> RangeResponse {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_in_chunks_is_the_range() {
+async fn streamed_range_equals_unary_range() {
     let cluster = Cluster::start(1).await;
     let mut client =
         KvClient::new(channel(&cluster.members[0].client_url)).max_decoding_message_size(1 << 30);
@@ -82,7 +82,7 @@ async fn a_range_in_chunks_is_the_range() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn chunks_are_of_one_moment_and_refuse_what_they_cannot() {
+async fn stream_reads_one_revision_and_rejects_unsupported_options() {
     let cluster = Cluster::start(1).await;
     let mut client = KvClient::new(channel(&cluster.members[0].client_url));
     for number in 0..200 {

@@ -1,10 +1,11 @@
-//! README.md, and the pages of docs/operating, block by block, as a newcomer would type it; and where the links of all
-//! documents lead.
+//! Runs the shell blocks of README.md and docs/operating as a newcomer would, and checks the links in all
+//! documents.
 //!
-//! What follows `sh` in the first line of a block is its kind. README.md's blocks go on from one to the next, in a cluster
-//! that the first of them starts, and the kind tells what each prints. A page of docs/operating goes on from the members
-//! that deploy.md starts, in one shell. There the kind names a program that has to be installed, or one of [`ELSEWHERE`];
-//! and a `text` block right behind is what is printed, where `…` stands for anything.
+//! The word after `sh` in a block's opening fence is its kind. The blocks in README.md run in sequence
+//! against the cluster that the first one starts, and the kind selects the expected output. Each page of
+//! docs/operating runs in one shell, after the blocks of deploy.md have started the members. There, the kind
+//! is either a program that must be installed or one of [`ELSEWHERE`]. A `text` block directly after a shell
+//! block is its expected output, in which `…` matches anything.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -16,11 +17,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::cluster::machine;
 use crate::support::memory::memory_dir;
 
-/// Where the README's cluster serves its clients, each with its peers on the next port.
+/// The client ports of the README's cluster. Each member's peer port is one higher.
 const CLIENT_PORTS: [u16; 3] = [2379, 22379, 32379];
 
-/// Where this run's cluster serves them: the README's own ports, or others where those are taken, as by a cluster that
-/// somebody runs on the same machine.
+/// The client ports for this run: the README's, or others if those are taken, for example by a cluster
+/// running on the same machine.
 struct Ports([u16; 3]);
 
 impl Ports {
@@ -30,7 +31,8 @@ impl Ports {
                 .iter()
                 .all(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         };
-        // `--base-port` puts the others 10 and 20 higher. Below the ports that other tests are given.
+        // `--base-port` puts the other members 10 and 20 ports higher. This range is below the ports of other
+        // tests.
         let elsewhere = (11_000..11_960)
             .step_by(30)
             .map(|base| [base, base + 10, base + 20]);
@@ -41,7 +43,7 @@ impl Ports {
             .expect("somewhere there are six free ports")
     }
 
-    /// The block, with its addresses where this run has them.
+    /// Returns the block with its addresses replaced by this run's.
     fn put_in(&self, block: &str) -> String {
         let block = block.replace(
             "pontoon cluster",
@@ -63,10 +65,10 @@ fn read(document: &Path) -> String {
 
 /// A shell block.
 struct Block {
-    /// What stands behind `sh`.
+    /// The word after `sh` in the opening fence.
     kind: String,
     text: String,
-    /// The `text` block right behind it.
+    /// The `text` block that directly follows it.
     output: Option<String>,
 }
 
@@ -96,7 +98,8 @@ fn blocks(document: &Path) -> Vec<Block> {
     blocks
 }
 
-/// A shell in `dir` that finds the tested binary as `pontoon`, and the cluster where no address is given.
+/// Returns a shell command in `dir`, with the binary under test on `PATH` and the cluster as the default
+/// endpoint.
 fn shell(dir: &Path, ports: &Ports, block: &str) -> Command {
     let binary = Path::new(env!("CARGO_BIN_EXE_pontoon"));
     let path = std::env::var("PATH").unwrap_or_default();
@@ -107,13 +110,13 @@ fn shell(dir: &Path, ports: &Ports, block: &str) -> Command {
         .current_dir(dir)
         .env("PATH", path)
         .env("PONTOONCTL_ENDPOINTS", format!("127.0.0.1:{}", ports.0[0]))
-        // etcdctl refuses a flag beside a variable.
+        // etcdctl rejects a flag if the matching variable is also set.
         .env_remove("ETCDCTL_ENDPOINTS")
         .stdin(Stdio::null());
     command
 }
 
-/// Stopped as Ctrl-C would, at the end of the test, however it ends.
+/// The README's cluster. It is shut down gracefully on drop, as with Ctrl-C, even if the test fails.
 struct Cluster(Child);
 
 impl Drop for Cluster {
@@ -146,7 +149,7 @@ fn start(dir: &Path, ports: &Ports, block: &str) -> Cluster {
 }
 
 #[tokio::test]
-async fn every_shell_block_of_the_readme_does_what_it_says() {
+async fn readme_shell_blocks_produce_the_expected_output() {
     let _machine = machine().await;
     let ports = Ports::choose();
     let dir = memory_dir();
@@ -157,7 +160,7 @@ async fn every_shell_block_of_the_readme_does_what_it_says() {
     } in blocks(&root().join("README.md"))
     {
         match kind.as_str() {
-            // Run by scripts/compose-test.sh, and by cargo.
+            // These blocks are run by scripts/compose-test.sh and by cargo.
             "docker" => continue,
             "" if block == "cargo test" => continue,
             "" if block.contains("cargo run") => cluster = Some(start(dir.path(), &ports, &block)),
@@ -207,23 +210,23 @@ async fn every_shell_block_of_the_readme_does_what_it_says() {
     );
 }
 
-/// Kinds of blocks that want more than a shell: root's rights and a running systemd, containers, a Kubernetes.
+/// Block kinds that need more than a shell: root and a running systemd, containers, or Kubernetes.
 const ELSEWHERE: [&str; 3] = ["systemd", "docker", "kubectl"];
-/// How long a page may take, its members' start included.
+/// Timeout for one page, including the startup of its members.
 const PAGE: Duration = Duration::from_secs(180);
-/// Where the manual's members listen, for clients, for each other and for who looks after them; each on an address of its
-/// own, from 127.0.0.1 on.
+/// The client, peer and metrics ports of the manual's members. Each member has its own address, starting at
+/// 127.0.0.1.
 const MEMBER_PORTS: [u16; 3] = [2379, 2380, 2381];
 const ADDRESSES: u8 = 9;
 
-/// Where this run's members listen instead of at the first of [`MEMBER_PORTS`], the others behind it.
+/// Returns the first of three consecutive free ports that replace [`MEMBER_PORTS`] in this run.
 fn free_ports() -> u16 {
     let is_free = |base: &u16| {
         let mut all =
             (1..=ADDRESSES).flat_map(|last| (*base..*base + 3).map(move |port| ([127, 0, 0, last], port)));
         all.all(|address| TcpListener::bind(std::net::SocketAddr::from(address)).is_ok())
     };
-    // Below those that README.md's cluster may take.
+    // Below the ports that the README's cluster may use.
     let found = (10_000..10_990).step_by(3).find(is_free);
     found.expect("somewhere there are three free ports")
 }
@@ -235,8 +238,7 @@ fn moved(text: &str, base: u16) -> String {
     })
 }
 
-/// A shell that works in a directory of its own, and whatever was started there: gone at the end of the test, however
-/// it ends.
+/// A shell in its own directory. It and every process it started are stopped on drop, even if the test fails.
 struct Session {
     shell: Child,
     dir: PathBuf,
@@ -254,7 +256,8 @@ impl Session {
         None
     }
 
-    /// Known by where they work: some have other parents, and groups of their own.
+    /// Finds the processes by working directory, because some have other parents and their own process
+    /// groups.
     fn processes(&self) -> Vec<Pid> {
         let all = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         let is_here = |path: &Path| std::fs::read_link(path.join("cwd")).is_ok_and(|cwd| cwd == self.dir);
@@ -268,7 +271,7 @@ impl Drop for Session {
     fn drop(&mut self) {
         for signal in [Signal::TERM, Signal::KILL] {
             for process in self.processes() {
-                // It may have ended meanwhile.
+                // The process may have exited already.
                 let _ = kill_process(process, signal);
             }
             let start = Instant::now();
@@ -280,7 +283,7 @@ impl Drop for Session {
     }
 }
 
-/// Whether this was printed; a line of `…` alone stands for any number of lines.
+/// Returns whether the output matches. A line containing only `…` matches any number of lines.
 fn fits(said: &str, expected: &str) -> bool {
     let said: Vec<&str> = said.trim_end().lines().collect();
     let expected: Vec<&str> = expected.trim_end().lines().collect();
@@ -309,7 +312,7 @@ fn line_fits(said: &str, expected: &str) -> bool {
 }
 
 #[test]
-fn what_is_printed_is_compared_but_for_what_is_left_out() {
+fn ellipsis_in_expected_output_matches_anything() {
     for (said, expected, does) in [
         ("OK\n", "OK", true),
         ("OK\nOK\n", "OK", false),
@@ -323,8 +326,8 @@ fn what_is_printed_is_compared_but_for_what_is_left_out() {
     }
 }
 
-/// The blocks of a page that can be run here, behind those that start the members. The rest of a page may go on from a
-/// block whose program is missing.
+/// Returns the blocks that start the members, followed by the page's runnable blocks. Stops at the first
+/// block whose program is missing, since later blocks may depend on it.
 fn steps(page: &Path) -> Vec<Block> {
     let first = page.with_file_name("deploy.md");
     let mut steps = blocks(&first);
@@ -349,7 +352,7 @@ fn steps(page: &Path) -> Vec<Block> {
     steps
 }
 
-/// Does what a page says, in one shell, in a directory that has the repository's `deploy`.
+/// Runs a page's blocks in one shell, in a directory that links to the repository's `deploy`.
 fn follow(page: &Path) {
     let dir = memory_dir();
     std::os::unix::fs::symlink(root().join("deploy"), dir.path().join("deploy")).expect("a link");
@@ -360,7 +363,8 @@ fn follow(page: &Path) {
         .iter()
         .enumerate()
         .map(|(number, step)| format!("exec > printed.{number} 2>&1\n{}\n", moved(&step.text, ports)));
-    // The last command would take the shell's place, and members that end would have nobody to reap them.
+    // The final `:` keeps bash from exec'ing the last command, which would leave no parent to reap exited
+    // members.
     let script = typed.collect::<String>() + ":";
     let mut command = shell(dir.path(), &Ports(CLIENT_PORTS), &script);
     for endpoints in ["PONTOONCTL_ENDPOINTS", "ETCDCTL_ENDPOINTS"] {
@@ -391,7 +395,7 @@ fn follow(page: &Path) {
 }
 
 #[tokio::test]
-async fn every_page_of_the_manual_does_what_it_says() {
+async fn manual_pages_produce_the_documented_output() {
     let _machine = machine().await;
     let pages: Vec<PathBuf> = documents()
         .into_iter()
@@ -403,14 +407,14 @@ async fn every_page_of_the_manual_does_what_it_says() {
     }
 }
 
-/// All documents of the repository, wherever they are.
+/// Returns all Markdown files in the repository.
 fn documents() -> Vec<PathBuf> {
     let (mut found, mut dirs) = (Vec::new(), vec![root().to_path_buf()]);
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let entry = entry.expect("an entry");
             let (path, name) = (entry.path(), entry.file_name());
-            // What is built, and what belongs to tools.
+            // Skip build output and hidden tool directories.
             let is_ours = name != "target" && !name.to_string_lossy().starts_with('.');
             if is_ours && entry.file_type().expect("a type").is_dir() {
                 dirs.push(path);
@@ -423,7 +427,7 @@ fn documents() -> Vec<PathBuf> {
     found
 }
 
-/// What a heading is called in a link.
+/// Returns the link anchor for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading
         .chars()
@@ -432,7 +436,7 @@ fn anchor(heading: &str) -> String {
         .collect()
 }
 
-/// The lines that are no part of a block of code: a comment there is no heading.
+/// Returns the lines outside code blocks, so that a shell comment is not mistaken for a heading.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut is_code = false;
     text.lines().filter(move |line| {
@@ -442,7 +446,7 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Links, to a file or to a heading of one, that lead nowhere.
+/// Returns the document's broken links to files and headings.
 fn broken_links(document: &Path) -> Vec<String> {
     let text = read(document);
     let targets = text
@@ -478,7 +482,7 @@ fn broken_links(document: &Path) -> Vec<String> {
 }
 
 #[test]
-fn every_link_of_the_documents_leads_somewhere() {
+fn documents_have_no_broken_links() {
     let documents = documents();
     assert!(
         documents.contains(&root().join("README.md")),

@@ -1,7 +1,7 @@
-//! A member rebuilds its applied state from snapshot and log, as it does after a power loss.
+//! A member rebuilds its applied state from its snapshot and log, as it does after a power loss.
 //!
-//! `tests/fixtures/data-dir-1-stuck.tar.gz` is the data directory of a member `n1` that 0.1.0 cannot start: it fails with
-//! "live bytes were not moved". It was written by the steps of `rebuild_after_compaction_starts`.
+//! `tests/fixtures/data-dir-1-stuck.tar.gz` is the data directory of a member `n1` on which 0.1.0 fails to
+//! start with "live bytes were not moved". It was written by the steps of `rebuild_after_compaction_starts`.
 
 use pontoon::pb::etcdserverpb::TxnRequest;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
@@ -35,7 +35,7 @@ async fn take_snapshot(cluster: &Cluster) {
     .await;
 }
 
-/// Starts the member and waits until it has collected the value files that it started with.
+/// Starts the member and waits until it has garbage-collected the value files that it started with.
 async fn start_and_collect(cluster: &mut Cluster) {
     cluster.restart(0).await;
     let state = cluster.members[0].data_dir().join("state");
@@ -52,7 +52,7 @@ async fn assert_values(cluster: &Cluster, expected: &[(&str, &str)]) {
     }
 }
 
-/// Compaction removes the first version of a block, so the block has another key after the rebuild.
+/// Compaction removes the first version in a block, so the block has a different key after the rebuild.
 #[tokio::test]
 async fn rebuild_after_compaction_starts() {
     let mut cluster = Cluster::start_with(1, &FLAGS).await;
@@ -91,7 +91,7 @@ async fn damaged_dead_record_is_ignored() {
     cluster.client(0).compact(revision).await.expect("compacted");
     take_snapshot(&cluster).await;
     assert!(cluster.terminate(0).await.success());
-    // The first record of each file: its value's length.
+    // Corrupt the value length in the first record of each file.
     for file in files_below(&cluster.members[0].data_dir().join("state"), "values") {
         flip_bit(&file, 7);
     }

@@ -1,4 +1,4 @@
-//! The majority is lost for good: one survivor goes on with its data, as a cluster of its own, and grows again.
+//! Recovery from permanent quorum loss: one survivor becomes a new cluster with its data, then grows again.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +24,7 @@ fn text(output: &Output) -> String {
     String::from_utf8(said).expect("text")
 }
 
-/// Every file of a directory, with its bytes.
+/// Returns the path and contents of every file under `dir`.
 fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {
@@ -40,7 +40,7 @@ fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     found
 }
 
-/// Three members with `keys` keys, all of which `survivor` has; the other two are killed.
+/// Starts three members, writes `keys` keys, waits until `survivor` has them all, and kills the other two.
 async fn lose_two(keys: usize, survivor: usize) -> Cluster {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "100"]).await;
     let mut client = cluster.client(0);
@@ -86,7 +86,7 @@ async fn names(cluster: &Cluster, member: usize) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_of_three_recovers_with_all_its_data_and_grows_again() {
+async fn survivor_recovers_with_all_data_and_grows_again() {
     const KEYS: usize = 250;
     let mut cluster = lose_two(KEYS, 2).await;
     let old = cluster_id(&cluster, 2).await;
@@ -121,7 +121,7 @@ async fn one_of_three_recovers_with_all_its_data_and_grows_again() {
     let mut client = cluster.client(2);
     client.put("key after", "x").await.expect("a put");
 
-    // One of the old members runs again: it belongs to the old cluster, and disturbs nobody.
+    // An old member restarts. It belongs to the old cluster and does not disrupt the new one.
     let term = cluster.status(2).await.expect("a status").raft_term;
     cluster.spawn(0);
     wait_for(PATIENCE, "the old member to start", || cluster.status(0)).await;
@@ -149,7 +149,7 @@ async fn one_of_three_recovers_with_all_its_data_and_grows_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn force_new_cluster_acts_once() {
+async fn force_new_cluster_applies_only_once() {
     const KEYS: usize = 30;
     let mut cluster = lose_two(KEYS, 0).await;
     cluster.kill(0);
@@ -163,7 +163,7 @@ async fn force_new_cluster_acts_once() {
     let url = cluster.members[0].peer_url.clone();
     cluster.set_finds(new, &["--join", &url]);
     cluster.restart(new).await;
-    // The flag was left where it is.
+    // Restart with the flag still set.
     cluster.kill(0);
     cluster.restart(0).await;
     assert_eq!(names(&cluster, 0).await, ["n1", "n4"]);
@@ -172,7 +172,7 @@ async fn force_new_cluster_acts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_disk_of_a_removed_member_is_taken_if_it_is_the_last() {
+async fn removed_member_can_be_recovered_as_a_last_resort() {
     let mut cluster = Cluster::start(2).await;
     cluster.client(0).put("key 000", "x").await.expect("a put");
     let status = wait_for(PATIENCE, "a status", || cluster.status(1)).await;
@@ -204,7 +204,7 @@ async fn the_disk_of_a_removed_member_is_taken_if_it_is_the_last() {
 }
 
 #[test]
-fn only_a_member_can_be_recovered() {
+fn recover_rejects_a_directory_without_a_member() {
     let dir = memory_dir();
     let output = recover(dir.path(), &[]);
     assert!(

@@ -25,7 +25,7 @@ fn snapshot_file(cluster: &Cluster, member: usize) -> PathBuf {
     files_below(&dir, "snapshot").pop().expect("a snapshot")
 }
 
-/// A cluster whose snapshots all link the value of the key `precious`.
+/// Starts a cluster in which every member's snapshot links to the value of the key `precious`.
 async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
     let cluster = Cluster::start_with(size, &[&FLAGS, flags].concat()).await;
     cluster
@@ -122,7 +122,7 @@ async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
     }
 }
 
-/// A repair needs no majority.
+/// A repair does not need a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_members_repair_themselves_from_the_third() {
     let mut cluster = start_with_snapshot(3, &[]).await;
@@ -157,7 +157,7 @@ async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
         .await_logged(0, "repaired damaged data from its own applied state")
         .await;
 
-    // The new snapshot is enough to start from.
+    // The member can start from the new snapshot alone.
     assert!(cluster.terminate(0).await.success());
     std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).expect("removed");
     cluster.spawn(0);

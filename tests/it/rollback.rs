@@ -33,7 +33,7 @@ async fn assert_refuses_to_run(cluster: &mut Cluster, member: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restored_member_stops_for_good_and_rejoins_once_emptied() {
+async fn restored_member_refuses_to_run_until_wiped() {
     let mut cluster = Cluster::start(3).await;
     let member = cluster.follower().await;
     let copy = take_copy(&mut cluster, member).await;
@@ -44,7 +44,7 @@ async fn restored_member_stops_for_good_and_rejoins_once_emptied() {
     restore(&cluster, member, copy);
     assert_refuses_to_run(&mut cluster, member).await;
 
-    // Also when nobody remembers its log any more.
+    // It still refuses after the other members have restarted and lost track of its log.
     let others = [(member + 1) % 3, (member + 2) % 3];
     others.into_iter().for_each(|other| cluster.kill(other));
     others.into_iter().for_each(|other| cluster.spawn(other));
@@ -57,7 +57,8 @@ async fn restored_member_stops_for_good_and_rejoins_once_emptied() {
     assert_eq!(found.as_deref(), Some("three"));
 }
 
-/// The new leader has no replication state for the member, which would catch up like any other.
+/// The new leader has no replication state for the member, so without this check it would catch up like any
+/// other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_member_is_detected_after_a_leader_change() {
     let mut cluster = Cluster::start(3).await;
@@ -66,7 +67,8 @@ async fn restored_member_is_detected_after_a_leader_change() {
     cluster.client(member).put("k", "v").await.expect("written");
     let leader = cluster.leader().await;
     assert_ne!(leader, member);
-    // The other follower sees the member's position in the votes of this election, or as its leader.
+    // The other follower learns the member's log position from the votes in this election, or as the new
+    // leader.
     assert!(cluster.terminate(leader).await.success());
     wait_for(PATIENCE, "a write", || async {
         cluster.client(member).put("k", "w").await.ok()

@@ -1,5 +1,5 @@
-//! What `docs/reference/` says: every method of etcd's API is in its table, and answers as the table says; every HTTP
-//! path answers; settings, commands and metrics are those that the program prints.
+//! Checks `docs/reference/` against the server. Every etcd API method is listed and behaves as listed, every
+//! HTTP path responds, and the settings, commands and metrics match the program's output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -23,7 +23,7 @@ const HTTP: &str = "docs/reference/http.md";
 const LIMITS: &str = "docs/reference/limits.md";
 const SETTINGS: &str = "docs/reference/settings.md";
 
-/// How long one method may take to answer.
+/// Timeout for one method call.
 const ANSWER: Duration = Duration::from_secs(15);
 
 fn read(path: &str) -> String {
@@ -31,7 +31,7 @@ fn read(path: &str) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// `KV/Range` and its like, each with the path that a client asks for.
+/// Returns each method name, such as `KV/Range`, with its gRPC path.
 pub(super) fn methods() -> BTreeMap<String, String> {
     let mut methods = BTreeMap::new();
     for file in ["rpc", "v3lock", "v3election"] {
@@ -54,7 +54,7 @@ pub(super) fn methods() -> BTreeMap<String, String> {
     methods
 }
 
-/// The rows of the table of `file` that begins with `head`, without it and the line below.
+/// Returns the body rows of the table in `file` whose header starts with `head`.
 fn table(file: &str, head: &str) -> Vec<Vec<String>> {
     let cells = |line: &str| -> Vec<String> {
         let line = line.trim_matches('|');
@@ -69,7 +69,7 @@ fn table(file: &str, head: &str) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// The methods that the table names, and whether it calls them served.
+/// Returns the methods in the table, and whether each is listed as served.
 fn claims() -> BTreeMap<String, bool> {
     let mut claims = BTreeMap::new();
     for row in table(API, "| service |") {
@@ -83,7 +83,7 @@ fn claims() -> BTreeMap<String, bool> {
 }
 
 #[test]
-fn the_tests_that_the_reference_names_are_there() {
+fn tests_named_in_the_reference_exist() {
     for row in table(API, "| service |") {
         for test in row[2].split(", ") {
             let name = test.trim_matches('`');
@@ -93,8 +93,9 @@ fn the_tests_that_the_reference_names_are_there() {
     }
 }
 
-/// The answer to an empty request: a served method may refuse it, but not as unknown. Taken for a stream, as some never
-/// end. Only a lock has a name, or it would stand behind the nameless candidate of Campaign.
+/// Calls a method with an empty request. A served method may reject it, but not as unimplemented. The
+/// response is read as a stream, because some never end. Only the lock request has a name, or it would queue
+/// behind Campaign's unnamed candidate.
 pub(super) async fn ask(
     cluster: &Cluster,
     member: usize,
@@ -118,11 +119,12 @@ pub(super) async fn ask(
     answer.unwrap_or_else(|_| panic!("{path} did not answer"))
 }
 
-/// What needs no token: whether authentication is on, and a stream of watches, each of which is checked when it is created.
+/// Methods that need no token: the auth status, and the watch stream, which checks each watch when it is
+/// created.
 const OPEN_TO_ALL: [&str; 2] = ["Auth/AuthStatus", "Watch/Watch"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn with_access_control_on_nothing_is_done_for_whoever_has_no_token() {
+async fn methods_require_a_token_when_auth_is_enabled() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     enable_auth(&cluster.members[0].client_url, "r").await;
     let mut let_in = Vec::new();
@@ -142,7 +144,7 @@ async fn with_access_control_on_nothing_is_done_for_whoever_has_no_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_method_answers_as_the_reference_says() {
+async fn every_method_is_served_as_documented() {
     let (methods, claims) = (methods(), claims());
     let named: BTreeSet<_> = claims.keys().collect();
     assert_eq!(named, methods.keys().collect(), "the table (left) and the protos");
@@ -162,7 +164,7 @@ async fn every_method_answers_as_the_reference_says() {
     }
 }
 
-/// `--print-config`: each setting, and its value where none is given.
+/// Returns each setting and its default from `--print-config`.
 fn defaults() -> BTreeMap<String, String> {
     let output = Command::new(BINARY)
         .args(["serve", "--print-config"])
@@ -186,13 +188,13 @@ fn defaults() -> BTreeMap<String, String> {
 }
 
 #[test]
-fn every_setting_is_in_the_documentation_with_its_default() {
+fn every_setting_is_documented_with_its_default() {
     let text = read(SETTINGS);
     let rows = text.lines().filter_map(|line| line.strip_prefix("| `--"));
     let listed: BTreeMap<String, String> = rows
         .filter_map(|row| {
             let cells: Vec<&str> = row.split(" | ").collect();
-            // A default that is no code is computed: nothing is set.
+            // A default that is not in backticks is computed, so the printed value is empty.
             let default = cells.get(2)?.strip_prefix('`').unwrap_or_default();
             Some((
                 cells[0].trim_end_matches('`').to_string(),
@@ -208,7 +210,7 @@ fn every_setting_is_in_the_documentation_with_its_default() {
 }
 
 #[test]
-fn limits_that_are_settings_are_told_with_their_defaults() {
+fn configurable_limits_are_documented_with_their_defaults() {
     let (rows, defaults) = (table(LIMITS, "| what |"), defaults());
     assert!(rows.len() > 10, "{LIMITS} has only {rows:?}");
     for row in rows {
@@ -228,7 +230,7 @@ fn limits_that_are_settings_are_told_with_their_defaults() {
     }
 }
 
-/// Limits that are no settings: the row of the table, and the constant that it is about.
+/// Limits that are not configurable: the table row, the source file and the constant.
 const CONSTANTS: [(&str, &str, &str); 18] = [
     (
         "Size of a response",
@@ -278,7 +280,7 @@ const CONSTANTS: [(&str, &str, &str); 18] = [
     ("Name of a user", "storage/keys.rs", "MAX_NAME_BYTES"),
 ];
 
-/// The value of a constant, as its file has it: `64 << 10`, `512 * 1024`, `Duration::from_secs(60)`.
+/// Evaluates a constant in a source file, such as `64 << 10`, `512 * 1024` or `Duration::from_secs(60)`.
 fn constant(file: &str, name: &str) -> u64 {
     let text = read(&format!("src/{file}"));
     let head = format!("const {name}: ");
@@ -302,7 +304,7 @@ fn constant(file: &str, name: &str) -> u64 {
     value.split('*').map(number).product()
 }
 
-/// The ways in which a table may write a number.
+/// Returns the forms in which a table may write a number.
 fn written(number: u64) -> Vec<String> {
     let digits = number.to_string();
     let groups: Vec<&str> = digits
@@ -321,7 +323,7 @@ fn written(number: u64) -> Vec<String> {
 }
 
 #[test]
-fn limits_that_are_no_settings_are_those_of_the_code() {
+fn documented_fixed_limits_match_the_code() {
     let rows = table(LIMITS, "| what |");
     for (what, file, name) in CONSTANTS {
         let row = rows.iter().find(|row| row[0].starts_with(what));
@@ -335,7 +337,7 @@ fn limits_that_are_no_settings_are_those_of_the_code() {
     }
 }
 
-/// What the program prints for a page of the reference, of what it is given.
+/// Returns the output of `pontoon reference PAGE` for the given stdin.
 fn printed(page: &str, input: &str) -> String {
     let mut program = Command::new(BINARY)
         .args(["reference", page])
@@ -343,17 +345,17 @@ fn printed(page: &str, input: &str) -> String {
         .stdout(Stdio::piped())
         .spawn()
         .expect("started");
-    // Those that take no input are gone before it comes.
+    // For pages that take no input, the process may exit before this write.
     let _ = program.stdin.take().expect("a pipe").write_all(input.as_bytes());
     let output = program.wait_with_output().expect("ran");
     assert!(output.status.success(), "pontoon reference {page}");
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// With `PONTOON_REFERENCE` set the pages are written instead.
+/// If `PONTOON_REFERENCE` is set, this test regenerates the pages instead.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_pages_of_the_reference_are_what_the_program_prints() {
-    // All metrics: with another member, certificates and durations.
+async fn pages_of_the_reference_match_the_generated_output() {
+    // A second member, certificates and extensive metrics make every metric appear.
     let mut cluster = Cluster::prepare(2, &[]).await;
     let encrypted = format!("https://127.0.0.1:{}", free_port());
     let all = [
@@ -392,7 +394,7 @@ async fn the_pages_of_the_reference_are_what_the_program_prints() {
     }
 }
 
-/// Each method that the JSON gateway serves, with its paths.
+/// Returns each method that the JSON gateway serves, with its paths.
 fn gateway() -> BTreeMap<String, Vec<String>> {
     let mut paths: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for file in ["rpc", "v3lock", "v3election"] {
@@ -413,7 +415,7 @@ fn gateway() -> BTreeMap<String, Vec<String>> {
     paths
 }
 
-/// The paths in a cell.
+/// Returns the paths in a table cell.
 fn paths(cell: &str) -> Vec<String> {
     cell.split(", ")
         .map(|path| path.trim_matches('`').to_string())
@@ -421,7 +423,7 @@ fn paths(cell: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_http_path_of_the_reference_answers() {
+async fn every_documented_http_path_responds() {
     let listed = table(HTTP, "| gRPC method |").into_iter();
     let listed: BTreeMap<String, Vec<String>> = listed.map(|row| (row[0].clone(), paths(&row[1]))).collect();
     assert_eq!(listed, gateway(), "the table of {HTTP} (left) and the protos");
@@ -434,7 +436,7 @@ async fn every_http_path_of_the_reference_answers() {
     assert!(rows.len() > 5, "{rows:?}");
     for row in rows {
         for path in paths(&row[0]) {
-            // Of what is below these, one that there is.
+            // For a prefix, request a path that exists under it.
             let asked = match path.as_str() {
                 "/kv/" => "/kv/a?prefix",
                 "/v3/" => "/v3/kv/range",

@@ -28,7 +28,7 @@ fn run(name: &str, args: &[&str]) -> Result<String, String> {
 }
 
 #[test]
-fn print_config_validates() {
+fn print_config_rejects_invalid_settings() {
     for flag in [
         "--heartbeat-interval=often",
         "--log-level=warning",
@@ -111,7 +111,7 @@ async fn leftover_force_new_cluster_flag_names_pontoon_recover() {
     assert!(!cluster.ends(0).await.success());
     assert!(tail(&log).contains("pontoon recover"), "{}", tail(&log));
 
-    // Bootstrap, apply the flag, and then leave it in.
+    // Bootstrap, apply the flag, and then restart with the flag still set.
     for flags in [&[][..], &["--force-new-cluster"], &["--force-new-cluster"]] {
         std::fs::write(&log, "").expect("truncated");
         cluster.set_flags(flags);

@@ -1,4 +1,4 @@
-//! Small quotas and volumes work, and space comes back after they have filled up.
+//! Small quotas and volumes work, and space is reclaimed after they fill up.
 
 use pontoon::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -40,7 +40,7 @@ async fn delete(cluster: &Cluster, key: &str, range_end: &str) -> i64 {
     deleted.expect("deleted").revision()
 }
 
-/// Overwrites five keys with so many MiB in all, and compacts after each MiB.
+/// Overwrites five keys with `mebibytes` MiB in total, and compacts after each MiB.
 async fn overwrite(cluster: &Cluster, mebibytes: usize) {
     let value = "v".repeat((1 << 20) / 10);
     let mut client = cluster.client(0);
@@ -54,7 +54,8 @@ async fn overwrite(cluster: &Cluster, mebibytes: usize) {
     assert_eq!(alarms(cluster).await, []);
 }
 
-/// Members on volumes of their own; none if this process may not mount any. The cluster must be dropped first.
+/// Starts members on their own volumes, or returns `None` if this process may not mount any. The cluster must
+/// be dropped before the volumes.
 async fn start_on_volumes(members: usize, size: &str) -> Option<(Vec<SmallDisk>, Cluster)> {
     let mut cluster = Cluster::prepare(members, &[]).await;
     let disks = cluster
@@ -80,7 +81,7 @@ async fn small_quota_is_not_used_up_by_garbage() {
 }
 
 #[tokio::test]
-async fn small_volume_takes_more_writes_than_its_size() {
+async fn small_volume_accepts_more_writes_than_its_size() {
     if let Some((_disks, cluster)) = start_on_volumes(1, "64m").await {
         overwrite(&cluster, 100).await;
     }
@@ -110,7 +111,7 @@ async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
 
 /// Two thirds of the keys are deleted, so garbage collection has to copy the rest on disks that are nearly full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn space_comes_back_after_all_volumes_have_filled_up() {
+async fn space_is_reclaimed_after_all_volumes_fill_up() {
     let Some((_disks, cluster)) = start_on_volumes(3, "96m").await else {
         return;
     };
@@ -120,7 +121,7 @@ async fn space_comes_back_after_all_volumes_have_filled_up() {
     let refused = loop {
         match cluster.client(0).put(&key(written), &value).await {
             Ok(_) => written += 1,
-            // The leader's disk was the first to be low, and it transfers its leadership.
+            // The leader's disk ran low first, and it is transferring leadership.
             Err(error) if error.code() == Code::Unavailable => {}
             Err(error) => break error,
         }

@@ -1,5 +1,5 @@
-//! What a member counts of its store and of leases: as much as etcd does for the same calls, and what is applied on every
-//! member of the cluster.
+//! Store and lease counters match etcd's for the same calls, and every member counts the operations that it
+//! applies.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::support::model::Model;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, put_request};
 
-/// What is compared.
+/// The metrics under comparison.
 const COUNTED: [&str; 6] = [
     "etcd_mvcc_range_total",
     "etcd_mvcc_put_total",
@@ -24,7 +24,7 @@ const COUNTED: [&str; 6] = [
     "etcd_debugging_lease_revoked_total",
 ];
 
-/// Requests of each kind in a script; the seed sets where they begin.
+/// The number of write requests, and of read requests, that are generated from the seed.
 const REQUESTS: usize = 400;
 
 type Counts = BTreeMap<&'static str, u64>;
@@ -48,7 +48,7 @@ fn since(before: &Counts, now: &Counts) -> Counts {
         .collect()
 }
 
-/// Random requests that the model answers too: those that write, or those that read.
+/// Generates random write requests or read requests, which the model also executes.
 fn requests(seed: u64, writes: bool) -> Vec<Request> {
     let mut generator = Generator::new(seed);
     let mut model = Model::default();
@@ -75,7 +75,8 @@ async fn send(endpoint: &str, requests: &[Request]) {
     }
 }
 
-/// Leases with several keys, one, and none; one that there is already, and one that there is not.
+/// Grants and revokes leases with several keys, one key and none. Also grants a duplicate and revokes a
+/// missing lease.
 async fn end_leases(endpoint: &str) {
     let mut leases = Leases::new(endpoint);
     let mut client = Client::new(endpoint);
@@ -94,7 +95,7 @@ async fn end_leases(endpoint: &str) {
     }
 }
 
-/// What one server has counted after each part of the script.
+/// Returns the increase in a server's counters for each part of the script.
 async fn run(endpoint: &str, seed: u64) -> [Counts; 3] {
     let start = counts(endpoint).await;
     send(endpoint, &requests(seed, true)).await;
@@ -111,7 +112,7 @@ async fn run(endpoint: &str, seed: u64) -> [Counts; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_count_what_etcd_counts_of_the_same_calls() {
+async fn counters_match_etcd_for_the_same_calls() {
     let seed = from_env("PONTOON_SEED", 1);
     let cluster = Cluster::start(3).await;
     let endpoints: Vec<&str> = cluster
@@ -134,7 +135,7 @@ async fn members_count_what_etcd_counts_of_the_same_calls() {
             "nothing was counted as {name}"
         );
     }
-    // Reads are counted by who serves them, all else by everybody.
+    // Only the serving member counts a read. Every member counts everything else.
     let applied = |name: &str| parts[0][name] + parts[1][name];
     for (endpoint, before) in endpoints.iter().zip(&before).skip(1) {
         let what = format!("{endpoint} to count what was applied");

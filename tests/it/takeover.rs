@@ -1,4 +1,4 @@
-//! The takeover of etcd's data directories: Pontoon serves what etcd would have served, as one cluster, or refuses.
+//! Takeover of etcd data directories: Pontoon either serves etcd's data as one cluster, or refuses to start.
 
 mod history;
 mod member_dir;
@@ -21,11 +21,11 @@ async fn take_over(site: &mut Site, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn running_or_crashed_etcd_is_refused() {
+async fn running_or_crashed_etcd_is_rejected() {
     let Some(mut site) = Site::without_processes(1).await else {
         return;
     };
-    // Nothing reaches the database before a graceful shutdown.
+    // Keep etcd from committing to its database before a graceful shutdown.
     site.etcd_flags = ["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]
         .map(String::from)
         .into();
@@ -104,12 +104,12 @@ async fn member_that_lost_its_own_files_rejoins_without_a_second_takeover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voters_and_learner_with_one_name_and_no_settings_form_one_cluster() {
+async fn members_with_identical_names_and_no_flags_form_one_cluster() {
     let Some(mut site) = Site::with_etcd(2).await else {
         return;
     };
     let learner = site.add(true).await;
-    // etcd logs a second learner, and then rejects it.
+    // etcd appends the second learner to its log, and then rejects it.
     let rejected = MemberAddRequest {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_string()],
         is_learner: true,
@@ -170,7 +170,7 @@ async fn lagging_voter_gets_the_newest_data_and_removed_voter_stays_out() {
     let Some(mut site) = Site::with_etcd(4).await else {
         return;
     };
-    // It never learns of its removal.
+    // Stop this member first, so that it never learns of its removal.
     site.stop(3).await;
     let removed = site.remove(3).await;
     site.put("k", "old").await;
@@ -185,7 +185,7 @@ async fn lagging_voter_gets_the_newest_data_and_removed_voter_stays_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_directory_stands_in_for_a_lost_voter() {
+async fn empty_directory_replaces_a_lost_voter() {
     let Some(mut site) = Site::with_etcd(3).await else {
         return;
     };
@@ -224,7 +224,8 @@ async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
         };
         let flag = format!("--wal-dir={}", site.path(wal_dir).display());
         site.nodes[0].flags.push(flag.clone());
-        // This leaves a member without a cluster, whose log is linked to the directory that etcd then uses.
+        // The failed start leaves a member without a cluster, whose log is linked to the directory that etcd
+        // then uses.
         site.nodes[0].flags.push("--force-new-cluster".to_string());
         site.start_pontoon(0);
         site.fails_with(0, "--force-new-cluster").await;
@@ -256,7 +257,7 @@ async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leftover_force_new_cluster_is_refused_and_etcd_still_starts() {
+async fn leftover_force_new_cluster_is_rejected_and_etcd_still_starts() {
     let Some(mut site) = Site::with_etcd(1).await else {
         return;
     };

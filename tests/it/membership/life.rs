@@ -1,4 +1,4 @@
-//! Members come and go, move, and lose their disks, under load too.
+//! Members are added, removed, moved and wiped, also under load.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,11 @@ use crate::support::rpc::enable_auth;
 use crate::support::workload::Workload;
 use crate::support::{from_env, http};
 
-/// How a removed member ends.
+/// The exit code of a removed member.
 const REMOVED: i32 = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_learner_never_counts_for_the_majority() {
+async fn learner_does_not_count_toward_the_quorum() {
     let mut cluster = Cluster::start(1).await;
     let new = cluster.one_more().await;
     let url = cluster.members[new].peer_url.clone();
@@ -32,7 +32,7 @@ async fn a_learner_never_counts_for_the_majority() {
     cluster.client(0).put("key", "2").await.expect("one of one");
     cluster.spawn(new);
     await_local(&cluster, new, "key", "2").await;
-    // The learner alone is nobody: it neither leads nor acknowledges.
+    // On its own, the learner neither becomes the leader nor acknowledges writes.
     cluster.kill(0);
     let url = cluster.members[new].client_url.clone();
     wait_for(
@@ -58,7 +58,7 @@ async fn a_learner_never_counts_for_the_majority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_command_joins_and_the_same_command_starts_it_again() {
+async fn join_flag_adds_restarts_and_replaces_a_member() {
     let mut cluster = Cluster::start_with(1, &["--snapshot-count", "100"]).await;
     for number in 0..300 {
         cluster
@@ -67,7 +67,7 @@ async fn one_command_joins_and_the_same_command_starts_it_again() {
             .await
             .expect("a put");
     }
-    // One is told a client's address, the other a peer's.
+    // One member joins through a client URL, and the other through a peer URL.
     for (url, then) in [
         (cluster.members[0].client_url.clone(), "n1 n2"),
         (cluster.members[0].peer_url.clone(), "n1 n2 n3"),
@@ -83,14 +83,14 @@ async fn one_command_joins_and_the_same_command_starts_it_again() {
     cluster.kill(2);
     cluster.restart(2).await;
     assert_eq!(id_of(&cluster, 2).await, id);
-    // Its disk is lost: the same command gives it a new identity in the same place.
+    // After a disk loss, the same command replaces the old member under a new ID.
     cluster.kill(2);
     cluster.wipe(2);
     cluster.restart(2).await;
     assert_ne!(id_of(&cluster, 2).await, id);
     await_list(&cluster, 2, "n1 n2 n3").await;
     await_local(&cluster, 2, "key 299", "x").await;
-    // A second process of the same name does not put the first one out.
+    // A second process with the same name does not evict the first.
     let twin = cluster.one_more().await;
     cluster.members[twin].name = "n2".to_string();
     let url = cluster.members[0].client_url.clone();
@@ -105,16 +105,16 @@ async fn one_command_joins_and_the_same_command_starts_it_again() {
     await_list(&cluster, 0, "n1 n2 n3").await;
 }
 
-/// The list of members is for users; a process that joins is none.
+/// Listing members requires a user, and a joining process has no credentials.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_joins_by_a_clients_address_while_access_control_is_on() {
+async fn member_joins_through_a_client_url_with_auth_enabled() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let url = cluster.members[0].client_url.clone();
     let mut auth = enable_auth(&url, "r").await;
     let refused = cluster.member_list(0).await.expect_err("nobody has logged in");
     assert_eq!(refused.message(), "etcdserver: user name is empty");
 
-    // Nor does it need the token by which the cluster was created: `member add` does not print it.
+    // Joining does not need the initial cluster token either, which `member add` does not print.
     cluster.set_flags(&["--bcrypt-cost", "4", "--initial-cluster-token", "etcd-cluster"]);
     let new = cluster.one_more().await;
     join(&mut cluster, new, &url);
@@ -132,7 +132,7 @@ async fn a_member_joins_by_a_clients_address_while_access_control_is_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_founder_that_lost_its_disk_does_not_found_its_cluster_again() {
+async fn wiped_initial_member_does_not_bootstrap_again() {
     let mut cluster = Cluster::start_with(1, &["--founding-wait", "2s"]).await;
     let url = cluster.members[0].client_url.clone();
     for _ in 0..2 {
@@ -142,7 +142,7 @@ async fn a_founder_that_lost_its_disk_does_not_found_its_cluster_again() {
     }
     await_list(&cluster, 1, "n1 n2 n3").await;
     await_put(&cluster, 1, "key", "before").await;
-    // Its command names nobody else: it meets itself alone.
+    // Its `--initial-cluster` lists only itself.
     cluster.kill(0);
     cluster.wipe(0);
     cluster.spawn(0);
@@ -162,12 +162,12 @@ async fn a_founder_that_lost_its_disk_does_not_found_its_cluster_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_members_stop_and_say_why() {
+async fn removed_members_exit_and_log_the_reason() {
     let mut cluster = Cluster::start(4).await;
     let all: Vec<usize> = (0..4).collect();
     let leader = cluster.leader().await;
     let others: Vec<usize> = all.iter().copied().filter(|member| *member != leader).collect();
-    // A follower; one that is down and learns it when it comes back; the leader.
+    // Remove a follower, then a stopped member that finds out when it restarts, then the leader.
     let (follower, absent, witness) = (others[0], others[1], others[2]);
     let id = id_of(&cluster, follower).await;
     remove(&cluster, witness, id).await.expect("removed");
@@ -179,7 +179,7 @@ async fn removed_members_stop_and_say_why() {
     })
     .await;
     let term = cluster.status(witness).await.expect("a status").raft_term;
-    // Twice: it remembers.
+    // Start it twice, to check that the removal is persisted.
     for _ in 0..2 {
         cluster.spawn(absent);
         assert_eq!(cluster.ends(absent).await.code(), Some(REMOVED));
@@ -213,7 +213,7 @@ async fn removed_members_stop_and_say_why() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_move_are_found_again() {
+async fn members_reconnect_after_their_addresses_change() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "50"]).await;
     await_put(&cluster, 0, "key", "1").await;
     let ids = [
@@ -221,7 +221,8 @@ async fn members_that_move_are_found_again() {
         id_of(&cluster, 1).await,
         id_of(&cluster, 2).await,
     ];
-    // One, first a follower and then the leader: it tells the others, whose flags know nothing of it.
+    // Move one member at a time, a follower and then the leader. It announces its new URL, which is not in
+    // the other members' flags.
     for _ in 0..2 {
         let moved = if cluster.leader().await == 2 {
             2
@@ -246,11 +247,11 @@ async fn members_that_move_are_found_again() {
         await_put(&cluster, moved, "key", &format!("{moved} moved")).await;
         await_local(&cluster, follower, "key", &format!("{moved} moved")).await;
     }
-    // More than the log keeps, so that what is known of addresses comes from snapshots too.
+    // Write more than the log retains, so that addresses are also restored from snapshots.
     for number in 0..200 {
         await_put(&cluster, 0, "key", &number.to_string()).await;
     }
-    // An operator's word stands, whatever the member's flags say.
+    // A URL set with `member update` takes precedence over the member's flags.
     let elsewhere = cluster.members[1].listen_peer_url.clone();
     update(&cluster, 0, ids[1], &elsewhere).await.expect("updated");
     cluster.kill(1);
@@ -258,7 +259,7 @@ async fn members_that_move_are_found_again() {
     let list = cluster.member_list(1).await.expect("a list");
     let listed = list.members.iter().find(|m| m.id == ids[1]).expect("it is there");
     assert_eq!(listed.peer_ur_ls, [elsewhere]);
-    // All of them at once: each is told where the others are, as a new machine's flags would.
+    // Move all members at once. Each gets the new URLs in its flags, as it would on a new machine.
     for member in 0..3 {
         cluster.kill(member);
         cluster.relocate(member).await;
@@ -300,7 +301,7 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
         cluster.await_serving(new).await;
         await_progress(&workload.recorder, writes).await;
     }
-    // Down again, the leader first whenever it is not the one that the clients talk to.
+    // Shrink again, removing the leader first unless the clients are connected to it.
     while names.len() > 1 {
         let writes = Tally::of(&workload.recorder.operations()).writes;
         let leader = cluster.leader().await;
@@ -328,7 +329,7 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_killed_in_the_middle_of_a_change_leaves_nothing_half_done() {
+async fn a_leader_killed_in_the_middle_of_a_change_leaves_members_consistent() {
     let rounds = from_env("PONTOON_CHANGES", 3);
     let mut cluster = Cluster::start(3).await;
     let mut acknowledged = 0;
@@ -345,13 +346,13 @@ async fn a_leader_killed_in_the_middle_of_a_change_leaves_nothing_half_done() {
             };
             client.member_add(request).await
         });
-        // A little later each time: before, during and after.
+        // Kill a little later each round, to hit before, during and after the change.
         tokio::time::sleep(Duration::from_millis(3 * round)).await;
         cluster.kill(leader);
         let made = change.await.expect("no panic");
         acknowledged += usize::from(made.is_ok());
         cluster.restart(leader).await;
-        // Whatever became of it, the members agree, and the next change is possible.
+        // Whatever the outcome, the members agree and the next change succeeds.
         let list = cluster.member_list(asked).await.expect("a list").members;
         for member in 0..3 {
             assert_eq!(cluster.member_list(member).await.expect("a list").members, list);
@@ -367,7 +368,7 @@ async fn a_leader_killed_in_the_middle_of_a_change_leaves_nothing_half_done() {
         await_put(&cluster, asked, "key", &round.to_string()).await;
     }
     println!("{acknowledged} of {rounds} changes were acknowledged");
-    // The same with the vote of a lost disk: the next leader finishes it.
+    // The same while a wiped voter is being replaced: the next leader completes the change.
     let leader = cluster.leader().await;
     let wiped = (leader + 1) % 3;
     cluster.kill(wiped);

@@ -1,4 +1,4 @@
-//! As etcd does, and as its documents tell: the same requests to both, and `etcdctl member add`.
+//! Membership matches etcd and its documentation: the same requests sent to both, and `etcdctl member add`.
 
 use std::process::Command;
 
@@ -16,7 +16,7 @@ use crate::support::etcd::Etcd;
 use crate::support::process::wait_for;
 use crate::support::rpc::channel;
 
-/// Whom a request of the script is about.
+/// The target of a request in the script.
 #[derive(Debug, Clone, Copy)]
 enum Whom {
     Me,
@@ -24,7 +24,7 @@ enum Whom {
     Nobody,
 }
 
-/// A request of the script; one without a URL of its own means that of the member that is asked.
+/// A request in the script. A URL of `None` means the server's own peer URL.
 #[derive(Debug, Clone, Copy)]
 enum Ask {
     AddLearner(Option<&'static str>),
@@ -34,8 +34,8 @@ enum Ask {
     MoveLeader(Whom),
 }
 
-// Not in it: an update to a URL that is none, by which etcd 3.4 ends, and one of a learner, which it then lists as a
-// voter.
+// Two updates are omitted: one to an invalid URL, which crashes etcd 3.4, and one of a learner, which etcd
+// 3.4 then lists as a voter.
 const SCRIPT: &[Ask] = &[
     Ask::AddLearner(Some("")),
     Ask::AddLearner(Some("127.0.0.1:1")),
@@ -61,7 +61,7 @@ const SCRIPT: &[Ask] = &[
     Ask::Promote(Whom::Learner),
 ];
 
-/// What a server of one member answers to the script: how many members, and how each is listed; or the refusal.
+/// Runs the script against a single-member cluster. Returns the member list or the error for each request.
 async fn follow_script(endpoint: &str) -> Vec<Result<Vec<String>, (Code, String)>> {
     let mut cluster = ClusterClient::new(channel(endpoint));
     let mut maintenance = MaintenanceClient::new(channel(endpoint));
@@ -145,7 +145,7 @@ async fn follow_script(endpoint: &str) -> Vec<Result<Vec<String>, (Code, String)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_member_answers_as_etcd_does() {
+async fn single_member_responses_match_etcd() {
     let Some(binary) = Etcd::find() else {
         println!("skipped: no etcd on this machine");
         return;
@@ -156,14 +156,14 @@ async fn a_single_member_answers_as_etcd_does() {
     let theirs = follow_script(&etcd.endpoint).await;
     for ((ask, ours), theirs) in SCRIPT.iter().zip(&ours).zip(&theirs) {
         match (ours, theirs) {
-            // Older versions forget the code of some refusals.
+            // Older versions lose the status code of some errors.
             (Err((_, ours)), Err((Code::Unknown, theirs))) => assert_eq!(ours, theirs, "{ask:?}"),
             _ => assert_eq!(ours, theirs, "{ask:?}"),
         }
     }
 }
 
-/// As etcd's documents tell: `member add` prints what to start the member with.
+/// Runs `etcdctl member add`, and returns the new ID and the printed settings as flags.
 fn etcdctl_member_add(cluster: &Cluster, name: &str, url: &str, learner: bool) -> Option<(u64, Vec<String>)> {
     let mut command = Command::new("etcdctl");
     command
@@ -197,7 +197,7 @@ fn etcdctl_member_add(cluster: &Cluster, name: &str, url: &str, learner: bool) -
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcdctl_adds_a_voter_and_a_learner_as_its_documents_tell() {
+async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
     let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("key", "before").await.expect("a put");
     for (learner, then) in [(false, "n1 n2"), (true, "n1 n2 n3(learner)")] {
@@ -209,7 +209,7 @@ async fn etcdctl_adds_a_voter_and_a_learner_as_its_documents_tell() {
         let Some((id, flags)) = etcdctl_member_add(&cluster, &name, &url, learner) else {
             return;
         };
-        // The member itself has name and advertised URL already.
+        // The member's flags already include its name and advertised URL.
         let told = flags
             .chunks(2)
             .filter(|flag| flag[0].starts_with("--initial-cluster"));
@@ -243,7 +243,7 @@ async fn etcdctl_adds_a_voter_and_a_learner_as_its_documents_tell() {
         NOT_FOR_LEARNERS,
     );
     assert!(cluster.status(learner).await.expect("a status").is_learner);
-    // It lags, as far as the leader knows.
+    // The leader considers the learner to be lagging.
     let id = id_of(&cluster, learner).await;
     let leader = cluster.leader().await;
     refused(
@@ -251,7 +251,7 @@ async fn etcdctl_adds_a_voter_and_a_learner_as_its_documents_tell() {
         Code::FailedPrecondition,
         "etcdserver: bad leader transferee",
     );
-    // Restarted with the same flags: the data directory decides.
+    // On a restart with the same flags, the data directory takes precedence.
     cluster.kill(learner);
     cluster.spawn(learner);
     assert_eq!(id_of(&cluster, learner).await, id);
@@ -260,7 +260,7 @@ async fn etcdctl_adds_a_voter_and_a_learner_as_its_documents_tell() {
     })
     .await;
     await_list(&cluster, learner, "n1 n2 n3").await;
-    // It votes: any two of the three carry on.
+    // It is now a voter, so any two of the three members form a quorum.
     cluster.kill(0);
     await_put(&cluster, learner, "key", "two of three").await;
 }

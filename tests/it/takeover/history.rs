@@ -1,7 +1,7 @@
-//! Builds an etcd cluster by a random history, takes it over, and compares everything that clients can see.
+//! Builds an etcd cluster from a random history, takes it over, and compares everything that clients can see.
 //!
-//! `PONTOON_SEED` selects the first history, and `PONTOON_HISTORIES` how many run. Consecutive seeds take turns through
-//! the versions of etcd on the `PATH`.
+//! `PONTOON_SEED` selects the first history, and `PONTOON_HISTORIES` the number of histories. Consecutive
+//! seeds cycle through the etcd versions on `PATH`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -53,7 +53,8 @@ async fn take_over(etcd: &Path, seed: u64) {
     }
     let History { mut site, users, .. } = history;
     if site.nodes.iter().all(|node| !node.is_learner) && seed.is_multiple_of(4) {
-        // A member that never starts. A voter would cost a cluster of one its quorum.
+        // Add a member that never starts. In a single-member cluster it must be a learner, or the quorum
+        // would be lost.
         site.add(site.nodes.len() == 1 || seed.is_multiple_of(8)).await;
         site.put("k", "etcd").await;
     }
@@ -112,7 +113,7 @@ struct History {
 }
 
 impl History {
-    /// Puts, deletes and leases. An error only means that the history is a different one.
+    /// Makes random puts, deletes and lease calls. An error only results in a different history.
     async fn write(&mut self) {
         let mut client = Client::new(self.site.endpoint());
         let mut leases = LeaseClient::new(channel(self.site.endpoint()));
@@ -162,7 +163,7 @@ impl History {
             }
             (7, _) => self.restore().await,
             (8, _) => {
-                // etcd logs the change before it rejects it.
+                // etcd appends the change to its log before it rejects it.
                 println!("  add with a URL that is in use");
                 let request = MemberAddRequest {
                     peer_ur_ls: vec![site.nodes[voter].peer_url.clone()],
@@ -192,7 +193,7 @@ impl History {
         let revision = self.rng.random_range(-newest / 2..=newest).max(0);
         println!("  compact {revision}");
         let physical = self.rng.random();
-        // It fails if a later revision is compacted already.
+        // This fails if a later revision is already compacted.
         let _ = client
             .call(Request::Compact(CompactionRequest { revision, physical }))
             .await;
@@ -221,7 +222,7 @@ impl History {
             role: name.clone(),
         };
         retry("a user with a role", async || {
-            // The grants fail if either is missing.
+            // Ignore errors here, because the grants fail if the user or the role is missing.
             let _ = auth.user_add(user.clone()).await;
             let _ = auth.role_add(AuthRoleAddRequest { name: name.clone() }).await;
             auth.role_grant_permission(permission.clone()).await?;
@@ -236,7 +237,7 @@ impl History {
 struct Contents {
     /// The keys at each revision that is not compacted.
     revisions: BTreeMap<i64, Vec<KeyValue>>,
-    /// The granted TTL and the keys, by lease id.
+    /// The granted TTL and the keys, by lease ID.
     leases: BTreeMap<i64, (i64, BTreeSet<Vec<u8>>)>,
     users: BTreeMap<String, Vec<String>>,
     roles: BTreeMap<String, Vec<Permission>>,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::site::{Site, retry, run, text};
 use crate::support::cluster::BINARY;
 
-/// A running Pontoon cluster in which `k` is `first`. It needs no etcd.
+/// Starts a Pontoon cluster in which `k` is `first`. This does not need etcd.
 async fn pontoon(size: usize) -> Site {
     let mut site = Site::new(PathBuf::new(), size).await;
     site.start_all_pontoon();
@@ -92,7 +92,7 @@ async fn restore_puts_the_log_into_wal_dir() {
     let flag = format!("--wal-dir={}", site.path("wal").display());
     site.nodes[0].flags.push(flag);
     site.restore(Path::new(BINARY), &file, 0, &site.nodes[0].data_dir);
-    // The restored directory remembers the setting.
+    // The restored directory stores the setting.
     let flag = site.nodes[0].flags.pop();
     restart_serves(&mut site, "first").await;
     assert!(site.path("wal/0000000000000001.wal").exists());
@@ -132,7 +132,7 @@ async fn snapshot_save_does_not_write_through_a_part_link() {
 
 /// In the fixtures etcd wrote `k=etcd`, and Pontoon then wrote `k=pontoon`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn earlier_takeovers_keep_opening_and_are_fenced() {
+async fn earlier_takeovers_still_open_and_are_fenced() {
     for fixture in ["takeover-0.1.0.tar.gz", "takeover-0.2.0.tar.gz"] {
         let mut site = Site::new(PathBuf::new(), 1).await;
         let root = site.nodes[0].data_dir.clone();
@@ -144,7 +144,7 @@ async fn earlier_takeovers_keep_opening_and_are_fenced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_beside_a_member_of_0_1_0_is_refused() {
+async fn restore_alongside_a_0_1_0_member_is_rejected() {
     let Some(mut site) = Site::with_etcd(1).await else {
         return;
     };

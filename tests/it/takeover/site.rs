@@ -37,7 +37,7 @@ pub struct Node {
 
 pub struct Site {
     pub nodes: Vec<Node>,
-    /// Flags of every etcd.
+    /// Flags for every etcd process.
     pub etcd_flags: Vec<String>,
     etcd: PathBuf,
     dir: TempDir,
@@ -45,7 +45,7 @@ pub struct Site {
     _machine: SemaphorePermit<'static>,
 }
 
-/// Repeats `attempt` until it succeeds.
+/// Retries `attempt` until it succeeds.
 pub async fn retry<T, E: std::fmt::Debug>(what: &str, mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let start = Instant::now();
     loop {
@@ -71,7 +71,7 @@ pub fn text(path: &Path) -> &str {
 }
 
 impl Site {
-    /// Nodes that are configured as one new cluster, and don't run yet.
+    /// Configures the nodes as one new cluster, without starting them.
     pub async fn new(etcd: PathBuf, size: usize) -> Site {
         let mut site = Site {
             _machine: machine().await,
@@ -85,7 +85,7 @@ impl Site {
         site
     }
 
-    /// A running etcd cluster in which `k` is `etcd`. None if this machine has no etcd.
+    /// Starts an etcd cluster in which `k` is `etcd`. Returns `None` if etcd is not installed.
     pub async fn with_etcd(size: usize) -> Option<Site> {
         let mut site = Site::without_processes(size).await?;
         site.start_all_etcd();
@@ -93,7 +93,7 @@ impl Site {
         Some(site)
     }
 
-    /// None if this machine has no etcd.
+    /// Returns `None` if etcd is not installed.
     pub async fn without_processes(size: usize) -> Option<Site> {
         let Some(etcd) = Etcd::find() else {
             println!("skipped: no etcd on this machine");
@@ -199,7 +199,7 @@ impl Site {
         self.exited(at).await;
     }
 
-    /// Returns whether it succeeded.
+    /// Waits for a node to exit, and returns whether it exited successfully.
     async fn exited(&mut self, at: usize) -> bool {
         let child = self.nodes[at].child.as_mut().expect("it runs");
         let status = tokio::time::timeout(PATIENCE, await_exit(child)).await;
@@ -218,7 +218,7 @@ impl Site {
         std::fs::read_to_string(&self.nodes[at].log).expect("a log")
     }
 
-    /// Checks that `pontoon explain` has this code for the last line of a node's log that contains `part`.
+    /// Asserts that `pontoon explain` returns `code` for the last line of a node's log that contains `part`.
     pub fn is_explained(&self, at: usize, part: &str, code: &str) {
         let log = self.log(at);
         let line = log.lines().rfind(|line| line.contains(part)).expect("logged");
@@ -230,7 +230,7 @@ impl Site {
         assert!(explanation.starts_with(code), "{line}: {explanation}");
     }
 
-    /// Waits for a text in a node's log.
+    /// Waits until a node's log contains `part`.
     pub async fn logs(&self, at: usize, part: &str) {
         retry(part, async || self.log(at).find(part).ok_or("not logged")).await;
     }
@@ -315,7 +315,7 @@ impl Site {
             .id
     }
 
-    /// Adds a member with the flags that `member add` prints, which have no token. It does not run yet.
+    /// Adds a member with the flags that `member add` prints, which have no token. Does not start it.
     pub async fn add(&mut self, is_learner: bool) -> usize {
         self.push_node();
         let at = self.nodes.len() - 1;
@@ -328,7 +328,7 @@ impl Site {
             peer_ur_ls: vec![self.nodes[at].peer_url.clone()],
             is_learner,
         };
-        // The new member may ask any member for the list.
+        // The new member may request the list from any member, so wait until all have it.
         let others: Vec<String> = self
             .running()
             .iter()
@@ -415,7 +415,7 @@ impl Site {
         file
     }
 
-    /// etcd's tool for restores.
+    /// Returns etcd's restore tool.
     pub fn etcdutl(&self) -> PathBuf {
         let tools = ["etcdutl", "etcdctl"].map(|name| self.etcd.with_file_name(name));
         tools
@@ -426,7 +426,7 @@ impl Site {
 
     /// Restores a backup for a node into `dir`.
     pub fn restore(&self, tool: &Path, file: &Path, at: usize, dir: &Path) {
-        // etcd 3.4 refuses even an empty directory.
+        // etcd 3.4 rejects even an empty directory.
         let _ = std::fs::remove_dir(dir);
         let node = &self.nodes[at];
         let mut args = vec!["snapshot", "restore", text(file), "--name", &node.name];
