@@ -1,4 +1,4 @@
-//! Encrypted: three members that trust one authority, clients with and without its certificates.
+//! TLS: three members that trust one CA, and clients with and without a certificate from it.
 
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::*;
@@ -22,7 +22,7 @@ async fn lock(channel: &Channel) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_and_clients_show_certificates_of_one_authority() {
+async fn mutual_tls_accepts_only_certificates_from_the_trusted_ca() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let (ours, theirs) = (
@@ -48,7 +48,7 @@ async fn members_and_clients_show_certificates_of_one_authority() {
     let root = connect(&addresses.clients[1], ours.sign("root"));
     wait_for(PATIENCE, "a put through TLS", || async { put(&root).await.ok() }).await;
 
-    // Without a certificate, with one of another authority, and in the clear: nobody gets in.
+    // Clients with no certificate, with a certificate from another CA, or without TLS are all rejected.
     let only_the_ca = Files {
         ca: ours.ca(),
         ..Files::default()
@@ -64,7 +64,7 @@ async fn members_and_clients_show_certificates_of_one_authority() {
     let plain = addresses.clients[1].replace("https", "http");
     let endpoint = Endpoint::from_shared(plain).expect("a URL");
     assert!(put(&tls::channel(&endpoint, None)).await.is_err());
-    // A server that shows a certificate of an authority that we don't trust is not talked to.
+    // A client rejects a server whose certificate is from an untrusted CA.
     let distrustful = connect(&addresses.clients[1], theirs.sign("root"));
     assert!(put(&distrustful).await.is_err());
 
@@ -72,7 +72,7 @@ async fn members_and_clients_show_certificates_of_one_authority() {
     a_renewed_certificate_is_used_at_once(&addresses, &ours, &theirs).await;
 }
 
-/// Adds root, who has no password, and enables access control.
+/// Adds root without a password, and enables authentication.
 async fn guard(root: &Channel) -> AuthClient<Channel> {
     let mut auth = AuthClient::new(root.clone());
     let user = AuthUserAddRequest {
@@ -90,9 +90,9 @@ async fn guard(root: &Channel) -> AuthClient<Channel> {
     auth
 }
 
-/// An authority for TLS alone vouches for no user.
+/// A CA that is trusted only for TLS does not authenticate users.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn common_names_are_no_users_unless_members_are_told_so() {
+async fn common_name_is_not_a_user_without_client_cert_auth() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
@@ -113,7 +113,7 @@ async fn common_names_are_no_users_unless_members_are_told_so() {
     assert_eq!(refused.message(), "etcdserver: user name is empty");
 }
 
-/// With access control on, a certificate's common name is who asks, if there is no token.
+/// With authentication enabled, a request without a token runs as the certificate's common name.
 async fn common_names_are_users(addresses: &Addresses, ours: &Authority, root: &Channel) {
     let mut auth = guard(root).await;
     put(root).await.expect("root by its certificate");
@@ -128,7 +128,7 @@ async fn common_names_are_users(addresses: &Addresses, ours: &Authority, root: &
     auth.auth_disable(AuthDisableRequest {}).await.expect("disabled");
 }
 
-/// The file is replaced while the members run; whoever connects then sees the new certificate.
+/// Replaces the certificate files while the members run. New connections get the new certificate.
 async fn a_renewed_certificate_is_used_at_once(addresses: &Addresses, ours: &Authority, theirs: &Authority) {
     let renewed = theirs.sign("server");
     std::fs::copy(&renewed.key, ours.dir.join("server.key")).expect("copied");
@@ -145,7 +145,7 @@ async fn a_renewed_certificate_is_used_at_once(addresses: &Addresses, ours: &Aut
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_that_members_make_themselves_encrypt() {
+async fn auto_tls_cluster_serves_requests() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let addresses = Addresses::choose(3);
@@ -192,7 +192,7 @@ async fn auto_tls_keeps_its_files_under_fixtures() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_missing_for_tls_is_named() {
+async fn incomplete_tls_settings_fail_startup() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let addresses = Addresses::choose(1);

@@ -1,4 +1,5 @@
-//! Who is kept out though an authority vouches for them: the revoked, members by other names, members from elsewhere.
+//! Certificates from a trusted CA that are still rejected: revoked ones, and those with the wrong name or
+//! address.
 
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use crate::support::cluster::{PATIENCE, machine};
 use crate::support::process::{tail, wait_for};
 use crate::support::tls::{Addresses, Authority, Running, flags_of, is_let_in, let_in, refusal};
 
-/// One member that shows and trusts these files on both ports.
+/// Starts one member that uses these certificate files on both ports.
 fn start(addresses: &Addresses, dir: &Path, files: &Files, more: &[String]) -> Running {
     let flags = [&flags_of("", files)[..], &flags_of("peer-", files), more].concat();
     addresses.start(0, dir, &flags)
@@ -23,12 +24,12 @@ async fn kept_out(url: &str, files: &Files) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoked_certificate_is_refused() {
+async fn revoked_certificate_is_rejected() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
     let (of_clients, of_peers) = (dir.path().join("clients.crl"), dir.path().join("peers.crl"));
-    // Both forms that lists of etcd's users have: PEM and DER.
+    // etcd users have CRLs in both PEM and DER format.
     let revoke_client = |names: &[&str]| std::fs::write(&of_clients, ours.revoke(names).pem().expect("PEM"));
     let revoke_peer = |names: &[&str]| std::fs::write(&of_peers, ours.revoke(names).der());
     revoke_client(&["lost"])
@@ -47,7 +48,7 @@ async fn a_revoked_certificate_is_refused() {
         let_in(url, stolen.clone()).await;
         kept_out(url, &lost).await;
     }
-    // Revoked while the member runs: from the next connection on.
+    // A revocation takes effect on the next connection, without a restart.
     revoke_client(&["lost", "stolen"]).expect("written");
     kept_out(&addresses.clients[0], &stolen).await;
     let_in(&addresses.peers[0], stolen.clone()).await;
@@ -84,7 +85,7 @@ async fn revocation_fails_closed() {
 
     replace(b"not a list");
     assert!(!is_let_in(url, alice.clone()).await);
-    // A half-renewed server certificate does not delay the next list.
+    // A partly rotated server certificate does not delay loading the new CRL.
     std::fs::write(&member.key, "").expect("written");
     replace(ours.revoke(&["alice"]).der());
     let_in(url, bob).await;
@@ -122,13 +123,13 @@ async fn later_crls_apply_to_their_own_ca_only() {
         &trusting_both(first.sign("member")),
         &flags,
     );
-    // The two have the same serial number.
+    // Both certificates have the same serial number.
     let_in(&addresses.clients[0], trusting_both(first.sign("alice"))).await;
     assert!(!is_let_in(&addresses.clients[0], trusting_both(second.sign("alice"))).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_list_of_revoked_certificates_is_refused_at_the_start() {
+async fn invalid_crl_fails_startup() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
@@ -148,7 +149,7 @@ async fn what_is_no_list_of_revoked_certificates_is_refused_at_the_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_connects_from_where_its_certificate_says() {
+async fn peer_address_must_match_its_certificate() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
@@ -173,7 +174,7 @@ async fn a_member_connects_from_where_its_certificate_says() {
         kept_out(peer, &ours.sign_for(name, hosts)).await;
     }
     kept_out(peer, &elsewhere).await;
-    // Clients come from anywhere.
+    // Client addresses are not checked.
     let_in(client, elsewhere.clone()).await;
     drop(running);
 
@@ -187,7 +188,7 @@ async fn a_member_connects_from_where_its_certificate_says() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_are_known_by_the_names_in_their_certificates() {
+async fn allowed_cn_and_hostname_restrict_certificates() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
@@ -217,7 +218,8 @@ async fn members_are_known_by_the_names_in_their_certificates() {
         let mut flags = [flags_of("", &member), flags_of("peer-", &member)].concat();
         flags.extend([flag, "--client-cert-allowed-hostname=client.invalid"].map(String::from));
         let running: Vec<Running> = (0..3).map(|at| addresses.start(at, &dir, &flags)).collect();
-        // The members let each other in, or there would be no leader; on the client port they are no clients.
+        // The cluster has a leader, so the members accept each other. The client port rejects their
+        // certificate.
         for url in &addresses.clients {
             let_in(url, client.clone()).await;
             kept_out(url, &member).await;
@@ -227,7 +229,7 @@ async fn members_are_known_by_the_names_in_their_certificates() {
             kept_out(url, &client).await;
         }
         drop(running);
-        // Whoever connects looks at the name too: these members show the client's certificate.
+        // The connecting side checks the name too. This member presents the client's certificate.
         let addresses = Addresses::choose(1);
         let dir = dir.join("strangers");
         std::fs::create_dir(&dir).expect("a directory");

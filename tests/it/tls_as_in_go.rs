@@ -1,10 +1,10 @@
-//! Certificates that etcd's users have, and that rustls alone does not take. Those in `tests/fixtures/certificates` are
-//! from OpenSSL's usual recipes:
+//! Certificates that etcd users have and that plain rustls rejects. Those in `tests/fixtures/certificates`
+//! come from common OpenSSL recipes:
 //!
 //! | file | made by |
 //! |---|---|
 //! | `version-1.pem` | `openssl x509 -req` without `-extfile`, signed by `ca.pem` |
-//! | `own-authority.pem` | `openssl req -x509`, with a key on P-521 |
+//! | `own-authority.pem` | `openssl req -x509`, with a P-521 key |
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -38,12 +38,12 @@ fn files(name: &str, ca: &str) -> Files {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn certificates_are_taken_that_go_takes() {
+async fn certificates_that_go_accepts_are_accepted() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let mut addresses = Addresses::choose(1);
     let encrypted = addresses.clients[0].clone();
-    // One port, encrypted and not.
+    // One port serves both TLS and plaintext.
     let plain = encrypted.replace("https", "http");
     addresses.clients[0] = format!("{encrypted},{plain}");
     let mut flags = flags_of("", &files("own-authority", "ca.pem"));
@@ -58,7 +58,7 @@ async fn certificates_are_taken_that_go_takes() {
     );
     put(&plain).await.expect("without TLS on the same port");
 
-    // Nobody else gets in, and the log says why.
+    // Other clients are rejected, and the log gives the reason.
     let theirs = Authority::new(dir.path(), "theirs");
     let stranger = Files {
         ca: fixture("own-authority.pem"),
@@ -76,7 +76,7 @@ async fn certificates_are_taken_that_go_takes() {
         })
         .await;
     }
-    // Who trusts another authority does not talk to it.
+    // A client that trusts a different CA rejects the server.
     assert!(!is_let_in(&encrypted, files("version-1", "ca.pem")).await);
 }
 

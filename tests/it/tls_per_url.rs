@@ -1,4 +1,4 @@
-//! What is encrypted, and how: each URL says for itself; versions and cipher suites are those configured.
+//! The scheme of each URL selects TLS or plaintext, and TLS versions and cipher suites follow the settings.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,7 +13,7 @@ use crate::support::http::get;
 use crate::support::process::free_port;
 use crate::support::tls::{Addresses, Authority, Running, channel, flags_of, is_let_in, let_in, refusal};
 
-/// The same address under the other scheme.
+/// Returns the same address with the other scheme.
 fn other_scheme(url: &str) -> String {
     match url.strip_prefix("https") {
         Some(rest) => format!("http{rest}"),
@@ -36,7 +36,7 @@ async fn status(url: &str, path: &str, files: &Files) -> Option<StatusCode> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_url_says_for_itself_whether_it_is_encrypted() {
+async fn url_scheme_selects_tls_for_each_listener() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
@@ -77,7 +77,7 @@ async fn each_url_says_for_itself_whether_it_is_encrypted() {
             assert_eq!(told, url.starts_with("http://"), "{url}{path} to a stranger");
         }
     }
-    // When its certificates end is told, for both ports: they are good now.
+    // Both ports export their certificate's expiry time, which is in the future.
     let page = get(&metrics[0], "/metrics").await.text();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
     for port in ["client", "peer"] {
@@ -89,7 +89,7 @@ async fn each_url_says_for_itself_whether_it_is_encrypted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_reach_each_other_by_the_scheme_of_each() {
+async fn peers_with_different_schemes_form_a_cluster() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let files = Authority::new(dir.path(), "ours").sign("member");
@@ -111,7 +111,7 @@ async fn members_reach_each_other_by_the_scheme_of_each() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn versions_and_cipher_suites_are_those_configured_on_both_ports() {
+async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let files = Authority::new(dir.path(), "ours").sign("member");
@@ -140,7 +140,7 @@ async fn versions_and_cipher_suites_are_those_configured_on_both_ports() {
         ),
     ];
     for (at, (flags, spoken, unspoken)) in cases.into_iter().enumerate() {
-        // Three members: what they speak they also speak to each other.
+        // Three members, so that the settings are also tested between peers.
         let addresses = Addresses::choose(3);
         let dir = dir.path().join(at.to_string());
         std::fs::create_dir(&dir).expect("a directory");
@@ -165,7 +165,7 @@ async fn versions_and_cipher_suites_are_those_configured_on_both_ports() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_spoken_is_named_at_the_start() {
+async fn unsupported_tls_version_or_cipher_suite_fails_startup() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let addresses = Addresses::choose(1);

@@ -1,10 +1,11 @@
-//! What the released version stored and started goes on: its data directories open whole, and its members are replaced
-//! one by one under load.
+//! Compatibility with the released version: its data directories open intact, and its members can be upgraded
+//! one at a time under load.
 //!
-//! `tests/fixtures/data-dir-1-*.tar.gz` are data directories in format 1 of a member `n1`, one stopped and one killed:
-//! a snapshot with a log behind it, keys in two versions, deletes, a compaction at revision 40, a value of 100,000 bytes,
-//! a lease, a user and a role. `data-dir-1-keys.tar.gz` has feature level 3: a user with a public key, who has logged in by
-//! it. `PONTOON_PREVIOUS` names the binary of an earlier version for the upgrade.
+//! `tests/fixtures/data-dir-1-*.tar.gz` are format 1 data directories of a member `n1`, one shut down
+//! gracefully and one killed. They contain a snapshot followed by log entries, keys with two versions,
+//! deletes, a compaction at revision 40, a value of 100,000 bytes, a lease, a user and a role.
+//! `data-dir-1-keys.tar.gz` has feature level 3 and a user who has logged in with a public key.
+//! `PONTOON_PREVIOUS` is the path of the earlier binary for the rolling upgrade.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -85,9 +86,9 @@ async fn holds_everything(cluster: &Cluster) {
     );
 }
 
-/// With its applied state, and rebuilt from snapshot and log.
+/// Both with the stored applied state, and with the state rebuilt from the snapshot and log.
 #[tokio::test]
-async fn a_data_directory_of_format_1_opens_whole() {
+async fn format_1_data_directory_opens_intact() {
     for fixture in ["data-dir-1-clean.tar.gz", "data-dir-1-killed.tar.gz"] {
         for is_rebuilt in [false, true] {
             println!("{fixture}, rebuilt: {is_rebuilt}");
@@ -108,9 +109,9 @@ async fn a_data_directory_of_format_1_opens_whole() {
     }
 }
 
-/// With its applied state, and rebuilt from the log.
+/// Both with the stored applied state, and with the state rebuilt from the log.
 #[tokio::test]
-async fn public_keys_of_users_are_kept() {
+async fn user_public_keys_survive_an_upgrade() {
     for is_rebuilt in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
         let data_dir = cluster.members[0].data_dir();
@@ -141,7 +142,7 @@ async fn public_keys_of_users_are_kept() {
     }
 }
 
-/// The files of sled's below a directory.
+/// Returns sled's database files under a directory.
 fn sled_files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).expect("a directory");
     let paths = entries.map(|entry| entry.expect("an entry").path());
@@ -153,9 +154,10 @@ fn sled_files(dir: &Path) -> Vec<PathBuf> {
     files.collect()
 }
 
-/// What sled has can be made again. It may end the process while it opens; then the next start is the one that serves.
+/// sled's data can be rebuilt. sled may abort the process while it opens, in which case the next start
+/// succeeds.
 #[tokio::test]
-async fn damage_in_the_applied_state_costs_a_restart_at_most() {
+async fn damage_in_the_applied_state_costs_at_most_one_restart() {
     let seed = from_env("PONTOON_SEED", 1);
     let mut rng = StdRng::seed_from_u64(seed);
     for _ in 0..from_env("PONTOON_FLIPS", 12) {
@@ -190,9 +192,9 @@ async fn damage_in_the_applied_state_costs_a_restart_at_most() {
     }
 }
 
-/// Members of the earlier version give way to this one's, and back, one by one, while clients work.
+/// Upgrades the members one at a time, downgrades them and upgrades them again, while clients keep working.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_are_replaced_one_by_one_under_load() {
+async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let Ok(previous) = std::env::var("PONTOON_PREVIOUS") else {
         println!("skipped: PONTOON_PREVIOUS names no binary of an earlier version");
         return;

@@ -1,4 +1,4 @@
-//! Logins by key: with our own commands, with etcdctl, and with nothing but OpenSSH.
+//! Public key authentication with Pontoon's CLI, with etcdctl, and with OpenSSH alone.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -7,11 +7,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::process::{kill_and_reap, wait_for};
 
-/// Commands for one cluster, with keys in its directory.
+/// Runs commands against one cluster, with key files in the cluster's directory.
 struct Shell {
     endpoints: String,
     dir: PathBuf,
-    /// Where ssh-agent listens, if it runs.
+    /// The socket of ssh-agent, if it is running.
     agent: Option<PathBuf>,
 }
 
@@ -42,7 +42,7 @@ impl Shell {
         tokio::task::block_in_place(|| command.output()).expect("it is installed")
     }
 
-    /// What it prints; it must succeed.
+    /// Runs a command that must succeed and returns its stdout.
     fn says(&self, program: &str, args: &[&str]) -> String {
         let output = self.run(program, args);
         let errors = String::from_utf8_lossy(&output.stderr);
@@ -54,7 +54,7 @@ impl Shell {
         self.says(BINARY, &line.split(' ').collect::<Vec<_>>())
     }
 
-    /// The error of a command that must fail.
+    /// Runs a command that must fail and returns its stderr.
     fn refusal(&self, line: &str) -> String {
         let output = self.run(BINARY, &line.split(' ').collect::<Vec<_>>());
         assert!(!output.status.success(), "{line} succeeds");
@@ -68,7 +68,7 @@ impl Shell {
         );
     }
 
-    /// root by password, and alice, who may do what she likes with `a…`, by key.
+    /// Enables authentication. root has a password, and alice has a key and can read and write `a…`.
     fn guard(&self) {
         self.make_key("ed25519", "laptop");
         for line in [
@@ -85,7 +85,7 @@ impl Shell {
     }
 }
 
-/// Whether OpenSSH is here.
+/// Returns whether OpenSSH is installed.
 fn has_openssh() -> bool {
     let found = Path::new("/usr/bin/ssh-keygen").exists();
     if !found {
@@ -95,7 +95,7 @@ fn has_openssh() -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_takes_the_place_of_a_password() {
+async fn public_key_authenticates_instead_of_a_password() {
     if !has_openssh() {
         return;
     }
@@ -117,7 +117,7 @@ async fn a_key_takes_the_place_of_a_password() {
             .contains("authentication failed")
     );
 
-    // Another kind, added by root; a third can't be used.
+    // root adds an ECDSA key. RSA keys are not supported.
     shell.make_key("ecdsa", "token");
     shell.make_key("rsa", "old");
     shell.pontoon("user add-key alice token.pub --user root:r");
@@ -158,7 +158,7 @@ async fn a_key_takes_the_place_of_a_password() {
     );
 }
 
-/// Only the public half is in a file.
+/// ssh-agent signs, and the identity file holds only the public key.
 fn the_agent_signs(shell: &mut Shell) {
     let socket = shell.dir.join("agent");
     let agent = Command::new("ssh-agent")
@@ -182,7 +182,7 @@ fn the_agent_signs(shell: &mut Shell) {
     assert_eq!(got, "one");
 }
 
-/// In the whole cluster, and within a minute.
+/// A login proof is valid only once in the whole cluster, and only for a minute.
 fn a_proof_counts_once(shell: &Shell) {
     let proof = shell.pontoon("login-proof alice --identity laptop");
     let get = |endpoint: &str| {
@@ -204,7 +204,7 @@ fn a_proof_counts_once(shell: &Shell) {
     }
 }
 
-/// What docs/reference/login-proof.md describes, by hand; the login goes through etcdctl if it is here.
+/// Follows docs/reference/login-proof.md manually, and logs in with etcdctl if it is installed.
 async fn openssh_alone_is_enough(shell: &Shell) {
     let status = shell.pontoon("endpoint status -w json --user root:r");
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
@@ -248,9 +248,9 @@ async fn openssh_alone_is_enough(shell: &Shell) {
     );
 }
 
-/// Many commands at once log in with the same key, and the key goes with its user.
+/// Many commands log in concurrently with the same key, and deleting the user deletes the key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_key_serves_many_commands_at_once() {
+async fn one_key_serves_concurrent_logins() {
     if !has_openssh() {
         return;
     }

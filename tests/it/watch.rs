@@ -1,4 +1,4 @@
-//! Watch, guarantee by guarantee, through real processes.
+//! Tests each watch guarantee against real processes.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::support::proxy::Link;
 use crate::support::rpc::{Client, Request, channel, op, put_request};
 use crate::support::watcher::{WatchStream, revision, watch, watch_all};
 
-/// Long enough to see that nothing comes.
+/// Long enough to conclude that no response is coming.
 const SILENCE: Duration = Duration::from_millis(300);
 
 async fn open(cluster: &Cluster, member: usize) -> WatchStream {
@@ -50,7 +50,7 @@ fn header_revision(response: &WatchResponse) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_begins_in_the_past_now_or_in_the_future() {
+async fn watch_starts_at_a_past_current_or_future_revision() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     client.put("a", "1").await.expect("a put");
@@ -77,7 +77,7 @@ async fn a_watch_begins_in_the_past_now_or_in_the_future() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_events_of_a_revision_come_in_one_message() {
+async fn events_of_one_revision_arrive_in_one_message() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let mut live = open(&cluster, 0).await;
@@ -125,7 +125,7 @@ async fn all_events_of_a_revision_come_in_one_message() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compacted_start_is_cancelled_with_the_compacted_revision() {
+async fn compacted_start_revision_cancels_the_watch() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     for value in ["1", "2", "3"] {
@@ -142,15 +142,16 @@ async fn a_compacted_start_is_cancelled_with_the_compacted_revision() {
         (end.watch_id, end.compact_revision, header_revision(&end)),
         (0, 5, 0)
     );
-    // At the compacted revision nothing is missing, not even a delete that no read can see.
+    // A watch from the compacted revision misses nothing, not even a delete that no read can see.
     stream.create(watch("a", "", 5)).await;
     client.put("a", "4").await.expect("a put");
     assert_eq!(stream.told(2).await, ["-a @5", "+a=4 @6"]);
 }
 
-/// As by etcd's newest releases: those before 3.6 take it for the oldest there is, or for compacted.
+/// This matches the newest etcd releases. Those before 3.6 treat a negative revision as the oldest one, or as
+/// compacted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn there_is_nothing_before_the_first_revision() {
+async fn negative_start_revision_is_rejected() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let mut stream = open(&cluster, 0).await;
@@ -174,7 +175,7 @@ async fn there_is_nothing_before_the_first_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ids_are_chosen_by_the_client_or_counted() {
+async fn watch_ids_are_client_chosen_or_sequential() {
     let cluster = Cluster::start(1).await;
     let mut stream = open(&cluster, 0).await;
     let with_id = |watch_id| WatchCreateRequest {
@@ -193,7 +194,7 @@ async fn ids_are_chosen_by_the_client_or_counted() {
     let refused = stream.create(watch("b", "a", 0)).await;
     assert!(refused.canceled && refused.watch_id == -1);
     assert_eq!(refused.cancel_reason, "mvcc: watcher range is empty");
-    // Unknown: no answer. Known: one, and the id is free again.
+    // Canceling an unknown ID gets no response. Canceling a known ID gets one and frees the ID.
     stream.cancel(77).await;
     stream.cancel(2).await;
     let canceled = stream.next().await.expect("a response");
@@ -203,12 +204,12 @@ async fn ids_are_chosen_by_the_client_or_counted() {
         (0, "")
     );
     assert_eq!(stream.create(with_id(2)).await.watch_id, 2);
-    // Another stream counts for itself.
+    // Each stream has its own ID sequence.
     assert_eq!(open(&cluster, 0).await.create(with_id(0)).await.watch_id, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn filters_and_previous_pairs() {
+async fn filters_and_prev_kv_apply_to_events() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     let filtered = |filter: FilterType| WatchCreateRequest {
@@ -226,7 +227,7 @@ async fn filters_and_previous_pairs() {
     client.put("a", "3").await.expect("a put");
     assert_eq!(puts.told(3).await, ["+a=1 @2", "+a=2<1 @3", "+a=3 @5"]);
     assert_eq!(deletes.told(1).await, ["-a<2 @4"]);
-    // The delete shows the pair from before the transaction, the creation after it none.
+    // The delete has the key-value pair from before the transaction, and the put after it has none.
     let everything_after = DeleteRangeRequest {
         key: b"a".to_vec().into(),
         range_end: b"\0".to_vec().into(),
@@ -253,7 +254,7 @@ async fn filters_and_previous_pairs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn progress_is_claimed_only_once_everything_was_sent() {
+async fn progress_is_reported_only_after_all_events_are_sent() {
     let cluster = Cluster::start_with(1, &["--watch-progress-notify-interval", "500ms"]).await;
     let mut client = cluster.client(0);
     let mut stream = open(&cluster, 0).await;
@@ -264,7 +265,7 @@ async fn progress_is_claimed_only_once_everything_was_sent() {
         let written = client.put("a", &round.to_string()).await.expect("a put");
         let mut seen = 0;
         let mut claimed = 0;
-        // Silence is allowed, so asked again and again.
+        // The server may ignore a progress request, so keep sending them.
         while claimed < written {
             stream.ask_progress().await;
             let response = stream.next().await.expect("a response");
@@ -281,7 +282,7 @@ async fn progress_is_claimed_only_once_everything_was_sent() {
             }
         }
     }
-    // Unasked, by those who want it, when idle.
+    // Idle watchers with `progress_notify` get notifications without a request.
     let mut idle = open(&cluster, 0).await;
     let notify = |start| WatchCreateRequest {
         progress_notify: true,
@@ -300,7 +301,7 @@ async fn progress_is_claimed_only_once_everything_was_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_revision_is_cut_into_fragments_for_those_who_ask() {
+async fn large_revision_is_fragmented_on_request() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "20000"]).await;
     let mut client = cluster.client(0);
     for key in 0..100 {
@@ -339,7 +340,7 @@ async fn a_large_revision_is_cut_into_fragments_for_those_who_ask() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_outlives_its_requests_and_ends_with_the_member() {
+async fn stream_survives_half_close_and_ends_on_shutdown() {
     let mut cluster = Cluster::start(1).await;
     let mut stream = open(&cluster, 0).await;
     stream
@@ -365,7 +366,7 @@ async fn a_stream_outlives_its_requests_and_ends_with_the_member() {
     );
 }
 
-/// Puts `count` pairs from several clients at once, through members that answer; returns the last revision.
+/// Puts `count` key-value pairs concurrently through the given members, and returns the last revision.
 async fn write_much(cluster: &Cluster, members: &[usize], count: usize, value: &str) -> i64 {
     let clients: Vec<Client> = members.iter().map(|member| cluster.client(*member)).collect();
     let put = |number: usize| {
@@ -384,7 +385,7 @@ async fn write_much(cluster: &Cluster, members: &[usize], count: usize, value: &
         .expect("some")
 }
 
-/// Waits until a member acknowledges a write, as after the death of the leader.
+/// Waits until a member acknowledges a write, for example after the leader was killed.
 async fn await_writable(cluster: &Cluster, member: usize) {
     wait_for(PATIENCE, "a write to be acknowledged", || async {
         cluster.client(member).put("k0", "at last").await.ok()
@@ -393,7 +394,7 @@ async fn await_writable(cluster: &Cluster, member: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_member_tells_everything_in_order_once() {
+async fn every_member_sends_all_events_once_and_in_order() {
     let cluster = Cluster::start(3).await;
     let mut streams = Vec::new();
     for member in 0..3 {
@@ -418,11 +419,11 @@ async fn every_member_tells_everything_in_order_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_resumes_at_any_kept_revision_on_any_member() {
+async fn watch_resumes_at_any_retained_revision_on_any_member() {
     let mut cluster = Cluster::start(3).await;
     write_much(&cluster, &[0], 60, "x").await;
     compact(&mut cluster.client(0), 20).await;
-    // One that has its past from the log of a restart.
+    // Restart one member, so that its history is recovered from the log.
     cluster.terminate(2).await;
     cluster.restart(2).await;
     for member in 0..3 {
@@ -435,7 +436,8 @@ async fn a_watch_resumes_at_any_kept_revision_on_any_member() {
                 .iter()
                 .map(revision)
                 .collect();
-            // What is overwritten before the compacted revision is gone, what happened at it is not.
+            // Versions overwritten before the compacted revision are gone, but the events at that revision
+            // remain.
             assert_eq!(
                 told,
                 (from..=61).collect::<Vec<_>>(),
@@ -448,7 +450,7 @@ async fn a_watch_resumes_at_any_kept_revision_on_any_member() {
     }
 }
 
-/// What a stream that watches from the beginning is told, up to a revision.
+/// Asserts that a stream watching from the start receives every revision up to `last`.
 async fn is_told_everything(stream: &mut WatchStream, last: i64) {
     let events = stream.events(last as usize - 1).await;
     let told: Vec<i64> = events.iter().map(revision).collect();
@@ -456,7 +458,7 @@ async fn is_told_everything(stream: &mut WatchStream, last: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_when_the_leader_is_killed_and_resumes_elsewhere() {
+async fn watch_survives_a_leader_kill_and_resumes_on_another_member() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let others: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
@@ -483,24 +485,25 @@ async fn a_watch_goes_on_when_the_leader_is_killed_and_resumes_elsewhere() {
     );
     assert_eq!(told, (2..=last).collect::<Vec<_>>());
     is_told_everything(&mut stays, last).await;
-    // The old leader comes back, and tells the same.
+    // The old leader restarts and sends the same events.
     cluster.restart(leader).await;
     let mut back = open(&cluster, leader).await;
     back.create(watch_all(2)).await;
     is_told_everything(&mut back, last).await;
 }
 
-/// Entries that are kept in the log behind a snapshot: who is further behind gets the snapshot.
+/// The number of entries that the log retains before a snapshot. A member that lags further receives the
+/// snapshot.
 const KEPT_ENTRIES: usize = 10_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_over_the_install_of_a_snapshot() {
+async fn watch_survives_a_snapshot_install() {
     let cluster = Cluster::start_with(3, &["--snapshot-count", "1000"]).await;
     let leader = cluster.leader().await;
     let behind = (leader + 1) % 3;
     let mut stream = open(&cluster, behind).await;
     stream.create(watch_all(2)).await;
-    // Deaf, not mute: the client's stream stays open.
+    // Block only incoming peer traffic. The client's stream stays open.
     cluster.set_link(behind, Link::Cut);
     let last = write_much(&cluster, &[leader], KEPT_ENTRIES + 3000, "x").await;
     wait_for(
@@ -514,7 +517,7 @@ async fn a_watch_goes_on_over_the_install_of_a_snapshot() {
     .await;
     cluster.set_link(behind, Link::Up);
     is_told_everything(&mut stream, last).await;
-    // It did come by a snapshot: those are loaded into an engine of their own.
+    // Confirm that the member installed a snapshot, which is loaded into a new engine directory.
     let state = cluster.members[behind].data_dir().join("state");
     let engines: Vec<_> = std::fs::read_dir(state)
         .expect("a directory")
@@ -524,14 +527,14 @@ async fn a_watch_goes_on_over_the_install_of_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_client_holds_up_nobody_and_misses_nothing() {
+async fn slow_client_blocks_no_others_and_misses_nothing() {
     let cluster = Cluster::start(1).await;
     let mut slow = open(&cluster, 0).await;
     let mut quick = open(&cluster, 0).await;
     slow.create(watch_all(0)).await;
     quick.create(watch_all(0)).await;
     let value = "x".repeat(100_000);
-    // Far more than connection and outbox hold.
+    // Far more than the connection and the send queue can buffer.
     for _ in 0..300 {
         let written = cluster.client(0).put("a", &value).await.expect("a put");
         assert_eq!(
@@ -544,7 +547,7 @@ async fn a_slow_client_holds_up_nobody_and_misses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_watchers_on_one_member() {
+async fn ten_thousand_watchers_each_get_their_events() {
     const STREAMS: usize = 50;
     const EACH: usize = 200;
     let cluster = Cluster::start(1).await;
@@ -552,7 +555,7 @@ async fn ten_thousand_watchers_on_one_member() {
     for number in 0..STREAMS {
         let mut stream = open(&cluster, 0).await;
         for watcher in 0..EACH {
-            // Half of them for a key of their own, half for all of these keys.
+            // Half of the watchers have their own key, and half watch a shared prefix.
             let request = match watcher % 2 {
                 0 => watch(&format!("one/{number}/{watcher}"), "", 0),
                 _ => watch("all/", "all0", 0),
@@ -586,7 +589,7 @@ async fn ten_thousand_watchers_on_one_member() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn those_who_require_a_leader_are_sent_away_by_a_member_without_one() {
+async fn require_leader_requests_fail_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let (alone, others) = ((leader + 1) % 3, [leader, (leader + 2) % 3]);

@@ -1,10 +1,14 @@
-//! The same writes and the same watches, to a member and to a real etcd: each watcher is told the same.
+//! Sends the same writes and watches to a member and to a real etcd. Each watcher must receive the same
+//! events.
 //!
-//! How events are spread over messages is each server's own affair, so what is compared is the sequence of a watcher's
-//! events and how it ended. `PONTOON_SEED` and `PONTOON_WATCH_REQUESTS` replace seed and length.
+//! Servers may batch events into messages differently, so only each watcher's event sequence and how it ended
+//! are compared. `PONTOON_SEED` and `PONTOON_WATCH_REQUESTS` override the seed and the number of requests.
 //!
-//! Left out, as etcd differs by version or is wrong: starts below zero; watches from the compacted revision, whose
-//! deletes etcd may leave out; and previous pairs of the past, which it drops when a compaction comes between.
+//! Three cases are skipped because etcd has a bug or its versions disagree:
+//!
+//! - negative start revisions
+//! - watches from the compacted revision, whose deletes etcd may omit
+//! - `prev_kv` for past revisions, which etcd drops if a compaction intervenes
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,13 +26,13 @@ use crate::support::model::Model;
 use crate::support::rpc::{Client, Request};
 use crate::support::watcher::{WatchStream, watch_all};
 
-/// How many writes a run makes by default.
+/// The default number of writes in a run.
 const REQUESTS: u64 = 1500;
 
-/// etcd reads to those who are behind every 100 ms.
+/// etcd syncs lagging watchers every 100 ms.
 const SILENCE: Duration = Duration::from_millis(500);
 
-/// A server, one stream to it, and what each of its watchers was told.
+/// A server, one watch stream to it, and what each watcher has received.
 struct Side {
     client: Client,
     stream: WatchStream,
@@ -42,7 +46,7 @@ struct Told {
     ends: Vec<End>,
 }
 
-/// Everything of a cancel but the header's ids.
+/// A cancel response, without the IDs in its header.
 #[derive(Debug, PartialEq)]
 struct End {
     after: usize,
@@ -82,8 +86,8 @@ impl Side {
         });
     }
 
-    /// Ends a watcher, and waits until it has ended, or the next write might still be told. Nothing is said of one that
-    /// there is not.
+    /// Cancels a watcher and waits for the confirmation, since it might otherwise still receive the next
+    /// write. The server does not respond for an unknown watcher.
     async fn cancel(&mut self, id: i64) {
         self.stream.cancel(id).await;
         while self.is_open(id) {
@@ -98,7 +102,7 @@ impl Side {
         begins > self.told.get(&id).map_or(0, |told| told.ends.len())
     }
 
-    /// Notes what a watcher is told; how far the stream is concerns none.
+    /// Records a watcher's response. Ignores progress notifications, which belong to the stream.
     fn take(&mut self, response: WatchResponse) {
         if response.watch_id == -1 {
             return;
@@ -114,8 +118,8 @@ impl Side {
         }
     }
 
-    /// Everything has come when the stream says that it is at the last revision, and then is silent: early versions of
-    /// etcd say so too soon.
+    /// Waits until the stream reports progress up to `last` and then goes quiet. Early etcd versions report
+    /// progress too soon.
     async fn finish(&mut self, last: i64) {
         let mut asked = 0;
         loop {
@@ -174,13 +178,13 @@ fn random_watch(rng: &mut StdRng, keys: &[bytes::Bytes], near: Near) -> WatchCre
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_of_a_member_are_told_what_those_of_etcd_are() {
+async fn watch_events_match_etcd() {
     let Some(binary) = Etcd::find() else {
         println!("no etcd on this machine: nothing to compare with");
         return;
     };
     let (cluster, etcd) = (Cluster::start(1).await, Etcd::start(&binary).await);
-    // Never cancelled, and told of everything.
+    // This watcher is never canceled and receives every event.
     let all = WatchCreateRequest {
         watch_id: 1000,
         prev_kv: true,
@@ -203,7 +207,8 @@ async fn watchers_of_a_member_are_told_what_those_of_etcd_are() {
         };
         if rng.random_bool(0.04) {
             let mut request = random_watch(&mut rng, &keys, near);
-            // The id of a watcher that compaction ended is free again here; in etcd it is some time later, or never.
+            // Pontoon immediately frees the ID of a watcher that a compaction canceled. etcd frees it later,
+            // or never.
             if ended.contains(&request.watch_id) {
                 request.watch_id = 0;
             }
@@ -214,9 +219,9 @@ async fn watchers_of_a_member_are_told_what_those_of_etcd_are() {
             }
         } else if rng.random_bool(0.01) {
             let id = rng.random_range(0..40);
-            // etcd answers the cancel of a watcher that compaction ended, too.
+            // etcd also responds to a cancel for a watcher that a compaction has already canceled.
             if !ended.contains(&id) {
-                // Either may end a watcher before it has told what was written last.
+                // Drain first, because either server may cancel a watcher before sending its latest events.
                 tokio::join!(ours.drain(), theirs.drain());
                 ours.cancel(id).await;
                 theirs.cancel(id).await;
@@ -232,7 +237,7 @@ async fn watchers_of_a_member_are_told_what_those_of_etcd_are() {
             keys.push(put.key.clone());
         }
         if matches!(request, Request::Compact(_)) {
-            // Whoever still reads what is compacted now would be cancelled by one and not by the other.
+            // Catch up first, or one server might cancel a lagging watcher while the other does not.
             ours.finish(near.revision).await;
             theirs.finish(near.revision).await;
         }
@@ -268,7 +273,7 @@ async fn watchers_of_a_member_are_told_what_those_of_etcd_are() {
     assert!(events > 1000, "{events} events are too few to mean anything");
 }
 
-/// Writes, and a compaction now and then.
+/// Selects all writes and an occasional compaction.
 fn is_wanted(request: &Request, rng: &mut StdRng) -> bool {
     match request {
         Request::Compact(_) => rng.random_bool(0.02),

@@ -1,7 +1,7 @@
-//! kill -9, pauses and restarts of random members under load: every watcher is told the store's whole past, in order,
-//! once, revision by revision, whichever members it was told it by.
+//! Kills, pauses and restarts random members under load. Every watcher must receive the store's entire
+//! history exactly once and in revision order, whichever members it was connected to.
 //!
-//! `PONTOON_KILLS` sets the number of kills (50 and more for the long form), `PONTOON_SEED` the seed.
+//! `PONTOON_KILLS` sets the number of kills (50 or more for a long run), and `PONTOON_SEED` the seed.
 
 use std::time::Duration;
 
@@ -18,18 +18,19 @@ use crate::support::observer::Observer;
 use crate::support::watcher::{watch, watch_all};
 use crate::support::workload::Workload;
 
-/// Kills in the short form.
+/// The default number of kills.
 const KILLS: u64 = 5;
 /// Clients on each member.
 const CLIENTS: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_see_the_whole_past_through_kills_and_pauses() {
+async fn watchers_receive_the_full_history_through_kills_and_pauses() {
     let (seed, kills) = (from_env("PONTOON_SEED", 2), from_env("PONTOON_KILLS", KILLS));
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "300"]).await;
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, CLIENTS, seed);
-    // One that stays with each member, one that goes round for all keys, one for a few of them.
+    // One observer stays on each member. Two more rotate through the members, one for all keys and one for a
+    // few.
     let at = |members: &[usize]| members.iter().map(|member| endpoints[*member].clone()).collect();
     let all = || watch_all(1);
     let few: WatchCreateRequest = watch("k2", "k5", 1);

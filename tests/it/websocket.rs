@@ -1,4 +1,4 @@
-//! The gateway over WebSockets, as browsers and some clients use its streams.
+//! The JSON gateway over WebSockets, which browsers and some clients use for streams.
 
 use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
@@ -48,7 +48,7 @@ impl Socket {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_sends_events_until_the_socket_is_closed() {
+async fn watch_sends_events_until_the_socket_is_closed() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     let mut socket = Socket::open(url, "/v3/watch", &[]).await.expect("opened");
@@ -56,7 +56,7 @@ async fn a_watch_sends_events_until_the_socket_is_closed() {
     assert_eq!(socket.next().await["result"]["created"], true);
     cluster.client(0).put("foo", "bar").await.expect("a put");
     assert_eq!(socket.next().await["result"]["events"][0]["kv"]["value"], "YmFy");
-    // More on the same socket.
+    // A second watch on the same socket.
     socket.send(json!({"create_request": {"key": "YQ=="}})).await;
     assert_eq!(socket.next().await["result"]["watch_id"], "1");
 
@@ -76,7 +76,7 @@ async fn a_watch_sends_events_until_the_socket_is_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_may_come_with_a_token_and_not_from_foreign_pages() {
+async fn websocket_accepts_a_token_and_rejects_foreign_origins() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4", "--cors", "http://known.example"]).await;
     let url = &cluster.members[0].client_url;
     enable_auth(url, "r").await;

@@ -1,8 +1,9 @@
-//! A cluster of real processes on loopback, and everything that can be done to it.
+//! A cluster of real processes on loopback, with controls for starting members and injecting faults.
 //!
-//! Every member has a data directory, a log file and a faulty proxy in front of its peer port; the peers know it by
-//! the proxy's address. Dropping the cluster kills its processes; if the test is failing it first shows the end of
-//! each member's log. Clusters mostly wait, so some run at a time; a test that measures has the machine for itself.
+//! Every member has a data directory, a log file and a fault-injecting proxy in front of its peer port. Its
+//! peers connect to the proxy's address. Dropping the cluster kills its processes, and prints the end of each
+//! member's log if the test is failing. Clusters are mostly idle, so several run at a time. A
+//! timing-sensitive test takes the whole machine.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
@@ -19,38 +20,38 @@ use super::process::{await_exit, free_port, freeze, kill_and_reap, signal, spawn
 use super::proxy::{Link, Proxy};
 use super::rpc::{Client, channel};
 
-/// How long a cluster may take to become ready, and a member to come back: generous, as machines may be busy.
+/// Timeout for a cluster to become ready or a member to restart. It is generous because machines may be busy.
 pub use super::process::PATIENCE;
 
-/// The built server.
+/// The path of the binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_pontoon");
 
-/// Clusters that run at a time.
+/// The number of clusters that run at a time.
 const SHARES: u32 = 3;
 static MACHINE: Semaphore = Semaphore::const_new(SHARES as usize);
 
-/// A share of the machine, enough for a cluster.
+/// Acquires a share of the machine that is enough for one cluster.
 pub async fn machine() -> SemaphorePermit<'static> {
     MACHINE.acquire().await.expect("it is never closed")
 }
 
-/// The whole machine, for what depends on how fast it is.
+/// Acquires the whole machine, for timing-sensitive tests.
 pub async fn whole_machine() -> SemaphorePermit<'static> {
     MACHINE.acquire_many(SHARES).await.expect("it is never closed")
 }
 
-/// One member: where it lives and, while it runs, its process.
+/// One member: its addresses, its directory and, while it runs, its process.
 pub struct Member {
     pub name: String,
     pub client_url: String,
-    /// Where the peers find it: its proxy.
+    /// The advertised peer URL, which is the proxy's.
     pub peer_url: String,
-    /// Where it really listens for peers.
+    /// The URL on which the member itself listens for peers.
     pub listen_peer_url: String,
-    /// What runs it, from its next start on.
+    /// The binary to run from the next start on.
     pub binary: PathBuf,
     dir: PathBuf,
-    /// Flags by which it finds its cluster.
+    /// The flags with which the member finds its cluster.
     finds: Vec<String>,
     child: Option<Child>,
     proxy: Proxy,
@@ -65,7 +66,7 @@ impl Member {
         self.dir.join("log")
     }
 
-    /// Everything that it has logged, in all of its runs.
+    /// Returns the member's log from all of its runs.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.log_file()).unwrap_or_default()
     }
@@ -94,7 +95,7 @@ impl Cluster {
         Cluster::start_with(size, &[]).await
     }
 
-    /// The same, with more flags for each member.
+    /// Like `start`, with extra flags for each member.
     pub async fn start_with(size: usize, flags: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(size, flags).await;
         for member in 0..size {
@@ -104,7 +105,7 @@ impl Cluster {
         cluster
     }
 
-    /// Chooses addresses and directories; starts nothing yet.
+    /// Chooses addresses and directories without starting any member.
     pub async fn prepare(size: usize, flags: &[&str]) -> Cluster {
         let machine = machine().await;
         let dir = memory_dir();
@@ -126,31 +127,31 @@ impl Cluster {
         cluster
     }
 
-    /// `--initial-cluster` with all members as they are now.
+    /// Returns the `--initial-cluster` value for all current members.
     pub fn initial_cluster(&self) -> String {
         let members = self.members.iter();
         let urls: Vec<String> = members.map(|m| format!("{}={}", m.name, m.peer_url)).collect();
         urls.join(",")
     }
 
-    /// One more member, with addresses and a directory; it knows no cluster yet.
+    /// Prepares another member with addresses and a directory, but no cluster flags. Returns its index.
     pub async fn one_more(&mut self) -> usize {
         let member = Member::prepare(self.members.len() + 1, self.dir.path()).await;
         self.members.push(member);
         self.members.len() - 1
     }
 
-    /// How a member finds its cluster, from its next start on.
+    /// Sets the flags with which a member finds its cluster, from its next start on.
     pub fn set_finds(&mut self, member: usize, flags: &[&str]) {
         self.members[member].finds = flags.iter().map(ToString::to_string).collect();
     }
 
-    /// Flags of every member, from its next start on.
+    /// Sets the extra flags of every member, from its next start on.
     pub fn set_flags(&mut self, flags: &[&str]) {
         self.flags = flags.iter().map(ToString::to_string).collect();
     }
 
-    /// A stopped member will be at other addresses, and keep its data.
+    /// Gives a stopped member new addresses and keeps its data.
     pub async fn relocate(&mut self, member: usize) {
         let member = &mut self.members[member];
         assert!(member.child.is_none(), "{} still runs", member.name);
@@ -159,12 +160,12 @@ impl Cluster {
         *member = Member { finds, ..elsewhere };
     }
 
-    /// A directory that goes with the cluster.
+    /// A directory that is removed with the cluster.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The command that runs a member: the same at every start.
+    /// Returns the command that runs a member. The first start and restarts use the same command.
     pub fn command(&self, member: usize) -> Command {
         let member = &self.members[member];
         let mut command = Command::new(&member.binary);
@@ -194,20 +195,20 @@ impl Cluster {
         member.child = Some(spawn_logged(&mut command, &member.log_file()));
     }
 
-    /// Starts a member that was down, and waits until it serves.
+    /// Starts a stopped member and waits until it serves.
     pub async fn restart(&mut self, member: usize) {
         self.spawn(member);
         self.await_serving(member).await;
     }
 
-    /// kill -9.
+    /// Kills a member with SIGKILL.
     pub fn kill(&mut self, member: usize) {
         if let Some(mut child) = self.members[member].child.take() {
             kill_and_reap(&mut child);
         }
     }
 
-    /// SIGTERM; returns how the process ended.
+    /// Sends SIGTERM and returns the exit status.
     pub async fn terminate(&mut self, member: usize) -> ExitStatus {
         let mut child = self.members[member].child.take().expect("the member runs");
         signal(&child, "TERM");
@@ -216,12 +217,12 @@ impl Cluster {
         ended.expect("the member ends when told to")
     }
 
-    /// SIGSTOP: the process stands still and doesn't know it.
+    /// Pauses a member with SIGSTOP, which the process cannot detect.
     pub fn pause(&self, member: usize) {
         freeze(self.members[member].child.as_ref().expect("the member runs"));
     }
 
-    /// SIGCONT.
+    /// Resumes a member with SIGCONT.
     pub fn resume(&self, member: usize) {
         signal(
             self.members[member].child.as_ref().expect("the member runs"),
@@ -229,19 +230,19 @@ impl Cluster {
         );
     }
 
-    /// Loses a stopped member's disk.
+    /// Deletes a stopped member's data directory.
     pub fn wipe(&self, member: usize) {
         let member = &self.members[member];
         assert!(member.child.is_none(), "{} still runs", member.name);
         std::fs::remove_dir_all(member.data_dir()).expect("the data directory can be removed");
     }
 
-    /// What the others can send to a member, from now on.
+    /// Sets the state of a member's incoming peer connections.
     pub fn set_link(&self, member: usize, link: Link) {
         self.members[member].proxy.set(link);
     }
 
-    /// Waits until a member's process has ended by itself.
+    /// Waits for a member's process to exit on its own.
     pub async fn ends(&mut self, member: usize) -> ExitStatus {
         let mut child = self.members[member].child.take().expect("the member runs");
         let ended = tokio::time::timeout(PATIENCE, await_exit(&mut child)).await;
@@ -249,7 +250,7 @@ impl Cluster {
         ended.expect("the member ends by itself")
     }
 
-    /// Whether a member's process has ended by itself.
+    /// Returns the exit status if a member's process has exited on its own.
     pub fn has_ended(&mut self, member: usize) -> Option<ExitStatus> {
         self.members[member]
             .child
@@ -263,7 +264,7 @@ impl Cluster {
         Client::new(&self.members[member].client_url)
     }
 
-    /// A member's status, if it answers at once.
+    /// Returns a member's status, if it responds promptly.
     pub async fn status(&self, member: usize) -> Option<StatusResponse> {
         let mut client = MaintenanceClient::new(channel(&self.members[member].client_url));
         let answer = tokio::time::timeout(
@@ -273,7 +274,7 @@ impl Cluster {
         answer.await.ok()?.ok().map(tonic::Response::into_inner)
     }
 
-    /// The member list, as one member knows it.
+    /// Returns the member list from one member.
     pub async fn member_list(&self, member: usize) -> Result<MemberListResponse, tonic::Status> {
         let mut client = ClusterClient::new(channel(&self.members[member].client_url));
         Ok(client
@@ -282,7 +283,7 @@ impl Cluster {
             .into_inner())
     }
 
-    /// The member that says of itself that it leads, with the highest term if there are two.
+    /// Returns the member that reports itself as the leader. If there are two, the higher term wins.
     pub async fn leader_now(&self) -> Option<usize> {
         let mut found = None;
         for member in 0..self.members.len() {
@@ -305,13 +306,13 @@ impl Cluster {
         wait_for(PATIENCE, "a leader", || self.leader_now()).await
     }
 
-    /// Some member that doesn't lead.
+    /// Returns a member that is not the leader.
     pub async fn follower(&self) -> usize {
         let leader = self.leader().await;
         (leader + 1) % self.members.len()
     }
 
-    /// Waits until a member answers a linearizable read.
+    /// Waits until a member serves a linearizable read.
     pub async fn await_serving(&self, member: usize) {
         let client = self.client(member);
         let what = format!("{} to serve", self.members[member].name);

@@ -19,7 +19,7 @@ pub fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Flips a bit in place, so that all hard links have the damage. A file that is too short stays as it is.
+/// Flips a bit in place, so that all hard links are affected. A file that is too short is left unchanged.
 pub fn flip_bit(path: &Path, offset: u64) {
     let file = File::options().read(true).write(true).open(path).expect("opened");
     let mut byte = [0];

@@ -1,7 +1,7 @@
-//! Random KV requests, valid and invalid, from a seed.
+//! Generates random KV requests, valid and invalid, from a seed.
 //!
-//! What makes random requests find differences is that they meet: so there are a dozen keys, short values, and
-//! revisions near the interesting ones (now, the compacted one, and just beside both).
+//! Random requests only find differences if they interact. The generator therefore uses a dozen keys, short
+//! values, and revisions at or next to the current and the compacted revision.
 
 use bytes::Bytes;
 use pontoon::pb::etcdserverpb::compare::TargetUnion;
@@ -15,7 +15,7 @@ use rand::{Rng, SeedableRng};
 
 use super::rpc::Request;
 
-/// Neighbours in order: a key and its successor, bytes 0x00 and 0xff, common prefixes.
+/// Keys that are adjacent in sort order: a key and its successor, bytes 0x00 and 0xff, and common prefixes.
 const KEYS: [&[u8]; 11] = [
     b"\0",
     b"\0a",
@@ -30,28 +30,28 @@ const KEYS: [&[u8]; 11] = [
     b"\xff\xff",
 ];
 
-/// Ends of ranges that are not keys.
+/// Range ends that are not keys.
 const ENDS: [&[u8]; 4] = [b"\0", b"\0", b"d", b"\x01"];
 
 const VALUES: [&[u8]; 8] = [b"", b"0", b"1", b"2", b"10", b"x", b"\0", b"\xff"];
 
-/// Above the default limit of 1.5 MiB, below what the transport lets through.
+/// Above the default request limit of 1.5 MiB, but below the transport's limit.
 const OVERSIZED: usize = 1_700_000;
 
-/// Nested transactions stop here.
+/// The maximum depth of nested transactions.
 const MAX_DEPTH: usize = 3;
 
-/// What the store is known to be at, so that revisions can be chosen near it.
+/// The store's current and compacted revisions, near which requests choose theirs.
 #[derive(Debug, Clone, Copy)]
 pub struct Near {
     pub revision: i64,
     pub compacted: i64,
 }
 
-/// The source of requests.
+/// A generator of random requests.
 pub struct Generator {
     rng: StdRng,
-    /// What puts are given, now and then.
+    /// The lease IDs that some puts use.
     leases: Vec<i64>,
 }
 
@@ -60,7 +60,7 @@ impl Generator {
         Generator::with_leases(seed, &[4711])
     }
 
-    /// Puts are given these leases, which may exist or not.
+    /// Creates a generator whose puts use these leases, which may or may not exist.
     pub fn with_leases(seed: u64, leases: &[i64]) -> Generator {
         Generator {
             rng: StdRng::seed_from_u64(seed),
@@ -68,7 +68,7 @@ impl Generator {
         }
     }
 
-    /// A key and a range's end: one key, a range, an empty one, or all.
+    /// Returns a key and a range end that select one key, a range, an empty range, or all keys.
     pub fn span(&mut self) -> (Bytes, Bytes) {
         (self.key(), self.end())
     }
@@ -113,7 +113,7 @@ impl Generator {
         self.pick(&VALUES)
     }
 
-    /// Mostly a revision that can be read; sometimes one too old, too new, or absurd.
+    /// Usually returns a readable revision, and sometimes one that is too old, too new or extreme.
     fn revision(&mut self, near: Near) -> i64 {
         let floor = near.compacted.max(1);
         match self.rng.random_range(0..20) {
@@ -140,7 +140,7 @@ impl Generator {
         }
     }
 
-    /// A bound of one of the four revision filters: mostly none.
+    /// Returns a bound for one of the four revision filters, usually 0 for none.
     fn bound(&mut self, near: Near) -> i64 {
         if self.one_in(8) { self.revision(near) } else { 0 }
     }
@@ -163,7 +163,7 @@ impl Generator {
         }
     }
 
-    /// Mostly none, unless there are several to choose from.
+    /// Usually returns no lease. A lease is more likely if there are several to choose from.
     fn lease(&mut self) -> i64 {
         let one_in = if self.leases.len() > 1 { 5 } else { 30 };
         match self.one_in(one_in) {
@@ -229,7 +229,7 @@ impl Generator {
         (0..count).map(|_| make(self)).collect()
     }
 
-    /// At the limit of operations, or one beyond; the limit is shared with nested transactions.
+    /// Returns a transaction near or just over the operation limit, which is shared with nested transactions.
     fn wide_txn(&mut self, near: Near) -> TxnRequest {
         let count = *[127, 128, 129].choose(&mut self.rng).expect("not empty");
         let mut success: Vec<RequestOp> = (0..count).map(|_| self.op(near, MAX_DEPTH, true)).collect();
@@ -269,7 +269,7 @@ impl Generator {
             4 => Some(TargetUnion::Value(self.value())),
             _ => Some(TargetUnion::Lease(self.rng.random_range(0..2))),
         };
-        // Mostly the target that fits the value; sometimes any, sometimes one that does not exist.
+        // Usually the target that matches the value, and sometimes a random or invalid one.
         let target = match (&target_union, self.rng.random_range(0..10)) {
             (_, 0) => self.rng.random_range(0..7),
             (None, _) => self.rng.random_range(0..5),

@@ -1,8 +1,8 @@
-//! What clients did and saw: the input of both checkers.
+//! The history of client operations, which is the input of both checkers.
 //!
-//! A failed write is unknown, not absent: unless the answer says that it was refused, it may have been executed, or
-//! may yet be. What became of it is read from the store at the end, where every revision can still be seen: for this
-//! the workload never compacts and every value it writes is unique.
+//! A failed write has an unknown outcome: unless the error proves that it was rejected, it may have been
+//! executed, or may still be. Its outcome is determined at the end by reading every revision from the store.
+//! To make that possible, the workload never compacts and writes only unique values.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -16,14 +16,14 @@ use tonic::{Code, Status};
 
 use super::rpc::{Client, Request, Response, everything, is_read_only};
 
-/// How an operation ended, as far as its client knows.
+/// The outcome of an operation, as seen by its client.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
-    /// Executed, with this answer.
+    /// Executed, with this response.
     Answered(Response),
     /// Certainly not executed.
     Refused,
-    /// Executed or not, now or later.
+    /// May have been executed, or may be executed later.
     Unknown,
 }
 
@@ -45,7 +45,7 @@ impl Operation {
         }
     }
 
-    /// May the answer be stale?
+    /// Returns whether the response is allowed to be stale.
     pub fn is_serializable(&self) -> bool {
         let serializable = |op: &Op| matches!(op, Op::RequestRange(range) if range.serializable);
         match &self.request {
@@ -79,7 +79,7 @@ impl Recorder {
         u64::try_from(self.begin.elapsed().as_nanos()).expect("a test ends within centuries")
     }
 
-    /// Sends a request and records what came of it.
+    /// Sends a request and records its outcome.
     pub async fn call(
         &self,
         client: &mut Client,
@@ -119,7 +119,8 @@ impl Recorder {
     }
 }
 
-/// Errors that are given only before anything was done, or that are the answer of the state machine itself.
+/// Returns whether an error proves that the request had no effect: it was rejected before execution, or by
+/// the state machine itself.
 fn is_certain(status: &Status) -> bool {
     let answered = matches!(
         status.code(),
@@ -128,11 +129,11 @@ fn is_certain(status: &Status) -> bool {
     answered || status.message() == "etcdserver: too many requests"
 }
 
-/// The store's whole past: the pairs at each revision.
+/// The store's full history: the key-value pairs at each revision.
 pub struct Past {
     /// The first element is revision 1, the empty store.
     states: Vec<Vec<KeyValue>>,
-    /// These are not all keys: revisions that leave them as they are belong to others.
+    /// Whether only some keys are included. Revisions that leave them unchanged then belong to other writers.
     pub is_partial: bool,
 }
 
@@ -173,13 +174,13 @@ impl Past {
         i64::try_from(self.states.len()).expect("a revision")
     }
 
-    /// The pairs at a revision that exists.
+    /// Returns the key-value pairs at an existing revision.
     pub fn at(&self, revision: i64) -> &[KeyValue] {
         &self.states[usize::try_from(revision - 1).expect("revisions begin at 1")]
     }
 }
 
-/// The longest time in which no write was acknowledged, between the first acknowledgement and the last.
+/// Returns the longest interval between two consecutive acknowledged writes.
 pub fn longest_gap(operations: &[Operation]) -> Duration {
     let writes = |op: &&Operation| op.answer().is_some() && op.request.is_write();
     let mut ends: Vec<u64> = operations.iter().filter(writes).map(|op| op.end).collect();
@@ -188,7 +189,7 @@ pub fn longest_gap(operations: &[Operation]) -> Duration {
     Duration::from_nanos(gap.unwrap_or_default())
 }
 
-/// Counts for a run's last line, and the proof that it did something.
+/// Operation counts, for a run's summary and to check that the run made progress.
 pub struct Tally {
     pub writes: usize,
     pub reads: usize,
@@ -216,7 +217,7 @@ impl Tally {
     }
 }
 
-/// Whether a request reads only: then it matters not whether it was executed.
+/// Returns whether a request is read-only, in which case it doesn't matter whether it was executed.
 pub fn only_reads(request: &Request) -> bool {
     match request {
         Request::Range(_) => true,

@@ -1,4 +1,4 @@
-//! HTTP/1.1 by hand: what is sent and received is what the test says, byte for byte and chunk by chunk.
+//! A minimal HTTP/1.1 client that gives tests exact control over the bytes and chunks sent and received.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// How long anything may take: machines may be busy.
-// Longer than the server keeps a silent connection: 30 s.
+/// Timeout for any step. It is generous because machines may be busy.
+// Longer than the server's idle timeout of 30 s.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// An answer's head and what is known of its body.
+/// A response's status and headers, and its body if that has been read.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Answer {
     pub status: u16,
@@ -50,7 +50,8 @@ impl Http {
         }
     }
 
-    /// Sends bytes; whether the other side takes them is told by what comes back.
+    /// Sends bytes. Write errors are ignored, because the response shows whether the server accepted the
+    /// bytes.
     pub async fn send(&mut self, bytes: impl AsRef<[u8]>) {
         let _ = self.stream.write_all(bytes.as_ref()).await;
     }
@@ -68,7 +69,7 @@ impl Http {
         self.send([head.as_bytes(), body].concat()).await;
     }
 
-    /// The head of an answer; its body is still to be read.
+    /// Reads the status and headers of a response, but not its body.
     pub async fn head(&mut self) -> Option<Answer> {
         let first = self.line().await?;
         let status = first.split(' ').nth(1).and_then(|status| status.parse().ok());
@@ -89,7 +90,7 @@ impl Http {
         }
     }
 
-    /// A whole answer; none if the connection is closed.
+    /// Reads a complete response. Returns `None` if the connection is closed.
     pub async fn answer(&mut self) -> Option<Answer> {
         let mut answer = self.head().await?;
         match answer.header("content-length") {
@@ -107,7 +108,7 @@ impl Http {
         Some(answer)
     }
 
-    /// One chunk of a chunked body; none after the last.
+    /// Reads one chunk of a chunked body. Returns `None` after the last.
     pub async fn chunk(&mut self) -> Option<Vec<u8>> {
         let length = usize::from_str_radix(&self.line().await?, 16).expect("a chunk's length");
         let mut chunk = vec![0; length + 2];
@@ -117,7 +118,7 @@ impl Http {
         (length > 0).then_some(chunk)
     }
 
-    /// A chunk that holds exactly one line of JSON.
+    /// Reads a chunk that must hold exactly one line of JSON.
     pub async fn json_chunk(&mut self) -> Option<Value> {
         let chunk = String::from_utf8(self.chunk().await?).expect("text");
         assert!(
@@ -127,10 +128,10 @@ impl Http {
         Some(serde_json::from_str(&chunk).expect("JSON"))
     }
 
-    /// Whether nothing more comes and the connection is closed.
+    /// Returns whether the server closes the connection.
     pub async fn is_closed(&mut self) -> bool {
         let mut rest = Vec::new();
-        // A reset is an end too.
+        // A reset also counts as closed.
         let read = timeout(PATIENCE, self.stream.read_to_end(&mut rest)).await;
         read.is_ok()
     }
@@ -145,7 +146,7 @@ impl Http {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 pub async fn ask(endpoint: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
     let mut http = Http::connect(endpoint).await;
     http.ask(method, path, headers, body).await;
@@ -154,12 +155,12 @@ pub async fn ask(endpoint: &str, method: &str, path: &str, headers: &[(&str, &st
         .unwrap_or_else(|| panic!("{method} {path}: no answer"))
 }
 
-/// GET.
+/// Sends a GET request.
 pub async fn get(endpoint: &str, path: &str) -> Answer {
     ask(endpoint, "GET", path, &[], b"").await
 }
 
-/// POST.
+/// Sends a POST request.
 pub async fn post(endpoint: &str, path: &str, body: &str) -> Answer {
     ask(endpoint, "POST", path, &[], body.as_bytes()).await
 }

@@ -15,7 +15,7 @@ use tonic::{Status, Streaming};
 
 use super::rpc::{channel, put_request};
 
-/// The client.
+/// A Lease service client.
 #[derive(Clone)]
 pub struct Leases {
     client: LeaseClient<Channel>,
@@ -55,7 +55,7 @@ impl Leases {
             .into_inner())
     }
 
-    /// Sends these renewals on one stream and half-closes it; everything that is answered.
+    /// Sends these renewals on one stream, half-closes it, and returns all responses.
     pub async fn keep_alive(&mut self, ids: &[i64]) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let requests: Vec<_> = ids.iter().map(|id| LeaseKeepAliveRequest { id: *id }).collect();
         let mut answers = self
@@ -70,7 +70,7 @@ impl Leases {
         Ok(found)
     }
 
-    /// One renewal, with a deadline of its own; the TTL answered.
+    /// Renews a lease with a deadline, and returns the TTL from the response.
     pub async fn keep_alive_within(&mut self, limit: Duration, id: i64) -> Result<i64, Status> {
         let answered = tokio::time::timeout(limit, self.keep_alive(&[id])).await;
         let answers =
@@ -78,7 +78,7 @@ impl Leases {
         Ok(answers.first().map_or(-1, |answer| answer.ttl))
     }
 
-    /// A stream of renewals that stays open.
+    /// Opens a keep-alive stream.
     pub async fn open(&mut self) -> Result<KeepAlive, Status> {
         let (requests, queue) = mpsc::unbounded_channel();
         let answers = self
@@ -90,14 +90,14 @@ impl Leases {
     }
 }
 
-/// An open stream of renewals.
+/// An open keep-alive stream.
 pub struct KeepAlive {
     requests: mpsc::UnboundedSender<LeaseKeepAliveRequest>,
     answers: Streaming<LeaseKeepAliveResponse>,
 }
 
 impl KeepAlive {
-    /// Asks and waits for the answer.
+    /// Sends a renewal and waits for the response.
     pub async fn renew(&mut self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let _ = self.requests.send(LeaseKeepAliveRequest { id });
         let answer = self.answers.message().await?;
@@ -116,7 +116,7 @@ impl KeepAlive {
     }
 }
 
-/// A put that attaches its key.
+/// Returns a put that attaches its key to a lease.
 pub fn attach(key: &str, lease: i64) -> PutRequest {
     PutRequest {
         lease,

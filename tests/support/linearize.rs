@@ -1,13 +1,14 @@
-//! Checker B: is each key, by itself, a linearizable register? Revisions are not believed.
+//! Checker B: verifies that each key is a linearizable register, without trusting revisions.
 //!
-//! The search of Wing and Gong with Lowe's memory ("Testing for linearizability", 2017): try to line the operations
-//! up one by one; any that began before the first end of those left may be next; a set of lined-up operations with
-//! the same resulting value is tried once. Two things keep it small: a read that fits may always be lined up at once,
-//! and what became of unknown writes is known from the store's past, so that none of them has to be guessed.
+//! This is the Wing and Gong search with Lowe's memoization ("Testing for linearizability", 2017). It
+//! linearizes operations one at a time. Any operation that began before the earliest end of the remaining
+//! ones may be next, and each combination of linearized operations and resulting value is visited once. Two
+//! rules keep the search small: a read that matches the current value is linearized immediately, and the
+//! outcomes of unknown writes come from the store's history, so they never have to be guessed.
 //!
-//! Linearizability is local, so keys are checked one by one (a transaction over several keys counts as one operation
-//! on each: that it is atomic is for checker A to say). The search can explode; it is bounded, and a history that
-//! isn't decided within the bound counts as failed.
+//! Linearizability is a local property, so keys are checked separately. A transaction over several keys
+//! counts as one operation on each, and checker A verifies its atomicity. The search can grow exponentially,
+//! so it is bounded, and a history that is undecided within the bound fails.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -22,20 +23,20 @@ use super::model::in_range;
 use super::order::Places;
 use super::rpc::{Request, Response};
 
-/// Sets of lined-up operations that are looked at, for one key, before the search gives up.
+/// The maximum number of search states for one key.
 const MAX_STATES: usize = 3_000_000;
 
-/// A register's content: nothing, or a value.
+/// A register's content, if it has any.
 type Value = Option<Bytes>;
 
-/// One operation on one key: what it found there, and what it left.
+/// One operation on one key: the value that it observed and the value that it wrote.
 #[derive(Debug, Clone)]
 struct Step {
     start: u64,
     end: u64,
-    /// The conditions that the value before must meet.
+    /// The conditions that the previous value must meet.
     expect: Vec<Expect>,
-    /// The value after, if it changes.
+    /// The new value, if the operation changes it.
     write: Option<Value>,
 }
 
@@ -66,7 +67,7 @@ impl Step {
     }
 }
 
-/// Checks every key. `places` tells which of the unknown writes were executed.
+/// Checks every key. `places` indicates which of the unknown writes were executed.
 pub fn check(operations: &[Operation], places: &Places) -> Result<(), String> {
     let keys: BTreeSet<Bytes> = operations
         .iter()
@@ -89,7 +90,7 @@ pub fn check(operations: &[Operation], places: &Places) -> Result<(), String> {
     Ok(())
 }
 
-/// An unknown write was executed before the first operation that found its value had ended.
+/// Bounds each unknown write: it took effect before the end of the first operation that observed its value.
 fn bound_unknown(steps: &mut [Step]) {
     for index in 0..steps.len() {
         let Some(value) = steps[index]
@@ -110,7 +111,7 @@ fn bound_unknown(steps: &mut [Step]) {
     }
 }
 
-/// Operations lined up so far: all before `base`, and those in `beyond` (sorted).
+/// The operations linearized so far: all before `base`, and those in `beyond` (sorted).
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct State {
     base: usize,
@@ -135,7 +136,8 @@ impl State {
         }
     }
 
-    /// The operations that may be next: begun before the first end of all that are left.
+    /// Returns the operations that may be next: those that began before the earliest end of the remaining
+    /// ones.
     fn candidates(&self, steps: &[Step]) -> Vec<usize> {
         let mut first_end = u64::MAX;
         let mut found = Vec::new();
@@ -185,7 +187,7 @@ fn search(steps: &[Step]) -> Result<(), String> {
             return Err(format!("undecided after {MAX_STATES} states"));
         }
         candidates.retain(|index| steps[*index].write.is_some() && steps[*index].fits(&state.value));
-        // The one that ends first is tried first: it is the likeliest.
+        // Try the operation that ends first before the others, since it is the most likely to be next.
         candidates.sort_by_key(|index| std::cmp::Reverse(steps[*index].end));
         for index in candidates {
             let mut next = state.clone();
@@ -204,7 +206,7 @@ fn search(steps: &[Step]) -> Result<(), String> {
     ))
 }
 
-/// Keys that a request names by themselves.
+/// Returns the keys that a request names individually.
 fn keys_of(request: &Request) -> Vec<Bytes> {
     match request {
         Request::Range(range) if range.range_end.is_empty() => vec![range.key.clone()],
@@ -233,7 +235,7 @@ fn key_of_op(op: &Op) -> Option<Bytes> {
     }
 }
 
-/// What an operation did to one key, if it was executed and touches it.
+/// Returns an operation's effect on one key, if it was executed and touches that key.
 fn step_on(key: &Bytes, operation: &Operation, place: Option<i64>) -> Option<Step> {
     let (expect, write) = match (&operation.outcome, &operation.request) {
         (Outcome::Answered(_), _) if operation.is_serializable() => return None,
@@ -249,7 +251,7 @@ fn step_on(key: &Bytes, operation: &Operation, place: Option<i64>) -> Option<Ste
     })
 }
 
-/// What was found at a key, and what was left there.
+/// What an operation observed at a key, and what it wrote.
 type Effect = (Vec<Expect>, Option<Value>);
 
 fn answered(key: &Bytes, request: &Request, response: &Response) -> Option<Effect> {
@@ -314,7 +316,7 @@ fn answered_txn(key: &Bytes, request: &TxnRequest, response: &TxnResponse) -> Op
     (!expect.is_empty() || write.is_some()).then_some((expect, write))
 }
 
-/// What the outcome of a comparison tells about the value.
+/// Returns the condition on the value that a comparison's outcome implies.
 fn told(key: &Bytes, compare: &Compare, held: bool) -> Option<Expect> {
     let equal = compare.result == CompareResult::Equal as i32;
     let value = compare.target == CompareTarget::Value as i32;
@@ -340,7 +342,8 @@ fn written_by<'a>(key: &Bytes, ops: impl Iterator<Item = &'a Op>) -> Option<Valu
     ops.filter_map(written).last()
 }
 
-/// An unknown write that was executed: it took its success branch, as only that one writes.
+/// Returns the effect of an unknown write that was executed. A transaction took its success branch, since
+/// only that one writes.
 fn executed(key: &Bytes, request: &Request) -> Option<Effect> {
     match request {
         Request::Put(put) if put.key == *key => Some((vec![], Some(Some(put.value.clone())))),

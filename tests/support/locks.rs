@@ -1,6 +1,8 @@
-//! Clients that take turns at a lock and at an election. Whoever holds writes its key into a log some times, in
-//! transactions that have that key as their fence. Then no two ever held at once whose writes both passed: the writes of one
-//! holder lie next to each other. And nobody lost their place in the queue: no key of a waiter was created twice.
+//! Clients that compete for a lock and an election, and a checker for their history.
+//!
+//! Each holder writes its key to a log several times, in transactions that are fenced by that key. The
+//! checker verifies two properties. Mutual exclusion: the successful writes of each holder are contiguous.
+//! Fairness: no waiter lost its queue position, so no waiter's key was created twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,15 +20,15 @@ use tokio::task::JoinHandle;
 
 use super::rpc::{op, put_request};
 
-/// Of sessions, in seconds: some are lost while their member stands still.
+/// The session TTL in seconds. Some sessions expire while their member is paused.
 const TTL: i64 = 5;
-/// How long one waits for the lock.
+/// Timeout for acquiring the lock.
 const WAIT: Duration = Duration::from_secs(30);
-/// Writes of one holder.
+/// The number of writes per holder.
 const WRITES: usize = 4;
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A client of all members that begins with this one.
+/// Returns a client of all members that tries `first` before the others.
 pub fn client(endpoints: &[String], first: usize, options: Options) -> Arc<Client> {
     let mut endpoints = endpoints.to_vec();
     let first = first % endpoints.len();
@@ -34,7 +36,7 @@ pub fn client(endpoints: &[String], first: usize, options: Options) -> Arc<Clien
     Arc::new(Client::with(&endpoints, options).expect("addresses"))
 }
 
-/// Writes the holder's key, as long as it exists as it was created.
+/// Writes the holder's key to the log, fenced by the key's create revision.
 async fn write(client: &Client, log: &str, key: &[u8]) -> Result<(), ClientError> {
     let range = RangeRequest {
         key: key.to_vec().into(),
@@ -62,7 +64,7 @@ async fn write(client: &Client, log: &str, key: &[u8]) -> Result<(), ClientError
     Ok(())
 }
 
-/// Waits in the Lock service, with a session of its own.
+/// Takes one turn at the lock through the Lock service, with a new session.
 async fn hold(client: &Arc<Client>) -> Result<(), ClientError> {
     let session = Session::open(client.clone(), TTL).await?;
     let request = LockRequest {
@@ -77,7 +79,7 @@ async fn hold(client: &Arc<Client>) -> Result<(), ClientError> {
     session.close().await
 }
 
-/// The same in the Election service.
+/// Takes one turn as the leader through the Election service.
 async fn lead(client: &Arc<Client>) -> Result<(), ClientError> {
     let session = Session::open(client.clone(), TTL).await?;
     let request = CampaignRequest {
@@ -94,8 +96,8 @@ async fn lead(client: &Arc<Client>) -> Result<(), ClientError> {
     session.close().await
 }
 
-/// Takes part until aborted, in the lock or in the election, with a pause after each turn. Errors are expected: members
-/// fail.
+/// Competes for the lock or the election until aborted, with a pause after each turn. Errors are expected,
+/// because members fail.
 pub fn take_part(client: Arc<Client>, number: usize, pause: Duration) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {
@@ -109,16 +111,16 @@ pub fn take_part(client: Arc<Client>, number: usize, pause: Duration) -> JoinHan
     })
 }
 
-/// What was written, and the keys of those who waited, in the order of the log.
+/// The holders' writes and the waiters' keys, in commit order.
 #[derive(Default)]
 pub struct LockHistory {
-    /// The holders by log, each as often as it wrote.
+    /// For each log, the holder of every write.
     written: BTreeMap<String, Vec<String>>,
     created: Vec<String>,
 }
 
 impl LockHistory {
-    /// Adds the next event of all keys.
+    /// Adds the next event from a watch on all keys.
     pub fn add(&mut self, event: &Event) {
         let kv = event.kv.clone().unwrap_or_default();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -130,7 +132,7 @@ impl LockHistory {
         }
     }
 
-    /// How many held each, if all went as promised.
+    /// Checks both properties, and returns the number of holders for each log.
     pub fn check(&self) -> Result<BTreeMap<&str, usize>, String> {
         let mut waited = BTreeSet::new();
         let own = |key: &&String| key.starts_with("job/") || key.starts_with("post/");
@@ -143,7 +145,7 @@ impl LockHistory {
     }
 }
 
-/// The number of holders, if the writes of each lie next to each other.
+/// Returns the number of holders, or an error if a holder's writes are not contiguous.
 fn holders(log: &str, written: &[String]) -> Result<usize, String> {
     let turns: Vec<&String> = written.chunk_by(|a, b| a == b).map(|turn| &turn[0]).collect();
     let mut seen = BTreeSet::new();

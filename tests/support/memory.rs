@@ -1,20 +1,20 @@
-//! Where the processes of a test keep their data: in memory, if the machine has enough of it for that.
+//! Directories for the data of test processes, in memory if the machine has enough.
 //!
-//! A process that is killed loses nothing that it wrote, whatever the file system. What a machine without power loses is
-//! for the tests of `src`, which have a disk of their own making. So a real disk would add nothing here but its pauses: on
-//! shared machines a sync may take many seconds, and then a member refuses what a test expects it to do.
+//! A killed process loses nothing that it wrote, on any file system. Power loss is covered by the tests in
+//! `src`, which use a simulated disk. A real disk would therefore only add stalls: on shared machines an
+//! fsync can take many seconds, and a member then rejects requests that a test expects to succeed.
 
 use std::path::Path;
 
 use pontoon::internals::free_bytes;
 use tempfile::TempDir;
 
-/// Linux has a file system in memory here.
+/// The path of Linux's shared in-memory file system.
 const MEMORY: &str = "/dev/shm";
-/// Bytes that the members of a test may write in all. Containers often have no more than 64 MiB of it.
+/// The total bytes that a test's members may write. Containers often have only 64 MiB there.
 const ENOUGH: u64 = 4 << 30;
 
-/// A temporary directory in memory, or an ordinary one.
+/// Returns a temporary directory, in memory if there is enough space.
 pub fn memory_dir() -> TempDir {
     let in_memory = free_bytes(Path::new(MEMORY)).is_ok_and(|free| free >= ENOUGH);
     let dir = match in_memory {

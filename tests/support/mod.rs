@@ -1,4 +1,4 @@
-//! What the cases share: clusters of real processes, a real etcd, a sequential model, and checkers of histories.
+//! Shared test helpers: clusters of real processes, a real etcd, a sequential model, and history checkers.
 
 pub mod browser;
 pub mod cluster;
@@ -25,7 +25,7 @@ pub mod tls;
 pub mod watcher;
 pub mod workload;
 
-/// A number from the environment, to replace a seed or a length.
+/// Reads a number from an environment variable that overrides a seed or a run length.
 pub fn from_env(name: &str, default: u64) -> u64 {
     std::env::var(name)
         .ok()

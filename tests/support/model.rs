@@ -1,11 +1,13 @@
-//! A sequential etcd on a `BTreeMap`: the oracle of the differential test and of the history checker.
+//! A sequential model of etcd on a `BTreeMap`, used as the oracle by the differential test and the history
+//! checker.
 //!
-//! Every version of every key is kept for ever, so that a read at an old revision is a look-up, and compaction is
-//! one number below which reads are refused. Written for clearness from etcd's documented behaviour, apart from the
-//! server's code: the differential test runs it in step with a real etcd, which is what makes it worth trusting.
+//! Every version of every key is kept forever, so a read at an old revision is a lookup, and compaction is
+//! just a revision below which reads are rejected. The model is written for clarity from etcd's documented
+//! behavior, independently of the server's code. The differential test validates it by running it in lockstep
+//! with a real etcd.
 //!
-//! Caveats: no leases (every lease is unknown), no auth; of the requests only a put is held to the size limit, and
-//! without the few bytes that surround it in the log.
+//! Limitations: there are no leases (every lease is unknown) and no authentication. The size limit applies
+//! only to puts, and ignores the few bytes of log overhead.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +33,7 @@ const MAX_TXN_OPS: usize = 128;
 /// etcd's default for `--max-request-bytes`.
 const MAX_REQUEST_BYTES: usize = 3 << 19;
 
-/// A key's versions, oldest first. A tombstone is a pair of version 0.
+/// A key's versions, oldest first. A tombstone has version 0.
 type Versions = Vec<KeyValue>;
 
 /// The whole store.
@@ -53,7 +55,7 @@ impl Default for Model {
 }
 
 impl Model {
-    /// The store's revision: that of the last write.
+    /// Returns the revision of the last write.
     pub fn revision(&self) -> i64 {
         self.revision
     }
@@ -63,7 +65,7 @@ impl Model {
         self.compacted
     }
 
-    /// Answers one request, and changes what it changes.
+    /// Executes one request and returns its response.
     pub fn answer(&mut self, request: &Request) -> Answer {
         match request {
             Request::Range(r) => self.top_range(r).map(Response::Range),
@@ -74,7 +76,7 @@ impl Model {
         }
     }
 
-    /// All pairs that exist now, in key order.
+    /// Returns all current key-value pairs in key order.
     pub fn pairs(&self) -> Vec<KeyValue> {
         self.find(b"\0", b"\0", self.revision)
     }
@@ -84,7 +86,7 @@ impl Model {
         self.revision = revision;
     }
 
-    /// Forgets every write after `revision`.
+    /// Discards every write after `revision`.
     pub fn rollback(&mut self, revision: i64) {
         for versions in self.keys.values_mut() {
             while versions.pop_if(|kv| kv.mod_revision > revision).is_some() {}
@@ -162,7 +164,7 @@ impl Model {
         Ok(())
     }
 
-    /// The pairs of `[key, end)` as they were at `revision`.
+    /// Returns the key-value pairs in `[key, end)` at `revision`.
     fn find(&self, key: &[u8], end: &[u8], revision: i64) -> Vec<KeyValue> {
         self.keys
             .iter()
@@ -196,7 +198,7 @@ impl Model {
             .ok()
             .filter(|limit| *limit > 0)
             .unwrap_or(usize::MAX);
-        // With no order and no filter etcd reads one pair more than the limit, then sorts those few.
+        // With no sort order and no filter, etcd reads one more pair than the limit and sorts only those.
         if request.sort_order == SortOrder::None as i32 && !has_filter(request) {
             kvs.truncate(limit.saturating_add(1));
         }
@@ -277,7 +279,7 @@ impl Model {
 
     // Transactions.
 
-    /// Decides every branch, also the nested ones, on the state before the transaction.
+    /// Chooses every branch, including nested ones, based on the state before the transaction.
     fn take<'a>(&self, request: &'a TxnRequest) -> Taken<'a> {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare));
         let branch = if succeeded {
@@ -306,7 +308,7 @@ impl Model {
         found.iter().all(|kv| holds_for(compare, kv))
     }
 
-    /// Runs a check over the taken operations in order, nested ones in place.
+    /// Runs a check over the chosen operations in order, descending into nested transactions.
     fn check_taken(
         &self,
         taken: &Taken<'_>,
@@ -326,7 +328,8 @@ impl Model {
 
     fn check_taken_range(&self, op: &TakenOp<'_>) -> Result<(), Refusal> {
         let TakenOp::Range(range) = op else { return Ok(()) };
-        // Only here, not in a range of its own, does etcd hold a negative revision against the compacted one.
+        // etcd compares a negative revision with the compacted one only inside a transaction, not in a
+        // standalone range.
         if range.revision < 0 && range.revision < self.compacted {
             return Err(compacted());
         }
@@ -357,7 +360,7 @@ impl Model {
     }
 }
 
-/// A request under way: it makes one new revision, if it changes anything.
+/// A request in progress. It creates one new revision if it changes anything.
 struct Write {
     begin: i64,
     changed: bool,
@@ -414,7 +417,8 @@ fn duplicate() -> Refusal {
     )
 }
 
-/// Is `candidate` in the range that (key, end) means? No end: that key; `\0`: no upper bound.
+/// Returns whether `candidate` is in the range. An empty `end` selects only `key`, and `\0` means no upper
+/// bound.
 pub fn in_range(candidate: &[u8], key: &[u8], end: &[u8]) -> bool {
     match end {
         [] => candidate == key,
@@ -439,7 +443,7 @@ fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
         && at_most(request.max_create_revision, kv.create_revision)
 }
 
-/// Sorts as asked; equals stay in key order.
+/// Sorts as requested. Ties stay in key order.
 fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
     let by = |a: &KeyValue, b: &KeyValue| match request.sort_target() {
         SortTarget::Key => a.key.cmp(&b.key),
@@ -465,7 +469,8 @@ fn holds_for(compare: &Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// How the stored pair stands to the given value. A value of another kind than the target counts as 0 or empty.
+/// Compares the stored pair with the given value. A value whose type does not match the target counts as 0 or
+/// empty.
 fn order_of(compare: &Compare, kv: &KeyValue) -> Ordering {
     use TargetUnion as U;
     let given = compare.target_union.clone();
@@ -497,7 +502,7 @@ fn order_of(compare: &Compare, kv: &KeyValue) -> Ordering {
     }
 }
 
-// What can be refused without looking at the store.
+// Validation that does not depend on the store.
 
 fn check_key(key: &[u8]) -> Result<(), Refusal> {
     if key.is_empty() {
@@ -550,7 +555,7 @@ fn check_op(op: &RequestOp, budget: usize) -> Result<(), Refusal> {
     }
 }
 
-/// What a branch puts and deletes, with all that is nested in it.
+/// The keys that a branch puts and deletes, including nested transactions.
 #[derive(Default)]
 struct Touched {
     puts: BTreeSet<Bytes>,
@@ -558,7 +563,7 @@ struct Touched {
 }
 
 impl Touched {
-    /// Taken literally, as etcd does: an end of `\0` is not "no upper bound" here but an empty interval.
+    /// As in etcd, an end of `\0` is taken literally here: it is an empty interval, not "no upper bound".
     fn deletes_key(&self, key: &[u8]) -> bool {
         self.deletes.iter().any(|(from, end)| {
             if end.is_empty() {
@@ -600,7 +605,7 @@ fn check_duplicates(branch: &[RequestOp]) -> Result<Touched, Refusal> {
     Ok(touched)
 }
 
-/// Only one of the two branches is taken, so both may put one key; their deletes count from here on.
+/// Only one of the two branches runs, so both may put the same key. Their deletes apply to later checks.
 fn add_nested(touched: &mut Touched, txn: &TxnRequest) -> Result<(), Refusal> {
     let success = check_duplicates(&txn.success)?;
     let failure = check_duplicates(&txn.failure)?;

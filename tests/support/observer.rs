@@ -1,5 +1,6 @@
-//! A watcher that outlives its streams: when one breaks it goes on at the next member, from the revision after the last
-//! that it received. It checks the guarantees with each response, and all events against the store's past at the end.
+//! A watcher that survives broken streams by resuming on the next member, after the last revision that it
+//! received. It checks the watch guarantees on each response, and checks all events against the store's
+//! history at the end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,9 +18,9 @@ use super::history::Past;
 use super::process::wait_for;
 use super::watcher::{WatchStream, revision, short};
 
-/// How long a stream may be silent before the observer asks for the progress.
+/// How long a stream may be idle before the observer sends a progress request.
 const SILENCE: Duration = Duration::from_millis(300);
-/// How long it may go on saying nothing before it is given up, as its member may stand still.
+/// The number of idle periods after which the observer abandons a stream, since its member may be paused.
 const SILENCES: u32 = 5;
 /// Pause before a new stream.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -27,18 +28,18 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// What one observer received.
 #[derive(Default)]
 pub struct Received {
-    /// By revision, in order within it.
+    /// Events by revision, in order within each revision.
     pub events: BTreeMap<i64, Vec<Event>>,
-    /// It has everything up to here.
+    /// All events up to this revision have been received.
     pub up_to: i64,
-    /// Streams that it took.
+    /// The number of streams opened.
     pub streams: usize,
-    /// Claims of progress that it got.
+    /// The number of progress notifications received.
     pub progress: usize,
 }
 
 impl Received {
-    /// Takes a response, whose events must be ordered, unique and complete.
+    /// Records a response, whose events must be ordered, unique and complete.
     fn take(&mut self, response: WatchResponse) {
         let header = response.header.as_ref().map_or(0, |header| header.revision);
         let before = self.up_to;
@@ -65,7 +66,8 @@ impl Received {
         }
     }
 
-    /// Every state of the store follows from the one before by the events of its revision, and there are no others.
+    /// Asserts that each revision's events turn the previous state of the store into the next, and that there
+    /// are no other events.
     pub fn check(&self, past: &Past, wanted: impl Fn(&KeyValue) -> bool) {
         let state = |revision: i64| -> BTreeMap<Bytes, KeyValue> {
             let kvs = past.at(revision).iter().filter(|kv| wanted(kv));
@@ -96,7 +98,7 @@ impl Received {
     }
 }
 
-/// An observer at work.
+/// A running observer.
 pub struct Observer {
     stop: Arc<AtomicBool>,
     up_to: Arc<std::sync::Mutex<i64>>,
@@ -112,12 +114,12 @@ impl Observer {
         Observer { stop, up_to, task }
     }
 
-    /// It has received everything up to this revision.
+    /// Returns the revision up to which all events have been received.
     pub fn up_to(&self) -> i64 {
         *self.up_to.lock().expect("no panic")
     }
 
-    /// Waits until it has received everything up to a revision, and ends it.
+    /// Waits until all events up to `last` have been received, then stops the observer.
     pub async fn finish(self, patience: Duration, last: i64) -> Received {
         let what = format!("a watcher to receive everything up to {last}");
         wait_for(patience, &what, || async {
@@ -146,7 +148,7 @@ async fn observe(
             prev_kv: true,
             ..request.clone()
         };
-        // However it ends, the next one goes on.
+        // However this stream ends, the next one resumes after it.
         let _ = one_stream(endpoint, request, &mut received, &stop, &up_to).await;
         tokio::time::sleep(PAUSE).await;
     }

@@ -1,16 +1,17 @@
-//! Checker A: do the revisions tell a true story?
+//! Checker A: verifies that the revisions in the responses form a valid serial order.
 //!
-//! Every answer carries a revision, so the store itself says in which order everything happened: a write at revision
-//! r after all reads at r − 1 and before all at r. The checker takes it at its word and replays that order through the
-//! sequential model; O(n log n), so that long histories are no problem. It fails if
+//! Every response carries a revision, so the store itself reports the order of all operations: a write at
+//! revision r comes after all reads at r − 1 and before all reads at r. The checker replays that order
+//! through the sequential model in O(n log n), so it scales to long histories. It fails if:
 //!
-//! - an acknowledged write isn't in the store, or the store has a revision that nobody wrote (or wrote twice);
-//! - any answer differs from the model's at its place, or the store's content from the model's;
-//! - the order contradicts time: one operation had ended before another began, yet comes after it. That is a stale
-//!   read, a revision going back, or a write that was overtaken by one begun after its end.
+//! - an acknowledged write isn't in the store, or the store has a revision that no client wrote, or that was
+//!   written twice;
+//! - a response differs from the model's at that position, or the store's contents differ from the model's;
+//! - the order contradicts real time: an operation ended before another began, but is ordered after it. This
+//!   covers stale reads, revisions that go backward, and writes that are overtaken by later ones.
 //!
-//! A store that passes is strictly serializable for this history: the order is a witness. Serializable reads may be
-//! stale, so they are held to the content alone.
+//! If the check passes, the order is a witness that the history is strictly serializable. Serializable reads
+//! may be stale, so only their contents are checked.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +23,10 @@ use super::history::{Operation, Outcome, Past, only_reads};
 use super::model::Model;
 use super::rpc::{Request, Response};
 
-/// Where each operation has its place: the revision it wrote, or read at; none if it was never executed.
+/// The position of each operation: the revision that it wrote or read, or `None` if it was never executed.
 pub type Places = Vec<Option<i64>>;
 
-/// Checks a history against the store's past.
+/// Checks the clients' history against the store's revisions.
 pub fn check(operations: &[Operation], past: &Past) -> Result<Places, String> {
     let mut replay = Replay::new(operations, past)?;
     for revision in 1..=past.last() {
@@ -35,14 +36,14 @@ pub fn check(operations: &[Operation], past: &Past) -> Result<Places, String> {
     Ok(replay.places)
 }
 
-/// The replay under way.
+/// The state of a replay.
 struct Replay<'a> {
     operations: &'a [Operation],
     past: &'a Past,
     model: Model,
     writers: BTreeMap<i64, usize>,
     readers: BTreeMap<i64, Vec<usize>>,
-    /// Writes of unknown outcome that nothing was found of yet, by start.
+    /// Writes with an unknown outcome that have not been matched to a revision yet, sorted by start time.
     open: Vec<usize>,
     places: Places,
 }
@@ -93,7 +94,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Replays the write at a revision and then the reads there.
+    /// Replays the write at a revision, and then the reads at that revision.
     fn step(&mut self, revision: i64) -> Result<(), String> {
         match self.writers.get(&revision) {
             Some(&writer) => self.replay(writer, revision)?,
@@ -115,7 +116,7 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// The model must give the recorded answer, and be at `revision` then.
+    /// Checks that the model returns the recorded response and ends up at `revision`.
     fn replay(&mut self, index: usize, revision: i64) -> Result<(), String> {
         let operation = &self.operations[index];
         let expected = self.model.answer(&operation.request);
@@ -127,8 +128,9 @@ impl<'a> Replay<'a> {
         Ok(())
     }
 
-    /// Finds the write of unknown outcome that made this revision. Of several that could have, the one that began
-    /// first: the others may still explain a later revision, and it contradicts time the least.
+    /// Finds the write with an unknown outcome that created this revision. If there are several candidates,
+    /// it picks the one that began first: that is least likely to contradict real time, and the others may
+    /// still explain a later revision.
     fn explain(&mut self, revision: i64) -> Result<(), String> {
         let new: Vec<&[u8]> = self.new_values(revision).collect();
         for (at, &index) in self.open.iter().enumerate() {
@@ -149,7 +151,7 @@ impl<'a> Replay<'a> {
         ))
     }
 
-    /// The values that a revision brought.
+    /// Returns the values written at a revision.
     fn new_values(&self, revision: i64) -> impl Iterator<Item = &'a [u8]> {
         let pairs = self.past.at(revision).iter();
         pairs
@@ -158,7 +160,7 @@ impl<'a> Replay<'a> {
     }
 }
 
-/// A quick look before the model is asked: can this request have left just these new values?
+/// A cheap filter before running the model: returns whether this request could have written these values.
 fn could_leave(request: &Request, new: &[&[u8]]) -> bool {
     let puts =
         |op: &RequestOp| matches!(&op.request, Some(Op::RequestPut(put)) if new.contains(&&put.value[..]));
@@ -170,7 +172,7 @@ fn could_leave(request: &Request, new: &[&[u8]]) -> bool {
     }
 }
 
-/// Whether an answer is that of a write which changed something.
+/// Returns whether a response belongs to a write that changed something.
 fn has_written(response: &Response) -> bool {
     match response {
         Response::Put(_) => true,
@@ -192,7 +194,7 @@ fn txn_has_written(txn: &TxnResponse) -> bool {
         })
 }
 
-/// No operation may come before one that had ended when it began.
+/// Checks that no operation is ordered before one that ended before it began.
 fn check_time(operations: &[Operation], places: &Places) -> Result<(), String> {
     let mut placed: Vec<(i64, usize)> = Vec::new();
     for (index, operation) in operations.iter().enumerate() {
@@ -204,7 +206,7 @@ fn check_time(operations: &[Operation], places: &Places) -> Result<(), String> {
         }
     }
     placed.sort_unstable();
-    // The operation that began last, of all at earlier places.
+    // The operation that began last among those at earlier positions.
     let mut latest: Option<usize> = None;
     for group in placed.chunk_by(|a, b| a.0 == b.0) {
         for (_, index) in group {

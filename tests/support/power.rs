@@ -1,11 +1,11 @@
 //! Power cuts for the members of a cluster.
 //!
-//! Each data directory is an ext4 image on a loop device. A cut kills the process, shuts the file system down without
-//! flushing its journal, and mounts the image again. That discards everything that was not synced. It does not model a
-//! device that reorders writes or loses its cache.
+//! Each data directory is an ext4 image on a loop device. A cut kills the process, shuts the file system down
+//! without flushing its journal, and mounts the image again. That discards everything that was not synced. It
+//! does not model a device that reorders writes or loses its cache.
 //!
-//! Without root, loop devices, `mkfs.ext4` or `python3`, a cut is only `kill -9`. Either way, the member then finds that the
-//! boot id has changed.
+//! Without root, loop devices, `mkfs.ext4` or `python3`, a cut is only `kill -9`. Either way, the member sees
+//! a new boot ID when it restarts.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -24,8 +24,8 @@ const IMAGE_BYTES: u64 = 2 << 30;
 /// before a rename or after a truncation.
 const MOUNT_OPTIONS: &str = "loop,noauto_da_alloc,noinit_itable";
 
-/// Shuts down the file system at `argv[1]` for each line of input. It unmounts at the end of its input, which also comes
-/// when the test is killed. It is a Python program because an ioctl in Rust needs `unsafe`.
+/// Shuts down the file system at `argv[1]` for each line of input. It unmounts at EOF, which also occurs when
+/// the test is killed. It is a Python program because an ioctl in Rust needs `unsafe`.
 const SWITCH: &str = r#"
 import fcntl, os, struct, subprocess, sys
 FS_IOC_SHUTDOWN, NOLOGFLUSH = 0x8004587D, 2
@@ -105,7 +105,7 @@ impl Drop for PoweredCluster {
     }
 }
 
-/// A member compares the kernel's boot id with the one that it stored. Only the stored one can be changed.
+/// A member compares the kernel's boot ID with the one that it stored. Only the stored one can be changed.
 fn change_boot_id(data_dir: &Path) {
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
     let marker = data_dir.join("running");
@@ -209,7 +209,7 @@ impl LoopDisk {
 
 impl Drop for LoopDisk {
     fn drop(&mut self) {
-        // This closes its input first, so it unmounts.
+        // `wait` closes the script's stdin first, which makes it unmount.
         let _ = self.switch.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! A child process with a log file, ended when dropped; free ports; waiting for conditions.
+//! Child processes with log files that are killed on drop, free ports, and waiting for conditions.
 
 use std::fs::File;
 use std::future::Future;
@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-/// How long a test waits for what takes seconds at most.
+/// Timeout for anything that normally takes a few seconds at most.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// How much of a log is shown when something failed.
+/// How much of a log is printed when a test fails.
 const TAIL_BYTES: usize = 4000;
 
 /// A child process. Its output goes to `log` in its directory; dropping it kills it and removes the directory.
@@ -28,17 +28,17 @@ impl Process {
         Process { child, dir }
     }
 
-    /// The directory that goes with the process.
+    /// The directory that is removed with the process.
     pub fn dir(&self) -> &std::path::Path {
         self.dir.path()
     }
 
-    /// The end of what it wrote.
+    /// Returns the end of the process's output.
     pub fn log_tail(&self) -> String {
         tail(&self.dir.path().join("log"))
     }
 
-    /// Ready when the process has ended.
+    /// Waits for the process to exit.
     pub async fn exited(&mut self) -> ExitStatus {
         await_exit(&mut self.child).await
     }
@@ -50,7 +50,7 @@ impl Drop for Process {
     }
 }
 
-/// Leaves the variables out that a member takes for its settings.
+/// Removes the environment variables that a member reads as settings.
 pub fn remove_settings(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         let name_text = name.to_string_lossy();
@@ -60,7 +60,8 @@ pub fn remove_settings(command: &mut Command) {
     }
 }
 
-/// Starts `command` with both outputs appended to `log`, and a clean environment as far as it is ours.
+/// Starts `command` with stdout and stderr appended to `log`, and without etcd or Pontoon environment
+/// variables.
 pub fn spawn_logged(command: &mut Command, log: &PathBuf) -> Child {
     remove_settings(command);
     let output = File::options()
@@ -73,7 +74,7 @@ pub fn spawn_logged(command: &mut Command, log: &PathBuf) -> Child {
     child.unwrap_or_else(|error| panic!("{command:?} does not start: {error}"))
 }
 
-/// Polls until the child has ended: tests need no precise moment.
+/// Polls until the child exits. Tests don't need the exact time.
 pub async fn await_exit(child: &mut Child) -> ExitStatus {
     loop {
         if let Some(status) = child.try_wait().expect("a child can be waited for") {
@@ -83,13 +84,13 @@ pub async fn await_exit(child: &mut Child) -> ExitStatus {
     }
 }
 
-/// Kills and reaps a child, if it still runs.
+/// Kills and reaps a child, if it is still running.
 pub fn kill_and_reap(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();
 }
 
-/// Sends a signal by the name that kill(1) knows.
+/// Sends a signal by its kill(1) name.
 pub fn signal(child: &Child, name: &str) {
     let status = Command::new("kill")
         .arg(format!("-{name}"))
@@ -102,8 +103,8 @@ pub fn signal(child: &Child, name: &str) {
     );
 }
 
-/// Stops a child, and returns when every thread of it stands still: one that was running goes on for a moment after the
-/// signal was sent.
+/// Sends SIGSTOP and waits until every thread has stopped, because a running thread continues briefly after
+/// the signal is sent.
 pub fn freeze(child: &Child) {
     signal(child, "STOP");
     let start = Instant::now();
@@ -113,7 +114,7 @@ pub fn freeze(child: &Child) {
     }
 }
 
-/// The state is the first word behind the name, which is in brackets.
+/// In `stat`, the state is the first field after the parenthesized name.
 fn stands_still(process: u32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{process}/task")).expect("the child runs");
     threads.filter_map(Result::ok).all(|thread| {
@@ -129,17 +130,17 @@ pub fn tail(file: &std::path::Path) -> String {
     String::from_utf8_lossy(&bytes[bytes.len().saturating_sub(TAIL_BYTES)..]).into_owned()
 }
 
-/// A loopback port that nobody listens on and that no other caller was given; for a process that is started.
+/// Returns an unused loopback port that no other caller has been given, for a child process to listen on.
 pub fn free_port() -> u16 {
     let listener = free_listener();
     listener.local_addr().expect("it is bound").port()
 }
 
-/// A listener on such a port; for who listens itself: a port that was let go a moment ago may still be held by a process
-/// that another test forked meanwhile, until it becomes another program.
+/// Returns a listener on an unused port, for tests that listen themselves. Releasing and rebinding a port can
+/// fail, because a child that another test has just forked holds the socket until it calls exec.
 ///
-/// Taken from below the range from which the kernel picks ports of outgoing connections, or one of those could
-/// occupy it before the server does; test processes that run side by side begin at different places.
+/// Ports come from below the kernel's ephemeral range, so that an outgoing connection can't take one before
+/// the server does. Concurrent test processes start at different offsets.
 pub fn free_listener() -> TcpListener {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     const FIRST: u32 = 12_000;
@@ -155,7 +156,7 @@ pub fn free_listener() -> TcpListener {
     panic!("no free port on 127.0.0.1");
 }
 
-/// Repeats `probe` until it gives something; panics after `limit`.
+/// Retries `probe` until it returns a value. Panics after `limit`.
 pub async fn wait_for<T, F>(limit: Duration, what: &str, mut probe: impl FnMut() -> F) -> T
 where
     F: Future<Output = Option<T>>,

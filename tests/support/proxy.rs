@@ -1,7 +1,8 @@
-//! A TCP proxy that can fail: it stands in front of a member's peer port.
+//! A fault-injecting TCP proxy in front of a member's peer port.
 //!
-//! It sees what the peers send to this member and the answers, not what this member sends by itself: cutting it makes
-//! the member deaf, not mute, which is the asymmetric partition that elections suffer from most.
+//! It carries the peers' requests to this member and their responses, but not the connections that this
+//! member opens. Cutting it therefore creates an asymmetric partition in which the member can send but not
+//! receive, which is the hardest kind for elections.
 
 use std::time::Duration;
 
@@ -13,20 +14,20 @@ use tokio::time::Instant;
 
 use super::process::free_listener;
 
-/// What the proxy does with bytes.
+/// How the proxy treats traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Link {
-    /// Passes them on.
+    /// Forwards all traffic.
     Up,
-    /// Closes every connection and lets none through.
+    /// Closes every connection and rejects new ones.
     Cut,
-    /// Keeps connections, passes nothing on: as a network that drops packets.
+    /// Keeps connections open but forwards nothing, like a network that drops packets.
     Hold,
-    /// Passes everything on, so much later.
+    /// Forwards all traffic after this delay.
     Late(Duration),
 }
 
-/// A running proxy; ends when dropped.
+/// A running proxy. It stops when dropped.
 pub struct Proxy {
     port: u16,
     link: watch::Sender<Link>,
@@ -55,7 +56,7 @@ impl Proxy {
         self.port
     }
 
-    /// Changes what happens to present and future connections.
+    /// Sets the behavior for current and future connections.
     pub fn set(&self, link: Link) {
         self.link.send_replace(link);
     }
@@ -83,7 +84,7 @@ async fn pass_on(client: TcpStream, target: u16, mut state: watch::Receiver<Link
     }
 }
 
-/// Copies one direction, standing still while the link is held.
+/// Copies one direction, and stalls while the link is held.
 async fn pump(
     mut from: impl AsyncReadExt + Unpin,
     mut to: impl AsyncWriteExt + Unpin,
@@ -114,6 +115,6 @@ async fn pump(
             }
         }
     };
-    // The writer ends behind the reader, when all has arrived.
+    // The writer finishes after the reader, once everything has been delivered.
     tokio::join!(read, write);
 }

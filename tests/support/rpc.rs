@@ -1,7 +1,7 @@
-//! One request and its answer, whatever the kind: what the generator makes, a server answers, and the model predicts.
+//! KV requests and responses of any kind, as shared by the generator, the servers and the model.
 //!
-//! Cluster id, member id and term differ between any two clusters: [`Response::strip`] removes them, so that what
-//! is left may be compared field by field.
+//! The cluster ID, member ID and term differ between any two clusters. [`Response::strip`] removes them, so
+//! that responses can be compared field by field.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// May it change something? A transaction of ranges alone may not.
+    /// Returns whether the request can change keys. A transaction that has only ranges cannot.
     pub fn is_write(&self) -> bool {
         match self {
             Request::Range(_) | Request::Compact(_) => false,
@@ -39,7 +39,7 @@ impl Request {
     }
 }
 
-/// Whether both branches hold nothing but ranges.
+/// Returns whether both branches contain only ranges.
 pub fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success
         .iter()
@@ -54,7 +54,7 @@ pub fn op(request: Op) -> RequestOp {
     }
 }
 
-/// What a call returns.
+/// The response to a call.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Response {
     Range(RangeResponse),
@@ -77,7 +77,7 @@ impl Response {
         header.as_ref().map_or(0, |header| header.revision)
     }
 
-    /// The header, to be changed.
+    /// Returns a mutable reference to the header.
     pub fn header_mut(&mut self) -> &mut Option<ResponseHeader> {
         match self {
             Response::Range(r) => &mut r.header,
@@ -88,7 +88,7 @@ impl Response {
         }
     }
 
-    /// Replaces every revision that a header holds.
+    /// Replaces the revision in every header.
     pub fn set_revisions(&mut self, revision: i64) {
         if let Some(header) = self.header_mut() {
             header.revision = revision;
@@ -104,7 +104,7 @@ impl Response {
         }
     }
 
-    /// Visits the pairs that ranges found.
+    /// Visits the key-value pairs that ranges returned.
     pub fn for_each_pair(&mut self, visit: &mut dyn FnMut(&mut KeyValue)) {
         match self {
             Response::Range(range) => range.kvs.iter_mut().for_each(visit),
@@ -119,7 +119,7 @@ impl Response {
         }
     }
 
-    /// Without what differs between clusters: the header keeps only its revision.
+    /// Removes the fields that differ between clusters, leaving only the revision in the header.
     pub fn strip(mut self) -> Response {
         if let Some(header) = self.header_mut() {
             *header = ResponseHeader {
@@ -155,10 +155,10 @@ impl From<Status> for Refusal {
     }
 }
 
-/// An answer, comparable between servers.
+/// A response or error that can be compared between servers.
 pub type Answer = Result<Response, Refusal>;
 
-/// Larger than any answer a test asks for.
+/// Larger than any response in the tests.
 const MAX_ANSWER: usize = 1 << 30;
 
 /// A connection to one endpoint.
@@ -186,7 +186,7 @@ impl Client {
         })
     }
 
-    /// Sends one request; the answer is stripped of what differs between clusters.
+    /// Sends one request, and strips cluster-specific fields from the response.
     pub async fn ask(&mut self, request: Request) -> Answer {
         self.call(request)
             .await
@@ -194,7 +194,7 @@ impl Client {
             .map_err(Refusal::from)
     }
 
-    /// Sends one request with a deadline of its own.
+    /// Sends one request with a deadline.
     pub async fn call_within(&mut self, limit: Duration, request: Request) -> Result<Response, Status> {
         match tokio::time::timeout(limit, self.call(request)).await {
             Ok(answer) => answer,
@@ -211,7 +211,7 @@ impl Client {
         self.call(Request::Compact(request)).await.map(drop)
     }
 
-    /// Puts one pair; returns the write's revision.
+    /// Puts one key and returns the revision of the write.
     pub async fn put(&mut self, key: &str, value: &str) -> Result<i64, Status> {
         let request = put_request(key.as_bytes(), value.as_bytes());
         Ok(self.call(Request::Put(request)).await?.revision())
@@ -260,7 +260,7 @@ pub fn channel(endpoint: &str) -> Channel {
         .connect_lazy()
 }
 
-/// Adds root, with this password, and enables access control.
+/// Adds root with this password, and enables authentication.
 pub async fn enable_auth(endpoint: &str, password: &str) -> AuthClient<Channel> {
     let mut auth = AuthClient::new(channel(endpoint));
     let root = AuthUserAddRequest {

@@ -1,19 +1,19 @@
-//! A small file system in memory, for disks that fill up.
+//! A small in-memory file system, for tests that fill a disk.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-/// Unmounted when dropped.
+/// A tmpfs mount that is unmounted when dropped.
 pub struct SmallDisk {
     path: PathBuf,
-    /// If it has a directory of its own.
+    /// The mount point, if it is a temporary directory that this disk owns.
     _dir: Option<TempDir>,
 }
 
 impl SmallDisk {
-    /// In a directory of its own; none if this process may not mount one.
+    /// Mounts a disk in a new temporary directory. Returns `None` if this process may not mount one.
     pub fn new(size: &str) -> Option<SmallDisk> {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut disk = SmallDisk::at(dir.path(), size)?;
@@ -21,7 +21,7 @@ impl SmallDisk {
         Some(disk)
     }
 
-    /// The same at a path.
+    /// Like `new`, at the given path.
     pub fn at(path: &Path, size: &str) -> Option<SmallDisk> {
         std::fs::create_dir_all(path).expect("a directory");
         let options = format!("size={size}");

@@ -1,8 +1,8 @@
-//! Makes answers comparable where the order is unspecified: pairs that are equal in what a range is sorted by.
+//! Normalizes responses whose order is unspecified because key-value pairs tie on the sort target.
 //!
-//! etcd's sort isn't stable, so equal pairs come in any order, and under a limit it is open which of them are
-//! returned. Here equal pairs are put in key order; those that a limit may have cut into keep only what they were
-//! sorted by.
+//! etcd's sort isn't stable, so tied pairs come in any order, and under a limit it is unspecified which of
+//! them are returned. This module puts tied pairs in key order, and blanks the last group of ties if a limit
+//! may have cut it short.
 
 use bytes::Bytes;
 use pontoon::pb::etcdserverpb::range_request::SortTarget;
@@ -13,7 +13,7 @@ use pontoon::pb::mvccpb::KeyValue;
 
 use super::rpc::{Answer, Request, Response};
 
-/// The answer, with what is unspecified made the same.
+/// Returns the response with its unspecified parts normalized.
 pub fn settle(request: &Request, mut answer: Answer) -> Answer {
     match (request, &mut answer) {
         (Request::Range(request), Ok(Response::Range(response))) => settle_range(request, response),
@@ -68,7 +68,7 @@ fn settle_range(request: &RangeRequest, response: &mut RangeResponse) {
     }
 }
 
-/// What the range is sorted by. With `keys_only` the value isn't there any more: all are taken as equal.
+/// Returns a pair's sort key. With `keys_only` the values are empty, so all pairs tie when sorted by value.
 fn rank(request: &RangeRequest, kv: &KeyValue) -> (i64, Bytes) {
     match request.sort_target() {
         SortTarget::Key => (0, kv.key.clone()),

@@ -1,4 +1,4 @@
-//! Encrypted members: authorities, certificates, and who is let in with them.
+//! TLS helpers: CAs, certificates, members that use them, and admission checks.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -19,20 +19,20 @@ use tonic::{Code, Status};
 use super::cluster::{BINARY, PATIENCE};
 use super::process::{await_exit, free_port, kill_and_reap, spawn_logged, tail, wait_for};
 
-/// An authority that signs certificates for 127.0.0.1.
+/// A CA that signs certificates for 127.0.0.1.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Where what it signed is kept.
+    /// The directory that holds the certificates that it signs.
     pub dir: PathBuf,
 }
 
 impl Authority {
-    /// Its certificate is in a directory of its name below `dir`.
+    /// Creates a CA whose certificate is in the subdirectory `name` of `dir`.
     pub fn new(dir: &Path, name: &str) -> Authority {
         Authority::with_constraints(dir, name, IsCa::Ca(BasicConstraints::Unconstrained))
     }
 
-    /// The same with these basic constraints, which may forbid it to sign.
+    /// Like `new`, with basic constraints that may forbid signing.
     pub fn with_constraints(dir: &Path, name: &str, is_ca: IsCa) -> Authority {
         let dir = dir.join(name);
         std::fs::create_dir(&dir).expect("a directory");
@@ -48,23 +48,23 @@ impl Authority {
         }
     }
 
-    /// Its own certificate.
+    /// Returns the path of the CA certificate.
     pub fn ca(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
-    /// Signs, or signs anew, a certificate for 127.0.0.1 with this common name.
+    /// Issues or reissues a certificate for 127.0.0.1 with this common name.
     pub fn sign(&self, name: &str) -> Files {
         self.sign_for(name, &["127.0.0.1"])
     }
 
-    /// The same, for these addresses and names. Its serial number is made of the common name.
+    /// Like `sign`, for these addresses and host names. The serial number is derived from the common name.
     pub fn sign_for(&self, name: &str, hosts: &[&str]) -> Files {
         let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
         self.issue(name, CertificateParams::new(hosts).expect("parameters"))
     }
 
-    /// One that is valid in this year alone, as a machine with a wrong clock would find every certificate.
+    /// Issues a certificate that is valid only in `year`, to mimic a machine with a wrong clock.
     pub fn sign_for_year(&self, year: i32) -> Files {
         let mut params = CertificateParams::new(["127.0.0.1".to_string()]).expect("parameters");
         (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year, 12, 31));
@@ -87,7 +87,7 @@ impl Authority {
         files
     }
 
-    /// The list of the certificates that are revoked, by their common names.
+    /// Returns a CRL that revokes the certificates with these common names.
     pub fn revoke(&self, names: &[&str]) -> CertificateRevocationList {
         let revoked = |name: &&str| RevokedCertParams {
             serial_number: serial(name),
@@ -111,7 +111,7 @@ fn serial(name: &str) -> SerialNumber {
     name.as_bytes().to_vec().into()
 }
 
-/// A process that ends with the test.
+/// A process and its log file. The process is killed on drop.
 pub struct Running(pub Child, pub PathBuf);
 
 impl Drop for Running {
@@ -123,14 +123,14 @@ impl Drop for Running {
     }
 }
 
-/// Where members listen and are reached: URLs, `https://` unless a test changes them.
+/// The members' client and peer URLs. They use `https://` unless a test changes them.
 pub struct Addresses {
     pub clients: Vec<String>,
     pub peers: Vec<String>,
 }
 
 impl Addresses {
-    /// For so many members.
+    /// Chooses URLs for `count` members.
     pub fn choose(count: usize) -> Addresses {
         let urls = || {
             (0..count)
@@ -143,14 +143,14 @@ impl Addresses {
         }
     }
 
-    /// For one member that uses TLS for clients only.
+    /// Chooses URLs for one member that uses TLS only for clients.
     pub fn with_plain_peers() -> Addresses {
         let mut addresses = Addresses::choose(1);
         addresses.peers[0] = addresses.peers[0].replace("https", "http");
         addresses
     }
 
-    /// Starts the member `at`, with its data and its log below `dir`.
+    /// Starts member `at`, with its data and its log under `dir`.
     pub fn start(&self, at: usize, dir: &Path, flags: &[impl AsRef<OsStr>]) -> Running {
         let mut command = Command::new(BINARY);
         command.args(["serve", "--founding-wait", "0"]);
@@ -187,12 +187,12 @@ impl Addresses {
     }
 }
 
-/// A connection that shows and trusts what is in these options, made when it is used.
+/// Returns a lazily connected channel that uses these TLS options.
 pub fn connect(url: &str, options: impl Into<Options>) -> Channel {
     channel(url, ClientTls::new(options).expect("usable files"))
 }
 
-/// A connection over these certificates, made when it is used.
+/// Returns a lazily connected channel that uses this TLS configuration.
 pub fn channel(url: &str, tls: ClientTls) -> Channel {
     let endpoint = Endpoint::from_shared(url.to_string()).expect("a URL");
     tls::channel(
@@ -211,12 +211,13 @@ pub async fn put(channel: &Channel) -> Result<(), Status> {
     KvClient::new(channel.clone()).put(request).await.map(drop)
 }
 
-/// A path as an argument.
+/// Returns a path as a string argument.
 pub fn text(path: &Path) -> &str {
     path.to_str().expect("a path of ours is text")
 }
 
-/// Whether a port lets in who shows and speaks this. Puts are for the client port; the peer port does not know them.
+/// Returns whether a port admits a client with these TLS options. The probe is a put, so `Unimplemented` from
+/// the peer port also counts as admitted.
 pub async fn is_let_in(url: &str, options: impl Into<Options>) -> bool {
     match put(&connect(url, options)).await {
         Ok(()) => true,
@@ -224,7 +225,7 @@ pub async fn is_let_in(url: &str, options: impl Into<Options>) -> bool {
     }
 }
 
-/// Waits until a port lets in who shows and speaks this.
+/// Waits until a port admits a client with these TLS options.
 pub async fn let_in(url: &str, options: impl Into<Options>) {
     let options = options.into();
     wait_for(PATIENCE, &format!("{url} to let in {options:?}"), || async {
@@ -233,7 +234,7 @@ pub async fn let_in(url: &str, options: impl Into<Options>) {
     .await;
 }
 
-/// `--cert-file` and the other two with these files; `prefix`: `peer-` for the peer port.
+/// Returns the certificate, key and CA flags for these files. `prefix` is `peer-` for the peer port.
 pub fn flags_of(prefix: &str, files: &Files) -> Vec<String> {
     [
         ("cert-file", &files.cert),
@@ -245,7 +246,7 @@ pub fn flags_of(prefix: &str, files: &Files) -> Vec<String> {
     .collect()
 }
 
-/// Waits until the member refused to start, and returns what it said.
+/// Waits until the member fails to start, and returns the end of its log.
 pub async fn refusal(mut member: Running) -> String {
     let status = tokio::time::timeout(PATIENCE, await_exit(&mut member.0)).await;
     let status = status.expect("the member refuses in time");

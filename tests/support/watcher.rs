@@ -1,4 +1,4 @@
-//! A client's end of a watch stream.
+//! The client side of a watch stream.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -17,14 +17,14 @@ use tonic::{Request, Status, Streaming};
 use super::process::PATIENCE;
 use super::rpc::channel;
 
-/// Larger than any answer a test asks for.
+/// Larger than any response in the tests.
 const MAX_ANSWER: usize = 1 << 30;
 
-/// A stream of watches. Dropping it breaks it off.
+/// A watch stream. Dropping it closes the stream.
 pub struct WatchStream {
     requests: Option<mpsc::Sender<WatchRequest>>,
     responses: Streaming<WatchResponse>,
-    /// Came while something else was waited for.
+    /// Responses that arrived while waiting for a create response.
     early: VecDeque<WatchResponse>,
 }
 
@@ -34,12 +34,13 @@ impl WatchStream {
         WatchStream::open_with(endpoint, &[]).await
     }
 
-    /// The same, with metadata.
+    /// Like `open`, with metadata.
     pub async fn open_with(endpoint: &str, metadata: &[(&'static str, &str)]) -> Result<WatchStream, Status> {
         WatchStream::begin(endpoint, metadata, None).await
     }
 
-    /// The same with a first watcher, whose answer is the first response: etcd says nothing before it was asked.
+    /// Like `open`, with an initial watcher whose create response comes first. etcd sends nothing until it
+    /// has received a request.
     pub async fn open_and_create(endpoint: &str, first: WatchCreateRequest) -> Result<WatchStream, Status> {
         WatchStream::begin(endpoint, &[], Some(first)).await
     }
@@ -71,12 +72,12 @@ impl WatchStream {
         })
     }
 
-    /// Sends a request, whatever comes of it.
+    /// Sends a request without waiting for a response.
     pub async fn send(&self, request: RequestUnion) {
         self.try_send(request).await.expect("the stream is open");
     }
 
-    /// Adds a watcher and waits for the answer; what else comes meanwhile is kept for [`WatchStream::next`].
+    /// Creates a watcher and waits for the response. Other responses are buffered for [`WatchStream::next`].
     pub async fn create(&mut self, request: WatchCreateRequest) -> WatchResponse {
         self.send(RequestUnion::CreateRequest(request)).await;
         loop {
@@ -88,12 +89,12 @@ impl WatchStream {
         }
     }
 
-    /// Asks for a watcher, without waiting for the answer; fails if the stream is over.
+    /// Sends a create request without waiting for the response. Fails if the stream has ended.
     pub async fn try_create(&self, request: WatchCreateRequest) -> Result<(), Status> {
         self.try_send(RequestUnion::CreateRequest(request)).await
     }
 
-    /// Asks how far things are; fails if the stream is over.
+    /// Sends a progress request. Fails if the stream has ended.
     pub async fn try_ask_progress(&self) -> Result<(), Status> {
         self.try_send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
             .await
@@ -108,19 +109,19 @@ impl WatchStream {
         sent.map_err(|_| Status::unavailable("the stream is over"))
     }
 
-    /// Asks for the end of a watcher.
+    /// Sends a cancel request.
     pub async fn cancel(&self, watch_id: i64) {
         self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
             .await;
     }
 
-    /// Asks how far things are.
+    /// Sends a progress request.
     pub async fn ask_progress(&self) {
         self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
             .await;
     }
 
-    /// Nothing more to ask: half of the stream is closed.
+    /// Half-closes the stream, so that no more requests can be sent.
     pub fn close_requests(&mut self) {
         self.requests = None;
     }
@@ -131,7 +132,7 @@ impl WatchStream {
         next?.ok_or_else(|| Status::ok("the stream's end"))
     }
 
-    /// The next response, or how the stream ended.
+    /// Returns the next response, or the status with which the stream ended.
     pub async fn next(&mut self) -> Result<WatchResponse, Status> {
         match self.early.pop_front() {
             Some(response) => Ok(response),
@@ -145,7 +146,7 @@ impl WatchStream {
         Some(next.expect("the stream goes on"))
     }
 
-    /// Events until there are `count` of them, whatever the messages.
+    /// Collects events across messages until there are at least `count`.
     pub async fn events(&mut self, count: usize) -> Vec<Event> {
         let mut events = Vec::new();
         while events.len() < count {
@@ -156,13 +157,13 @@ impl WatchStream {
         events
     }
 
-    /// The same, as text: see [`short`].
+    /// Like `events`, formatted with [`short`].
     pub async fn told(&mut self, count: usize) -> Vec<String> {
         self.events(count).await.iter().map(short).collect()
     }
 }
 
-/// A watch of a range, from a revision on; 0: from now.
+/// Returns a request to watch a range from `start_revision`, or from now if that is 0.
 pub fn watch(key: &str, range_end: &str, start_revision: i64) -> WatchCreateRequest {
     WatchCreateRequest {
         key: key.as_bytes().to_vec().into(),
@@ -182,7 +183,8 @@ pub fn revision(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// `+key=value @revision`, `-key @revision`, with `<value` of the pair before, if that was told.
+/// Formats an event as `+key=value @revision` or `-key @revision`, with `<value` for the previous value if
+/// there is one.
 pub fn short(event: &Event) -> String {
     let kv = event.kv.clone().unwrap_or_default();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

@@ -1,4 +1,4 @@
-//! Clients at work: a few keys, every value written once, everything recorded.
+//! A client workload on a few keys, in which every value is unique and every operation is recorded.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,10 +15,10 @@ use tokio::task::JoinHandle;
 use super::history::Recorder;
 use super::rpc::{Client, Request, Response, everything, op, put_request};
 
-/// How long a client waits for an answer: longer than an election, so that most writes outlive one.
+/// The request timeout. It is longer than an election, so that most writes survive one.
 const CALL_LIMIT: Duration = Duration::from_secs(4);
 
-/// Keys that all clients share: few, so that they meet.
+/// The number of keys that all clients share. There are few, so that clients conflict.
 const KEYS: usize = 8;
 
 /// Reads one key.
@@ -52,7 +52,7 @@ pub fn delete(key: &str) -> Request {
     })
 }
 
-/// Puts `new` if the key has the value `old`; else reads it.
+/// Puts `new` if the key has the value `old`, and reads the key otherwise.
 pub fn compare_and_swap(key: &str, old: &[u8], new: &str) -> Request {
     let Request::Range(read) = get(key, false) else {
         unreachable!("a get is a range")
@@ -71,7 +71,7 @@ pub fn compare_and_swap(key: &str, old: &[u8], new: &str) -> Request {
     })
 }
 
-/// The key of a swap, and the value it asks for.
+/// Returns the key and the expected value of a compare-and-swap.
 pub fn swapped(txn: &TxnRequest) -> (&[u8], &str) {
     let compare = &txn.compare[0];
     let Some(TargetUnion::Value(old)) = &compare.target_union else {
@@ -80,7 +80,7 @@ pub fn swapped(txn: &TxnRequest) -> (&[u8], &str) {
     (&compare.key, std::str::from_utf8(old).expect("values are text"))
 }
 
-/// Puts one value to two keys at once.
+/// Puts one value to two keys atomically.
 pub fn both(first: &str, second: &str, value: &str) -> Request {
     let put = |key: &str| op(Op::RequestPut(put_request(key.as_bytes(), value.as_bytes())));
     Request::Txn(TxnRequest {
@@ -89,7 +89,7 @@ pub fn both(first: &str, second: &str, value: &str) -> Request {
     })
 }
 
-/// Clients that work until they are told to stop.
+/// Clients that run until they are stopped.
 pub struct Workload {
     stop: Arc<AtomicBool>,
     clients: Vec<JoinHandle<()>>,
@@ -102,8 +102,8 @@ impl Workload {
         Workload::start_with_pauses(endpoints, each, seed, 0)
     }
 
-    /// The same with a pause of so many milliseconds at most after each request. All but the first clients of each endpoint
-    /// only read.
+    /// Like `start`, with a pause of up to `max_pause_ms` after each request. With pauses, only the first
+    /// client of each endpoint writes.
     pub fn start_with_pauses(endpoints: &[String], each: usize, seed: u64, max_pause_ms: u64) -> Workload {
         let stop = Arc::new(AtomicBool::new(false));
         let recorder = Recorder::new();
@@ -128,7 +128,7 @@ impl Workload {
         }
     }
 
-    /// Lets the clients finish what they have begun; returns what they recorded.
+    /// Lets the clients finish their current requests, and returns the recorded history.
     pub async fn finish(self) -> Recorder {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
@@ -143,11 +143,11 @@ struct Worker {
     client: Client,
     recorder: Recorder,
     rng: StdRng,
-    /// The last value seen of each key: what a swap asks for.
+    /// The last value seen for each key, which the next compare-and-swap expects.
     seen: Vec<Vec<u8>>,
     written: usize,
     max_pause_ms: u64,
-    /// It is never held up by a write that waits for a leader.
+    /// A read-only worker is never blocked by a write that is waiting for a leader.
     only_reads: bool,
 }
 
@@ -158,7 +158,7 @@ impl Worker {
             let request = self.request(key);
             match self.recorder.call(&mut self.client, CALL_LIMIT, request).await {
                 Ok(response) => self.look(key, &response),
-                // The member is down or knows no leader: don't spin.
+                // The member is down or has no leader, so back off.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
             if self.max_pause_ms > 0 {
@@ -186,7 +186,7 @@ impl Worker {
         }
     }
 
-    /// Remembers what a key holds, for the next swap.
+    /// Records a key's value for the next compare-and-swap.
     fn look(&mut self, key: usize, response: &Response) {
         let range = match response {
             Response::Range(range) => range,

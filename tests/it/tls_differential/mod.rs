@@ -1,8 +1,8 @@
-//! Presents several hundred certificate chains to Pontoon and to each etcd on the machine. Both must admit the same clients, as
-//! the same users.
+//! Presents several hundred certificate chains to Pontoon and to each installed etcd. Both must admit the
+//! same clients, as the same users.
 //!
-//! Each variation is tried alone in each position, where its outcome is also checked without etcd, and then in random combinations.
-//! `PONTOON_SEED` and `PONTOON_CHAINS` set the seed and the number of combinations.
+//! Each variation is tried alone in each position, where its outcome is also checked without etcd, and then
+//! in random combinations. `PONTOON_SEED` and `PONTOON_CHAINS` set the seed and the number of combinations.
 
 mod variations;
 mod x509;
@@ -245,7 +245,7 @@ async fn outcomes(url: &str, root: &Files, clients: &[Files]) -> Vec<Outcome> {
     outcomes
 }
 
-/// The minor version of the Go that an etcd was built with.
+/// Returns the minor version of Go that an etcd binary was built with.
 fn go_version(etcd: &Path) -> u32 {
     let output = Command::new(etcd).arg("--version").output().expect("etcd runs");
     let text = String::from_utf8_lossy(&output.stdout);
@@ -272,7 +272,7 @@ fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<
     }
     let (ca, list) = (dir.join("trusted.pem"), dir.join("revoked.crl"));
     std::fs::write(&ca, trusted).expect("written");
-    // The list is from an unrelated CA: etcd compares serial numbers only.
+    // The CRL is from an unrelated CA, because etcd compares only serial numbers.
     let issuer = variations::ca();
     let revoked = crl(
         &issuer.name("other"),

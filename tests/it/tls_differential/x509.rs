@@ -1,5 +1,5 @@
-//! Builds certificates field by field, including those that no certificate library would issue. OpenSSL makes the keys and the
-//! signatures, so that they are independent of the code under test.
+//! Builds certificates field by field, including ones that no certificate library would issue. OpenSSL
+//! generates the keys and signatures, so that they are independent of the code under test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -70,7 +70,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// Generates the key at its first use.
+    /// Returns the key, and generates it on first use.
     pub fn get(dir: &Path, name: &str, kind: KeyType) -> Key {
         let algorithm = match kind {
             KeyType::Ecdsa(curve) => format!("EC -pkeyopt ec_paramgen_curve:{curve}"),
