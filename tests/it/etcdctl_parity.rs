@@ -494,7 +494,7 @@ fn normalised(said: &str, base: i64, all_numbers: bool) -> String {
             }
         }
     }
-    // Ids are random, and one in sixteen is a digit shorter and padded.
+    // IDs are random, and one in sixteen is a digit shorter and padded with a space.
     out.replace("Member  ID", "Member ID")
 }
 

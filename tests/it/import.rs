@@ -1,4 +1,5 @@
-//! `pontoon import` from a real etcd: the order of leased keys, expiring leases, and a source that keeps writing.
+//! `pontoon import` from a real etcd: the order of leased keys, expiring leases, and a source that keeps
+//! writing.
 
 use std::path::PathBuf;
 use std::process::{Child, Command};

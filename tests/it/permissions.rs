@@ -53,7 +53,8 @@ impl Site {
             Some(Ok(line)) => line,
             _ => panic!("{path}: {} {}", answer.status, answer.text()),
         };
-        // A stream wraps its error. Some builds of etcd use version 2 of the gateway, which has no `grpc_code`.
+        // A stream wraps its error. Some builds of etcd use version 2 of the gateway, which has no
+        // `grpc_code`.
         let error = Some(&answer["error"])
             .filter(|error| error.is_object())
             .unwrap_or(&answer);

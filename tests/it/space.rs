@@ -109,7 +109,8 @@ async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
     assert_ne!(alarms(&cluster).await, []);
 }
 
-/// Two thirds of the keys are deleted, so garbage collection has to copy the rest on disks that are nearly full.
+/// Two thirds of the keys are deleted, so garbage collection has to copy the rest on disks that are nearly
+/// full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn space_is_reclaimed_after_all_volumes_fill_up() {
     let Some((_disks, cluster)) = start_on_volumes(3, "96m").await else {

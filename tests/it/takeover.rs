@@ -104,7 +104,7 @@ async fn member_that_lost_its_own_files_rejoins_without_a_second_takeover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_with_identical_names_and_no_flags_form_one_cluster() {
+async fn voters_and_learner_with_one_name_and_no_flags_form_one_cluster() {
     let Some(mut site) = Site::with_etcd(2).await else {
         return;
     };

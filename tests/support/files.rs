@@ -4,7 +4,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The files with this extension in a directory and its subdirectories, sorted. A running member may remove any of them.
+/// The files with this extension in a directory and its subdirectories, sorted. A running member may remove
+/// any of them.
 pub fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {

@@ -582,7 +582,8 @@ impl Touched {
     }
 }
 
-/// etcd's duplicate-key rule for one branch: its deletes, then its nested transactions in order, then its puts.
+/// etcd's duplicate-key rule for one branch: its deletes, then its nested transactions in order, then its
+/// puts.
 fn check_duplicates(branch: &[RequestOp]) -> Result<Touched, Refusal> {
     let mut touched = Touched::default();
     for op in branch {

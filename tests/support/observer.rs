@@ -25,7 +25,7 @@ const SILENCES: u32 = 5;
 /// Pause before a new stream.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// What one observer received.
+/// The events and counts that one observer has received.
 #[derive(Default)]
 pub struct Received {
     /// Events by revision, in order within each revision.

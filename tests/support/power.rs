@@ -20,8 +20,8 @@ use super::cluster::{Cluster, PATIENCE};
 
 /// The image is sparse.
 const IMAGE_BYTES: u64 = 2 << 30;
-/// `loop` releases the device on unmount. `noauto_da_alloc` turns off the flushes by which ext4 hides a missing fsync
-/// before a rename or after a truncation.
+/// `loop` releases the device on unmount. `noauto_da_alloc` turns off the flushes by which ext4 hides a
+/// missing fsync before a rename or after a truncation.
 const MOUNT_OPTIONS: &str = "loop,noauto_da_alloc,noinit_itable";
 
 /// Shuts down the file system at `argv[1]` for each line of input. It unmounts at EOF, which also occurs when
@@ -45,7 +45,8 @@ finally:
 
 /// A cluster whose members can lose power. Dropping it kills them, and releases all mounts and loop devices.
 pub struct PoweredCluster {
-    /// One for each member, or none. Declared first, so that they are unmounted before their directory is removed.
+    /// One for each member, or none. Declared first, so that they are unmounted before their directory is
+    /// removed.
     disks: Vec<LoopDisk>,
     pub cluster: Cluster,
 }
@@ -75,8 +76,9 @@ impl PoweredCluster {
 
     /// Cuts the power of these members at the same moment. They stay down until they are spawned again.
     pub fn cut(&mut self, members: &[usize]) {
-        // A member that kept running would see I/O errors and react to them, which a real cut never allows. SIGKILL takes
-        // effect on all threads at once, unlike SIGSTOP, while system calls may still be in progress at the shutdown.
+        // A member that kept running would see I/O errors and react to them, which a real cut never allows.
+        // SIGKILL takes effect on all threads at once, unlike SIGSTOP, while system calls may still be in
+        // progress at the shutdown.
         for &member in members {
             let id = self.cluster.members[member]
                 .process_id()

@@ -15,7 +15,8 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 /// How much of a log is printed when a test fails.
 const TAIL_BYTES: usize = 4000;
 
-/// A child process. Its output goes to `log` in its directory; dropping it kills it and removes the directory.
+/// A child process. Its output goes to `log` in its directory; dropping it kills it and removes the
+/// directory.
 pub struct Process {
     child: Child,
     dir: TempDir,

@@ -221,8 +221,7 @@ async fn members_reconnect_after_their_addresses_change() {
         id_of(&cluster, 1).await,
         id_of(&cluster, 2).await,
     ];
-    // Move one member at a time, a follower and then the leader. It announces its new URL, which is not in
-    // the other members' flags.
+    // Move the current leader, twice. It announces its new URL, which is not in the other members' flags.
     for _ in 0..2 {
         let moved = if cluster.leader().await == 2 {
             2

@@ -1,4 +1,5 @@
-//! Scripts written for etcd treat `DATA-DIR/member` as the member: they wipe it, move it, and restore into it.
+//! Scripts written for etcd treat `DATA-DIR/member` as the member: they wipe it, move it, and restore into
+//! it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -139,7 +139,8 @@ impl Key {
 pub struct Fields {
     pub version: u8,
     pub serial: Vec<u8>,
-    /// Follows the attribute that makes the subject unique. Each entry is the content of one relative distinguished name.
+    /// Follows the attribute that makes the subject unique. Each entry is the content of one relative
+    /// distinguished name.
     pub subject: Vec<Vec<u8>>,
     pub years: (u16, u16),
     pub key: KeyType,
