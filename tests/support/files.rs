@@ -4,7 +4,8 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The files with this extension in a directory and its subdirectories, sorted. A running member may remove any of them.
+/// The files with this extension in a directory and its subdirectories, sorted. A running member may remove
+/// any of them.
 pub fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -19,7 +20,7 @@ pub fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Flips a bit in place, so that all hard links have the damage. A file that is too short stays as it is.
+/// Flips a bit in place, so that all hard links are affected. A file that is too short is left unchanged.
 pub fn flip_bit(path: &Path, offset: u64) {
     let file = File::options().read(true).write(true).open(path).expect("opened");
     let mut byte = [0];
