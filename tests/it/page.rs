@@ -39,6 +39,13 @@ const SHADED_SHARE: &str = "const canvas = document.getElementById('close-up'); 
     const row = canvas.getContext('2d').getImageData(0, 0, canvas.width, 1).data; \
     return row.filter((alpha, at) => at % 4 === 3 && alpha > 30 && alpha < 42).length / canvas.width";
 
+/// For a picture, lets the timeline fill without polling, which would disturb what the page measures.
+async fn let_page_run(seconds: u64) {
+    if std::env::var_os("PONTOON_PICTURES").is_some() {
+        tokio::time::sleep(std::time::Duration::from_secs(seconds)).await;
+    }
+}
+
 /// Keeps a picture, if they are wanted.
 async fn picture(browser: &Browser, name: &str) {
     if let Some(dir) = std::env::var_os("PONTOON_PICTURES") {
@@ -120,18 +127,12 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     browser
         .run("document.getElementById('explain').checked || document.getElementById('explain').click()")
         .await;
-    // A picture needs enough of them to fill the timeline.
-    let writes = match std::env::var_os("PONTOON_PICTURES") {
-        Some(_) => {
-            browser.run(&choose("#window", "10")).await;
-            800
-        }
-        None => 50,
-    };
-    let script =
-        format!("return parseInt(document.getElementById('canary-says').textContent, 10) >= {writes}");
-    browser.wait("canary writes", &script).await;
+    browser.run(&choose("#window", "10")).await;
+    let script = "return parseInt(document.getElementById('canary-says').textContent, 10) >= 50";
+    browser.wait("canary writes", script).await;
+    let_page_run(8).await;
     browser.click(&button("node1", "kill")).await;
+    let_page_run(3).await;
     browser
         .wait("the death to be shown", &is_shown_as("node1", "no answer"))
         .await;

@@ -15,6 +15,8 @@ import { Faults } from "./faults.js";
 import { reportedProblems } from "./problems.js";
 import { Incident } from "./incident.js";
 
+const BANNER_DELAY_MS = 500;
+
 const announce = (text) => setText($("announce"), text);
 const feed = new Feed(location.origin);
 const gateway = new GatewayClient(feed);
@@ -37,6 +39,7 @@ let selectedTime = null;
 /** The length of the timeline; 0 for everything. */
 let windowSeconds = 60;
 let wasConnected = false;
+let bannerTimer = null;
 /** Members that the page has left because of their current network problem. */
 const avoided = new Set();
 
@@ -154,12 +157,14 @@ feed.addEventListener("journal", ({ detail }) => {
 
 feed.addEventListener("lost", ({ detail }) => {
   const here = model.samples.at(-1)?.members.find((member) => member.here);
-  $("banner").hidden = false;
+  // The next member usually responds at once, and the banner would only make the page jump.
+  bannerTimer = setTimeout(() => ($("banner").hidden = false), BANNER_DELAY_MS);
   setText($("banner"), `${here?.name ?? detail} does not respond: connecting to another member…`);
 });
 
 feed.addEventListener("through", () => {
-  if (!$("banner").hidden) announce("Connected to another member");
+  if (bannerTimer) announce("Connected to another member");
+  clearTimeout(bannerTimer);
   $("banner").hidden = true;
 });
 

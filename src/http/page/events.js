@@ -1,6 +1,6 @@
 // The list of journal records, newest first, each with an explanation on demand.
 
-import { $, formatTime, el } from "./dom.js";
+import { $, formatTime, el, sync } from "./dom.js";
 
 const MAX_EVENTS = 250;
 
@@ -13,6 +13,7 @@ export class Events {
   setModel(model) {
     this.model = model;
     this.list.dataset.drawn = "";
+    this.list.replaceChildren();
   }
 
   /** Shows the events up to `time`. */
@@ -25,7 +26,8 @@ export class Events {
     if (this.list.dataset.drawn === state) return;
     this.list.dataset.drawn = state;
     const shown = records.slice(Math.max(0, end - MAX_EVENTS), end).reverse();
-    this.list.replaceChildren(...shown.map((record) => this.item(record)));
+    // Rebuilding the whole list would block the canary for about as long as a failover takes.
+    sync(this.list, shown, (record) => `${record.key} ${this.model.name(record.member)}`, (record) => this.item(record));
   }
 
   item(record) {
