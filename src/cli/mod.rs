@@ -4,6 +4,7 @@
 //! in [`verbs`], larger ones in [`crate::tools`], and the code they share in [`crate::terminal`].
 
 mod docs;
+mod faulty_disk;
 mod logging;
 mod recover;
 mod reference;
@@ -168,7 +169,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
         config.http.control = Some(playground.control);
         config.dial_overrides = playground.dial_overrides;
         if playground.stops_with_stdin {
-            faulty_fs = Some(crate::tools::cluster::disk_fault::follow_supervisor());
+            faulty_fs = Some(faulty_disk::follow_supervisor());
         }
     }
     logging::init(&log_settings)?;

@@ -29,6 +29,28 @@ pub struct Playground {
     pub stops_with_stdin: bool,
 }
 
+/// How the disk of a member behaves.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum DiskMode {
+    /// No fault.
+    #[default]
+    Ok,
+    /// Each sync is delayed.
+    Slow,
+    /// Syncs block until the mode changes.
+    Hung,
+}
+
+/// A disk fault, which the supervisor sends to the member's stdin as a line of JSON.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskState {
+    /// The fault.
+    pub mode: DiskMode,
+    /// The delay for [`DiskMode::Slow`].
+    pub ms: u64,
+}
+
 impl Playground {
     /// Reads the variable's value, for a member with these settings.
     pub fn parse(text: &str, config: &Config) -> anyhow::Result<Playground> {

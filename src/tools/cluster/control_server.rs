@@ -36,14 +36,16 @@ use serde::Deserialize;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use super::disk_fault::{DEFAULT_DELAY_MS, DiskMode, DiskState};
 use super::link_proxy::{Firewall, LinkMode, LinkState};
 use super::local_cluster::LocalCluster;
 use super::member::MemberAction;
+use crate::config::playground::{DiskMode, DiskState};
 
 const MAX_REQUEST_BYTES: usize = 4096;
 /// Pause after a failed accept.
 const ACCEPT_RETRY: Duration = Duration::from_millis(50);
+/// The delay of each sync on a slow disk, unless the request specifies one.
+const DEFAULT_DELAY_MS: u64 = 400;
 pub const MAX_DELAY_MS: u64 = 10_000;
 
 /// The body of `POST /do`.

@@ -11,8 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use tokio::process::{Child, ChildStdin, Command as Process};
 
-use super::disk_fault::DiskState;
-use crate::config::playground::{self, Playground};
+use crate::config::playground::{self, DiskState, Playground};
 
 /// After this time a member that is being stopped is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);

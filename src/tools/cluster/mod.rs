@@ -2,11 +2,10 @@
 //!
 //! The members are separate processes, started with ordinary arguments. This process supervises them ([`member`]),
 //! proxies the connections between them ([`link_proxy`]), and injects faults on behalf of the status page and of other
-//! commands ([`control_server`], [`control_client`]). Only disk faults need the member's help ([`disk_fault`]).
+//! commands ([`control_server`], [`control_client`]). Only disk faults need the member's help (`cli/faulty_disk.rs`).
 
 pub mod control_client;
 pub mod control_server;
-pub mod disk_fault;
 pub mod link_proxy;
 mod local_cluster;
 pub mod member;

@@ -14,30 +14,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rustix::process::{Signal, getpid, kill_process};
-use serde::{Deserialize, Serialize};
 
+use crate::config::playground::{DiskMode, DiskState};
 use crate::storage::fs::{File, Fs, RealFs};
-
-/// The delay of each sync on a slow disk, unless the request specifies one.
-pub const DEFAULT_DELAY_MS: u64 = 400;
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum DiskMode {
-    #[default]
-    Ok,
-    /// Each sync is delayed.
-    Slow,
-    /// Syncs block until the mode changes.
-    Hung,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskState {
-    pub mode: DiskMode,
-    /// The delay for [`DiskMode::Slow`].
-    pub ms: u64,
-}
 
 /// Puts this process, a member, under the control of its supervisor. Returns the file system to run on.
 ///
