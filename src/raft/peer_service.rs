@@ -224,6 +224,8 @@ impl Peer for PeerService {
         check_target(&self.replica, request.target)?;
         let mut raft_request = VoteRequest::new(wire_vote(request.vote)?, request.last.map(from_wire_log_id));
         raft_request.leadership_transfer = request.leadership_transfer;
+        // What is in the log before the vote reaches the disk before it.
+        let last_before = self.replica.log().last_log_id()?;
         let reply = if request.pre_vote {
             self.replica.handle_pre_vote(&raft_request)?
         } else {
@@ -235,6 +237,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::VoteReply {
             vote: Some(to_wire_vote(&reply.vote)),
             granted: reply.vote_granted,
+            last_is_durable: reply.vote_granted && !request.pre_vote && reply.last_log_id == last_before,
             last: reply.last_log_id.as_ref().map(to_wire_log_id),
             position: Some(self.replica.rollback().position()),
         }))

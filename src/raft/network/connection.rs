@@ -34,8 +34,9 @@ use crate::journal::{Event, Id};
 use crate::pb::pontoon::peer;
 use crate::pb::pontoon::peer::peer_client::PeerClient;
 use crate::raft::log::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
+use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotFile;
-use crate::raft::{Node, Snapshot, Types, Vote};
+use crate::raft::{LogId, Node, Snapshot, Types, Vote};
 use crate::transport::root_cause::root_cause;
 
 /// Initial and maximum backoff after a failed snapshot transfer, which must be restarted from the beginning.
@@ -44,8 +45,7 @@ const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::f
 /// One kind of connection to one peer.
 pub struct PeerConnection {
     pub(super) peers: Arc<Peers>,
-    /// The last index of this member's log.
-    pub(super) appended: watch::Receiver<u64>,
+    pub(super) log: LogStore,
     pub(super) target: u64,
     pub(super) node: Node,
     pub(super) kind: ChannelKind,
@@ -157,6 +157,10 @@ impl NetStreamAppend<Types> for PeerConnection {
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures::stream::empty()) as BoxStream<'s, _>);
             };
+            let is_in_log = |id: LogId| self.log.log_id_at(id.index).is_ok_and(|found| found == Some(id));
+            if let Some(matched) = self.peers.voter_logs.skip(self.target, &first, is_in_log) {
+                return Ok(Box::pin(futures::stream::iter([Ok(Ok(Some(matched)))])) as BoxStream<'s, _>);
+            }
             let has_upto = first.prev_log_id.map_or(0, |prev| prev.index);
             let (session, ended) = oneshot::channel();
             let input = end_with_session(futures::stream::iter([first]).chain(input), ended);
@@ -164,15 +168,13 @@ impl NetStreamAppend<Types> for PeerConnection {
             let in_flight = Arc::new(AtomicUsize::new(0));
             let sent = in_flight.clone();
             let mut target = Some(self.target());
-            let requests = delay_commit_updates(
-                input,
-                self.appended.clone(),
-                append_coalescing::COMMIT_UPDATE_DELAY,
-            )
-            .map(move |request| {
-                sent.fetch_add(1, Ordering::Relaxed);
-                append_request(request, target.take())
-            });
+            let requests =
+                delay_commit_updates(input, self.log.appended(), append_coalescing::COMMIT_UPDATE_DELAY).map(
+                    move |request| {
+                        sent.fetch_add(1, Ordering::Relaxed);
+                        append_request(request, target.take())
+                    },
+                );
             let idle = self.peers.timing.stream_idle();
             let mut client = self.client(self.kind).map_err(|status| self.rpc_failed(status))?;
             let replies = with_timeout(idle, client.append(requests))

@@ -11,6 +11,7 @@
 //! | `peers` | addresses and connections of all peers |
 //! | [`peer_health`] | which peers respond |
 //! | `vote_events` | elections in the journal |
+//! | `voter_logs` | shortens a new leader's search for the end of each log |
 //! | [`peer_metrics`] | bytes and failures per peer |
 //! | [`append_coalescing`] | fewer messages to followers |
 //!
@@ -23,11 +24,11 @@ pub mod peer_health;
 pub mod peer_metrics;
 mod peers;
 mod vote_events;
+mod voter_logs;
 
 use std::sync::Arc;
 
 use openraft::network::RaftNetworkFactory;
-use tokio::sync::watch;
 
 use self::heartbeats::Heartbeats;
 
@@ -39,7 +40,7 @@ use crate::raft::{Node, Types};
 /// Creates openraft's connections to the peers.
 pub struct Network {
     peers: Arc<Peers>,
-    appended: watch::Receiver<u64>,
+    log: LogStore,
 }
 
 impl Network {
@@ -47,14 +48,14 @@ impl Network {
     pub fn new(peers: Arc<Peers>, log: &LogStore) -> Self {
         Network {
             peers,
-            appended: log.appended(),
+            log: log.clone(),
         }
     }
 
     fn connect(&self, target: u64, node: &Node, kind: ChannelKind) -> PeerConnection {
         PeerConnection {
             peers: self.peers.clone(),
-            appended: self.appended.clone(),
+            log: self.log.clone(),
             target,
             node: node.clone(),
             kind,

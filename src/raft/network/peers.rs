@@ -21,6 +21,7 @@ use super::peer_health::{Link, PeerHealth};
 use super::peer_metrics;
 use super::peer_metrics::{MeteredClient, PeerMetrics};
 use super::vote_events::VoteEventRecorder;
+use super::voter_logs::VoterLogs;
 use super::wire_vote;
 use crate::metrics::Metrics;
 use crate::pb::pontoon::peer;
@@ -57,6 +58,7 @@ pub struct Peers {
     pub(super) metrics: Arc<Metrics>,
     pub(super) health: PeerHealth,
     pub(super) vote_events: VoteEventRecorder,
+    pub(super) voter_logs: VoterLogs,
     positions: PeerPositions,
     pub(super) timing: Timing,
     tls: Option<Arc<ClientTls>>,
@@ -93,6 +95,7 @@ impl Peers {
             metrics,
             health: PeerHealth::default(),
             vote_events: VoteEventRecorder::default(),
+            voter_logs: VoterLogs::default(),
             positions: PeerPositions::default(),
             timing,
             tls,
@@ -195,6 +198,10 @@ impl Peers {
             let mut client = self.client(id, node, ChannelKind::Control)?;
             let reply = with_timeout(limit, client.vote(message)).await?;
             self.record_position(id, reply.position);
+            if let Some(last) = reply.last.filter(|_| reply.last_is_durable) {
+                self.voter_logs
+                    .record(id, request.vote.leader_id, from_wire_log_id(last));
+            }
             Ok(VoteResponse::new(
                 wire_vote(reply.vote)?,
                 reply.last.map(from_wire_log_id),
