@@ -104,7 +104,7 @@ async fn leader_with_a_hung_disk_is_replaced_and_fails_requests() {
     await_leader_among(&playground, others(sick)).await;
 
     let ready = wait_for(PATIENCE, "the member to fail /readyz", || async {
-        let ready = http::get(&playground.url(sick), "/readyz/can_serve").await;
+        let ready = http::get(&playground.url(sick), "/readyz").await;
         (ready.status == 503).then(|| ready.text())
     });
     assert!(ready.await.contains("writes to its log do not complete"));
@@ -144,4 +144,28 @@ async fn slow_disks_everywhere_elect_a_leader_that_stays() {
         await_service(&playground, others(killed)).await;
     }
     assert_eq!(playground.status(leader).await["term"], term);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_to_a_distant_voter_is_not_overturned() {
+    let _machine = machine().await;
+    let playground = Playground::start();
+    let leader = playground.leader().await;
+    let [distant, near] = others(leader);
+    for (from, to) in [
+        (leader, distant),
+        (distant, leader),
+        (near, distant),
+        (distant, near),
+    ] {
+        let (from, to) = (format!("node{from}"), format!("node{to}"));
+        playground
+            .act(json!({"act": "link", "from": from, "to": to, "mode": "slow", "ms": 100}))
+            .await;
+    }
+    playground
+        .act(json!({"act": "lead", "member": format!("node{distant}")}))
+        .await;
+    await_service(&playground, [leader, near]).await;
+    assert_eq!(playground.leader().await, distant);
 }

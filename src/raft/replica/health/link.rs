@@ -57,7 +57,7 @@ impl Link {
         }
     }
 
-    /// Records an answer. `round_trip` is `None` if it says nothing about the network.
+    /// Records an answer. `round_trip` is `None` if either member is short of CPU time.
     pub fn record_answer(
         &mut self,
         now: Instant,
@@ -69,12 +69,17 @@ impl Link {
         self.failed_dials = 0;
         self.is_legacy = report.is_none();
         self.report = report.map(|report| (now, report));
-        if let Some(round_trip) = round_trip {
-            if self.round_trips.len() == LOSS_WINDOW {
-                self.round_trips.pop_front();
-            }
-            self.round_trips.push_back(round_trip);
+        let Some(round_trip) = round_trip else {
+            // The other late answers probably had the same cause, unnoticed. Keep only the baseline.
+            let baseline = self.round_trips.iter().copied().min();
+            self.round_trips.clear();
+            self.round_trips.extend(baseline);
+            return;
+        };
+        if self.round_trips.len() == LOSS_WINDOW {
+            self.round_trips.pop_front();
         }
+        self.round_trips.push_back(round_trip);
     }
 
     /// Records that the outbound stream ended, or could not be opened.
@@ -172,14 +177,16 @@ impl Link {
         at.is_some_and(|at| now < at + self.timing.link_timeout())
     }
 
-    fn min_round_trip(&self) -> Duration {
+    pub fn min_round_trip(&self) -> Duration {
         self.round_trips.iter().copied().min().unwrap_or_default()
     }
 
     /// TCP turns a lost packet into a delay, so this counts late answers. One delay holds up all probes after
     /// it, so consecutive late answers count once.
     fn loss_percent(&self) -> u32 {
-        let limit = self.min_round_trip() + self.timing.heartbeat / 2;
+        // A retransmission comes with the next probe at the earliest. A stall of a member this long also makes its
+        // monitor late, and such answers are not recorded.
+        let limit = self.min_round_trip() + self.timing.heartbeat * 4 / 5;
         let pairs = self.round_trips.iter().zip(self.round_trips.iter().skip(1));
         let delays = pairs.filter(|(before, this)| **before <= limit && **this > limit);
         (100 * delays.count() / LOSS_WINDOW) as u32
@@ -245,6 +252,19 @@ mod tests {
         link.open_inbound();
         link.close_inbound(now, old);
         assert!(!link.was_reset_since(now));
+    }
+
+    #[test]
+    fn delays_of_a_busy_member_do_not_count_as_loss() {
+        let now = Instant::now();
+        let (mut link, _) = connected(now);
+        for round_trip in [200, 1, 200, 1, 200].map(|ms| Some(ms * MS)) {
+            link.record_answer(now, round_trip, Some(HealthReport::default()));
+        }
+        assert_eq!(link.assess(2, now).loss_percent, 9);
+        link.record_answer(now, None, Some(HealthReport::default()));
+        assert_eq!(link.assess(2, now).loss_percent, 0);
+        assert_eq!(link.min_round_trip(), MS);
     }
 
     #[test]

@@ -28,6 +28,7 @@ mod probe;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -120,6 +121,12 @@ impl Health {
     /// From when `peer` counts as crashed, unless it answers before.
     pub(super) fn crashed_at(&self, peer: u64) -> Option<Instant> {
         self.with_link(peer, |link| link.crashed_at())?
+    }
+
+    /// The round-trip time to `peer`; zero if it is unknown.
+    pub(super) fn round_trip(&self, peer: u64) -> Duration {
+        self.with_link(peer, |link| link.min_round_trip())
+            .unwrap_or_default()
     }
 
     /// Whether a connection with `peer` was reset at about this time, or later.

@@ -86,6 +86,20 @@ fn may_campaign(replica: &Replica) -> bool {
 
 /// Runs a pre-vote. Returns true when this member should campaign, and false if there is no reason to any more.
 async fn pre_vote(replica: &Replica) -> bool {
+    match pre_vote_round(replica).await {
+        None => false,
+        Some(0) => true,
+        Some(better) => {
+            sleep(replica.timing().heartbeat * better).await;
+            // The voters may have elected one of those meanwhile.
+            pre_vote_round(replica).await.is_some()
+        }
+    }
+}
+
+/// Polls the voters until a quorum grants the pre-vote. Returns the number of better candidates, or `None` if
+/// this member supports a leader again.
+async fn pre_vote_round(replica: &Replica) -> Option<u32> {
     let me = replica.identity().member_id();
     let began = Instant::now();
     let stored = replica
@@ -109,7 +123,7 @@ async fn pre_vote(replica: &Replica) -> bool {
     let support = loop {
         let support = replica.support();
         if !support.has_ended() {
-            return false;
+            return None;
         }
         if is_quorum(
             membership.get_joint_config(),
@@ -147,11 +161,10 @@ async fn pre_vote(replica: &Replica) -> bool {
     )
     .await;
     responses.retain(|id, _| Some(*id) != failed);
-    let better = better_candidates(replica, &responses);
-    if better > 0 {
-        sleep(replica.timing().heartbeat * better).await;
-    }
-    replica.support().has_ended()
+    replica
+        .support()
+        .has_ended()
+        .then(|| better_candidates(replica, &responses))
 }
 
 /// Repeats a pre-vote request to one voter, with exponential backoff.

@@ -52,6 +52,8 @@ pub(super) struct Leadership {
     /// The leader that last sent a request, and when.
     last_contact: Mutex<Option<(LeaderId, Instant)>>,
     sick_leader: watch::Sender<Option<SickLeader>>,
+    /// The last candidate that requested a vote as the target of a transfer.
+    successor: watch::Sender<Option<LeaderId>>,
     /// See [`Replica::wait_leader_lost`].
     leader_lost: watch::Sender<bool>,
 }
@@ -63,6 +65,7 @@ impl Leadership {
             raft_started_at: InstantOf::<Types>::now(),
             last_contact: Mutex::default(),
             sick_leader: watch::Sender::new(None),
+            successor: watch::Sender::new(None),
             leader_lost: watch::Sender::new(false),
         }
     }

@@ -8,7 +8,8 @@
 //! |---|---|---|
 //! | the leader's log or apply loop is stalled | 0.5 | yes |
 //! | the voter is connected to more voters | 1 | yes |
-//! | the leader is slow, or loses packets | 2 | no |
+//! | the leader loses packets | 1 | no |
+//! | the leader is slow | 2 | no |
 //! | the voter has a higher `--leader-priority` | 10 | no |
 //!
 //! Leadership itself can make a member look slow, and a preferred member may crash whenever it leads. So a member
@@ -124,7 +125,7 @@ impl Placement {
 fn hold(reason: TransferReason, election: Duration) -> Duration {
     match reason {
         TransferReason::Stalled => election / 2,
-        TransferReason::Slow | TransferReason::PacketLoss => 2 * election,
+        TransferReason::Slow => 2 * election,
         TransferReason::Priority => 10 * election,
         _ => election,
     }

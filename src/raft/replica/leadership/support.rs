@@ -21,7 +21,7 @@ use crate::journal::event::LeaderLossReason;
 use crate::raft::log::entry::LeaderId;
 use crate::raft::log::log_store::VoteWrite;
 use crate::raft::replica::Replica;
-use crate::raft::{Timing, Types, Vote};
+use crate::raft::{Types, Vote};
 
 /// Support that ends at a known time, unless something renews it.
 #[derive(Debug, Clone, Copy)]
@@ -53,7 +53,7 @@ impl Replica {
             // openraft does nothing else until the vote is on disk.
             None => (now + timing.heartbeat, LeaderLossReason::Silent),
             Some((at, _)) if write.vote.committed => self.support_for_leader(of, at + timing.election),
-            Some((at, took)) => (at + patience(timing, &write, took), LeaderLossReason::Silent),
+            Some((at, took)) => (at + self.patience(&write, took), LeaderLossReason::Silent),
         };
         Support {
             until,
@@ -120,6 +120,21 @@ impl Replica {
             .unwrap_or((silent_at, LeaderLossReason::Silent))
     }
 
+    /// How long a candidate gets to win after the vote for it is on disk. It needs further syncs, which probably
+    /// take as long as this one did, and round trips to connect. The time doubles with each failed election.
+    fn patience(&self, write: &VoteWrite, sync_time: Duration) -> Duration {
+        let timing = self.timing();
+        let candidate = write.vote.leader_id;
+        let base = if *self.inner.leadership.successor.borrow() == Some(candidate) {
+            // The leader has chosen it, even if the others would be quicker.
+            timing.election
+        } else {
+            let doubled = timing.heartbeat * 2u32.pow(write.elections.saturating_sub(1).min(8));
+            doubled.min(timing.election)
+        };
+        base + 3 * sync_time + 4 * self.health().round_trip(candidate.node_id)
+    }
+
     /// Answers a pre-vote request. It changes nothing, so it does not wait for openraft or the disk.
     pub(in crate::raft) fn handle_pre_vote(
         &self,
@@ -140,6 +155,12 @@ impl Replica {
         let support = self.support();
         if support.is_elected && !support.has_ended() && !request.leadership_transfer {
             return self.vote_refusal();
+        }
+        if request.leadership_transfer {
+            self.inner
+                .leadership
+                .successor
+                .send_replace(Some(request.vote.leader_id));
         }
         let response = self.vote_despite_lease(request.clone()).await?;
         if response.vote_granted {
@@ -164,11 +185,4 @@ impl Replica {
         let vote = self.vote()?.unwrap_or(Vote::new(0, 0));
         Ok(VoteResponse::new(vote, self.log().last_log_id()?, false))
     }
-}
-
-/// How long a candidate gets to win after a vote is on disk. It needs further syncs, which probably take as long
-/// as this one did. The time doubles with each failed election, so that one succeeds on any network.
-fn patience(timing: Timing, write: &VoteWrite, sync_time: Duration) -> Duration {
-    let doubled = timing.heartbeat / 2 * 2u32.pow(write.elections.saturating_sub(1).min(8));
-    doubled.min(timing.election) + 3 * sync_time
 }
