@@ -172,7 +172,11 @@ impl PrimaryLessor {
     }
 
     async fn keep_time(&self) {
+        let mut applied = self.replica.applied();
         loop {
+            // A renewal waits for the apply loop too. An error means that the member is stopping.
+            let committed = self.replica.status().committed;
+            let _ = applied.wait_for(|applied| *applied >= committed).await;
             if let Some(served_at) = self.replica.last_served_at()
                 && let Some((_, time)) = &mut *self.shared.lock()
             {
