@@ -140,13 +140,20 @@ impl QueueClient {
     /// Executes an idempotent transaction, and retries it while there is no leader or its outcome is unknown.
     async fn retry_txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let deadline = Instant::now() + self.api.server.limits().timeout;
+        let mut unknown_outcome = None;
         loop {
-            match self.txn(request.clone()).await {
-                Err(status) if status.code() == Code::Unavailable && Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
+            let status = match self.txn(request.clone()).await {
+                Err(status) if status.code() == Code::Unavailable => status,
                 outcome => return outcome,
+            };
+            if status.message() != Error::NoLeader.text() {
+                unknown_outcome = Some(status.clone());
             }
+            if Instant::now() >= deadline {
+                // "No leader" would mean that no attempt had an effect.
+                return Err(unknown_outcome.unwrap_or(status));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
