@@ -26,7 +26,6 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
-    CanServe,
 }
 
 const LIVE: &[Check] = &[Check::SerializableRead];
@@ -35,7 +34,6 @@ const READY: &[Check] = &[
     Check::SerializableRead,
     Check::LinearizableRead,
     Check::NonLearner,
-    Check::CanServe,
 ];
 
 impl Check {
@@ -45,7 +43,6 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
-            Check::CanServe => "can_serve",
         }
     }
 
@@ -58,7 +55,6 @@ impl Check {
             }
             Check::SerializableRead => local_read(server),
             Check::LinearizableRead => linearizable_read(server).await,
-            Check::CanServe => server.replica().health().unavailable().map(str::to_string),
             Check::NonLearner => {
                 let is_learner = server.replica().status().is_learner;
                 is_learner.then(|| "this member is a learner".to_string())
@@ -149,12 +145,9 @@ async fn health(server: &Server, query: &Query) -> Response<Body> {
             local_read(server).map(|problem| format!("RANGE ERROR:{problem}"))
         }
         None => Some("RAFT NO LEADER".to_string()),
-        Some(_) => match server.replica().health().unavailable() {
-            Some(why) => Some(format!("UNAVAILABLE: {why}")),
-            None => linearizable_read(server)
-                .await
-                .map(|problem| format!("RANGE ERROR:{problem}")),
-        },
+        Some(_) => linearizable_read(server)
+            .await
+            .map(|problem| format!("RANGE ERROR:{problem}")),
     };
     let (status, counter) = match reason {
         None => (StatusCode::OK, &server.metrics().health_successes),
@@ -190,6 +183,9 @@ fn local_read(server: &Server) -> Option<String> {
 
 /// Waits for the read barrier and then reads, as a client's read does.
 async fn linearizable_read(server: &Server) -> Option<String> {
+    if let Some(why) = server.replica().health().unavailable() {
+        return Some(format!("{}: this member cannot serve: {why}", Error::NoLeader));
+    }
     match server.barrier().wait_linearizable().await {
         Ok(()) => local_read(server),
         Err(error) => Some(error.to_string()),

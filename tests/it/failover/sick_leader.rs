@@ -41,7 +41,9 @@ async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests
         let ready = http::get(url, "/readyz").await;
         assert_eq!(ready.status, 503);
         assert!(
-            ready.text().contains("[-]can_serve failed: it is not connected"),
+            ready
+                .text()
+                .contains("this member cannot serve: it is not connected"),
             "{}",
             ready.text()
         );
