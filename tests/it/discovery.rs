@@ -110,7 +110,7 @@ async fn srv_discovery_bootstraps_and_rejoins() {
     let output = tokio::task::block_in_place(|| pontoon(&dns, &["get", "a"]));
     assert_eq!(output.status.code(), Some(2), "{}", stderr(&output));
     assert!(
-        stderr(&output).contains("DNS names no endpoint of example.test"),
+        stderr(&output).contains("no SRV records found for example.test"),
         "{}",
         stderr(&output)
     );

@@ -127,7 +127,7 @@ async fn a_dead_leader_is_lost_and_followed_with_every_vote_told() {
     assert_eq!(listener.head().await.expect("an answer").status, 200);
     cluster.terminate(next).await;
     let log = std::fs::read_to_string(cluster.members[next].log_file()).expect("a log");
-    assert!(!log.contains("cut off"), "{log}");
+    assert!(!log.contains("aborted the requests"), "{log}");
     let lost = wait_for_event(&cluster, through, "a handover", |event| {
         event["kind"] == "leader-lost"
             && event["leader"] == *id_of_next

@@ -135,7 +135,7 @@ async fn health_ends_with_the_member(mut cluster: Cluster) {
     assert_eq!(last.status(), ServingStatus::NotServing);
     assert_eq!(told.message().await.expect("no error"), None);
     let log = std::fs::read_to_string(cluster.members[0].log_file()).expect("a log");
-    assert!(!log.contains("cut off"), "{log}");
+    assert!(!log.contains("aborted the requests"), "{log}");
 }
 
 /// Makes blocking calls with a client deadline, and returns the response to each.

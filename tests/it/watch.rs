@@ -511,7 +511,7 @@ async fn watch_survives_a_snapshot_install() {
         "the log to be purged of what the one behind lacks",
         || async {
             let log = std::fs::read_to_string(cluster.members[leader].log_file()).ok()?;
-            log.contains("a snapshot waits for").then_some(())
+            log.contains("delayed a snapshot for").then_some(())
         },
     )
     .await;

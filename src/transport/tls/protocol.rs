@@ -204,7 +204,7 @@ mod tests {
                 "TLS1.1",
                 "",
                 &[][..],
-                "--tls-min-version \"TLS1.1\": TLS1.2 or TLS1.3",
+                "--tls-min-version \"TLS1.1\": expected TLS1.2 or TLS1.3",
             ),
             ("", "1.3", &[], "--tls-max-version \"1.3\": TLS1.2 or TLS1.3"),
             (
