@@ -4,13 +4,13 @@
 //! `pontoon_`. Most values are read from the state at scrape time; events are counted by [`crate::metrics`].
 //! Durations are in seconds, and sizes in bytes.
 //!
-//! - [`text`]: the text format
-//! - [`raft`]: consensus
-//! - [`store`]: the applied state
-//! - [`disk`]: disk latencies
-//! - [`network`]: peer traffic
-//! - [`requests`]: client requests
-//! - [`process`]: the process
+//! - [`text`] covers the text format
+//! - [`raft`] covers consensus
+//! - [`store`] covers the applied state
+//! - [`disk`] covers disk latencies
+//! - [`network`] covers peer traffic
+//! - [`requests`] covers client requests
+//! - [`process`] covers the process
 
 mod disk;
 mod network;
