@@ -206,7 +206,12 @@ mod tests {
                 &[][..],
                 "--tls-min-version \"TLS1.1\": expected TLS1.2 or TLS1.3",
             ),
-            ("", "1.3", &[], "--tls-max-version \"1.3\": TLS1.2 or TLS1.3"),
+            (
+                "",
+                "1.3",
+                &[],
+                "--tls-max-version \"1.3\": expected TLS1.2 or TLS1.3",
+            ),
             (
                 "TLS1.3",
                 "TLS1.2",
