@@ -319,13 +319,13 @@ const FOUND_BY: [(KnownFault, u64); 26] = [
     (KnownFault::SyncErrorIgnored, 20),
     (KnownFault::SnapshotNotSynced, 8),
     (KnownFault::IndexAfterData, 1),
-    (KnownFault::StateTrusted, 8),
+    (KnownFault::StateTrusted, 188),
     (KnownFault::IdReused, 3),
     (KnownFault::GcTrustsRecordKeys, 15),
     (KnownFault::GcReadsDeadRecords, 15),
     (KnownFault::UnusedStateLeaks, 21),
     (KnownFault::LogPurgedInTransit, 21),
-    (KnownFault::SickLeaderStays, 1),
+    (KnownFault::SickLeaderStays, 2),
 ];
 
 /// Any change to the server's timing changes what a seed does. So if a seed no longer finds its bug, the test
