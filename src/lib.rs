@@ -75,18 +75,11 @@
 
 mod api;
 mod backup;
-mod batch;
 pub mod cli;
-pub mod client;
 mod config;
-mod error;
-#[cfg(test)]
-mod fuzz;
 mod http;
 mod journal;
-mod known_faults;
-mod lock_queue;
-mod login_proof;
+mod lifecycle;
 mod metrics;
 mod mvcc;
 mod raft;
@@ -95,12 +88,12 @@ mod server;
 mod simulation;
 mod state;
 mod storage;
-mod terminal;
-mod threads;
-mod tools;
-mod transport;
+mod tasks;
+mod testing;
 
-pub use transport::tls;
+pub use pontoon_client as client;
+pub use pontoon_proto::pb;
+pub use pontoon_transport::tls;
 
 // Helpers shared with the integration tests refer to this crate as `pontoon`.
 #[cfg(test)]
@@ -109,63 +102,10 @@ extern crate self as pontoon;
 /// Internal API for `benches/` and the integration tests. It may change at any time.
 #[doc(hidden)]
 pub mod internals {
-    pub use crate::raft::log::entry::new_log_id;
+    pub use crate::raft::entry::new_log_id;
     pub use crate::raft::{CommandBytes, Entry};
     pub use crate::state::{EntryPosition, Options, Persister, State};
     pub use crate::storage::fs::{RealFs, free_bytes};
     pub use crate::storage::wal::{Wal, WalOptions};
     pub use crate::storage::{Batch, MemoryEngine, keys, open_engine};
-}
-
-/// Messages and services generated from `proto/`, one module per package.
-#[allow(missing_docs, clippy::all, rustdoc::all)]
-pub mod pb {
-    /// etcd's API: KV, Watch, Lease, Cluster, Maintenance, Auth.
-    pub mod etcdserverpb {
-        tonic::include_proto!("etcdserverpb");
-    }
-    /// Key-value pairs and events.
-    pub mod mvccpb {
-        tonic::include_proto!("mvccpb");
-    }
-    /// Users, roles, permissions.
-    pub mod authpb {
-        tonic::include_proto!("authpb");
-    }
-    /// The lock service.
-    pub mod v3lockpb {
-        tonic::include_proto!("v3lockpb");
-    }
-    /// The election service.
-    pub mod v3electionpb {
-        tonic::include_proto!("v3electionpb");
-    }
-    /// Pontoon's own messages.
-    pub mod pontoon {
-        /// The commands in the Raft log.
-        pub mod command {
-            tonic::include_proto!("pontoon.command");
-        }
-        /// Pontoon's extensions to the etcd API on the client port.
-        pub mod client {
-            tonic::include_proto!("pontoon.client");
-        }
-        /// Requests between members.
-        pub mod peer {
-            tonic::include_proto!("pontoon.peer");
-        }
-    }
-    /// The descriptors of all packages, for gRPC reflection.
-    pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-
-    /// The parsed descriptors, to look up services, methods and message types.
-    pub static REFLECTION: std::sync::LazyLock<prost_reflect::DescriptorPool> =
-        std::sync::LazyLock::new(|| {
-            prost_reflect::DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them")
-        });
-
-    /// The path of a method in gRPC requests.
-    pub fn path(method: &prost_reflect::MethodDescriptor) -> String {
-        format!("/{}/{}", method.parent_service().full_name(), method.name())
-    }
 }

@@ -1,17 +1,17 @@
 //! The Cluster service: lists the members, and adds, removes, updates and promotes them.
 
-use tonic::{Request, Response, Status};
-
-use super::{Api, header, status};
-use crate::error::Error;
-use crate::pb::etcdserverpb::cluster_server::Cluster as Service;
-use crate::pb::etcdserverpb::{
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::cluster_server::Cluster as Service;
+use pontoon_proto::pb::etcdserverpb::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
     MemberUpdateResponse, ResponseHeader,
 };
-use crate::pb::pontoon::peer::change_members_request::Change;
-use crate::pb::pontoon::peer::{AddMember, PromoteMember, RemoveMember, UpdateMember};
+use pontoon_proto::pb::pontoon::peer::change_members_request::Change;
+use pontoon_proto::pb::pontoon::peer::{AddMember, PromoteMember, RemoveMember, UpdateMember};
+use tonic::{Request, Response, Status};
+
+use super::{Api, header, status};
 
 impl Api {
     /// Changes the membership. Returns the id of an added member, and the members after the change.

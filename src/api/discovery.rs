@@ -1,10 +1,10 @@
 //! The Discovery service: the information that clients and new members need before they can authenticate.
 
+use pontoon_proto::pb::pontoon::client::discovery_server::Discovery as Service;
+use pontoon_proto::pb::pontoon::client::{IdentifyRequest, IdentifyResponse};
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use crate::pb::pontoon::client::discovery_server::Discovery as Service;
-use crate::pb::pontoon::client::{IdentifyRequest, IdentifyResponse};
 
 #[tonic::async_trait]
 impl Service for Api {

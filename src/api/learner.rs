@@ -4,11 +4,11 @@
 //! and etcd's clients retry them on a voter. `kv/mod.rs` checks whether a read is serializable.
 
 use http::{HeaderMap, Response};
+use pontoon_proto::error::Error;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::status;
-use crate::error::Error;
 use crate::raft::replica::Replica;
 
 /// The methods that a learner serves.

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
-use tonic::{Request, Response, Status, Streaming};
-
-use super::message_size_error::rewrite_limit_status;
-use super::{Api, credentials, header, status};
-use crate::error::Error;
-use crate::pb::etcdserverpb::lease_server::Lease as Service;
-use crate::pb::etcdserverpb::{
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::lease_server::Lease as Service;
+use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use tonic::{Request, Response, Status, Streaming};
+
+use super::message_size_error::rewrite_limit_status;
+use super::{Api, credentials, header, status};
 use crate::server::Server;
 use crate::server::auth::Credentials;
 

@@ -5,24 +5,25 @@ use std::pin::Pin;
 use std::time::Instant;
 
 use futures::Stream;
-use tonic::{Request, Response, Status};
-
-use super::{Api, CLUSTER_VERSION, ETCD_VERSION, credentials, header, read_error, status, unexpected};
-use crate::error::Error;
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::downgrade_request::DowngradeAction;
-use crate::pb::etcdserverpb::maintenance_server::Maintenance as Service;
-use crate::pb::etcdserverpb::{
+use pontoon_proto::ETCD_VERSION;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::pb::etcdserverpb::downgrade_request::DowngradeAction;
+use pontoon_proto::pb::etcdserverpb::maintenance_server::Maintenance as Service;
+use pontoon_proto::pb::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, DefragmentRequest, DefragmentResponse, DowngradeInfo,
     DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
     MoveLeaderRequest, MoveLeaderResponse, ResponseHeader, SnapshotRequest, SnapshotResponse, StatusRequest,
     StatusResponse,
 };
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply;
+use tonic::{Request, Response, Status};
+
+use super::{Api, CLUSTER_VERSION, credentials, header, read_error, status, unexpected};
 use crate::raft::apply::defragmenter::DefragmentError;
 use crate::server::maintenance::backup::{BackupError, SpooledBackup};
-use crate::threads;
+use crate::tasks::threads;
 
 fn backup_error(error: BackupError) -> Status {
     match error {

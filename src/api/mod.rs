@@ -35,42 +35,38 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+pub use kv::bulk_response::pace_if_bulk;
+pub use learner::VotersOnly;
+pub use message_size_error::rewrite_limit_error;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::ResponseHeader;
+use pontoon_proto::pb::etcdserverpb::auth_server::AuthServer;
+use pontoon_proto::pb::etcdserverpb::cluster_server::ClusterServer;
+use pontoon_proto::pb::etcdserverpb::kv_server::KvServer;
+use pontoon_proto::pb::etcdserverpb::lease_server::LeaseServer;
+use pontoon_proto::pb::etcdserverpb::maintenance_server::MaintenanceServer;
+use pontoon_proto::pb::pontoon::client::discovery_server::DiscoveryServer;
+use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeysServer;
+use pontoon_proto::pb::v3electionpb::election_server::ElectionServer;
+use pontoon_proto::pb::v3lockpb::lock_server::LockServer;
+use pontoon_transport::tls::CommonName;
+pub use require_leader::{RequireLeader, RequireLeaderService};
+pub use services::Services;
+pub use terminable_body::terminate_on;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-use crate::error::Error;
-use crate::pb::etcdserverpb::ResponseHeader;
-use crate::pb::etcdserverpb::auth_server::AuthServer;
-use crate::pb::etcdserverpb::cluster_server::ClusterServer;
-use crate::pb::etcdserverpb::kv_server::KvServer;
-use crate::pb::etcdserverpb::lease_server::LeaseServer;
-use crate::pb::etcdserverpb::maintenance_server::MaintenanceServer;
-use crate::pb::pontoon::client::discovery_server::DiscoveryServer;
-use crate::pb::pontoon::client::user_keys_server::UserKeysServer;
-use crate::pb::v3electionpb::election_server::ElectionServer;
-use crate::pb::v3lockpb::lock_server::LockServer;
 use crate::server::auth::Credentials;
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
 use crate::state::ReadError;
-use crate::transport::tls::CommonName;
-
-pub use kv::bulk_response::pace_if_bulk;
-pub use learner::VotersOnly;
-pub use message_size_error::rewrite_limit_error;
-pub use require_leader::{RequireLeader, RequireLeaderService};
-pub use services::Services;
-pub use terminable_body::terminate_on;
 
 /// The pending response of a gRPC call.
 pub type ResponseFuture =
     Pin<Box<dyn Future<Output = Result<::http::Response<tonic::body::Body>, Infallible>> + Send>>;
 
-/// The version reported to clients. Clients use it to select features, so it is the etcd version that this
-/// server is compatible with.
-pub const ETCD_VERSION: &str = "3.5.24";
 /// The compatible etcd version of the cluster as a whole.
 pub const CLUSTER_VERSION: &str = "3.5.0";
 
@@ -111,7 +107,7 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
     tokio::spawn(report_shutdown_to_health(server.clone(), reporter));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(crate::pb::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(pontoon_proto::pb::DESCRIPTORS)
     };
     macro_rules! limited {
         ($server:expr) => {

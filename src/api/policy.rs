@@ -1,11 +1,11 @@
 //! The authorization policy of each method. Adding a method without a policy is a compile error.
 
-use self::Method::*;
-use crate::error::Error;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::METHODS;
+use pontoon_proto::pb::Method::{self, *};
+
 use crate::server::Server;
 use crate::server::auth::Credentials;
-
-include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 /// The callers that may use a method while authentication is enabled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -115,11 +115,11 @@ mod tests {
         );
         assert_eq!(required_role("/etcdserverpb.KV/Put"), None);
         let known = |path: &str| METHODS.iter().any(|(own, _)| *own == path);
-        let of_clients = crate::pb::REFLECTION
+        let of_clients = pontoon_proto::pb::REFLECTION
             .services()
             .filter(|service| !["pontoon.peer", "pontoon.command"].contains(&service.package_name()));
         for method in of_clients.flat_map(|service| service.methods().collect::<Vec<_>>()) {
-            assert!(known(&crate::pb::path(&method)), "{}", method.full_name());
+            assert!(known(&pontoon_proto::pb::path(&method)), "{}", method.full_name());
         }
     }
 }

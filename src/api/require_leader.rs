@@ -7,12 +7,12 @@ use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use http::{HeaderName, Request, Response};
+use pontoon_proto::error::Error;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
 use super::terminable_body::terminate_on;
 use super::{ResponseFuture, status};
-use crate::error::Error;
 use crate::raft::replica::Replica;
 
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");

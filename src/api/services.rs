@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::Body as HttpBody;
+use pontoon_proto::error::Error;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -14,7 +15,6 @@ use tower::Service;
 
 use super::kv::range;
 use super::{Api, ResponseFuture, credentials_in, policy, status};
-use crate::error::Error;
 
 static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 static ACCEPT_ENCODING: HeaderName = HeaderName::from_static("grpc-accept-encoding");

@@ -15,18 +15,18 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use futures::stream;
 use http_body::{Body, Frame};
+use pontoon_proto::codec::ProtobufCodec;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::WatchRequest;
+use pontoon_transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix, write_prefix_before};
 use tonic::codec::CompressionEncoding;
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{credentials, header, message_size_error, status, unknown_method};
-use crate::error::Error;
-use crate::pb::etcdserverpb::WatchRequest;
 use crate::server::auth::{Authenticator, Credentials};
 use crate::server::watches::{EncodedHeader, Requests, Responses};
 use crate::server::{GRPC_OVERHEAD_BYTES, Server};
-use crate::transport::codec::ProtobufCodec;
-use crate::transport::grpc_frame::{PREFIX_LEN, error_trailers, write_length_prefix, write_prefix_before};
 
 /// A larger message is sent in pieces of about this size. One revision can have gigabytes of events, and
 /// copying them at once would block the worker.

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
 use prost::Message;
 use sha2::{Digest, Sha256};
 
 use super::Backup;
-use crate::error::Error;
 use crate::mvcc::index::key_versions::{VersionMeta, readable};
 
 /// The HashKV response of a member that has the same data.

@@ -7,6 +7,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use bytes::Bytes;
+use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use prost::Message;
 use sha2::{Digest, Sha256};
 
@@ -16,8 +18,6 @@ use super::{
     SCHEDULED, SECTOR, USERS, corrupt, parse_revision_key,
 };
 use crate::mvcc::{NEVER_COMPACTED, Revision, Version};
-use crate::pb::mvccpb::KeyValue;
-use crate::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use crate::storage::keys;
 
 type Pair = (Bytes, Bytes);

@@ -19,7 +19,6 @@ mod tests;
 use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
-
 pub use load::{Backup, OpenError, RESTORED_LOG_INDEX, Status};
 pub use save::{Origin, save};
 

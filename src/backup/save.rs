@@ -4,6 +4,8 @@ use std::io::{self, Seek, Write};
 use std::ops::Range;
 
 use bytes::Bytes;
+use pontoon_proto::pb::etcdserverpb::Member;
+use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use prost::Message;
 use serde_json::json;
 
@@ -13,8 +15,6 @@ use super::{
     SCHEDULED, TOMBSTONE, USERS, revision_key, text,
 };
 use crate::mvcc::{Revision, SnapshotSource, Version};
-use crate::pb::etcdserverpb::Member;
-use crate::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use crate::storage::keys;
 
 /// The etcd version whose format is written.
@@ -70,7 +70,7 @@ fn pair(version: Version) -> Pair {
         key.extend_from_slice(&[TOMBSTONE]);
     }
     let kv = match version.tombstone {
-        true => crate::pb::mvccpb::KeyValue {
+        true => pontoon_proto::pb::mvccpb::KeyValue {
             key: version.kv.key,
             ..Default::default()
         },

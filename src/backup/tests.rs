@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_proto::pb::etcdserverpb::Member;
+use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -13,8 +15,6 @@ use sha2::{Digest, Sha256};
 
 use super::*;
 use crate::mvcc::{Options, Store, Version, snapshot_records};
-use crate::pb::etcdserverpb::Member;
-use crate::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use crate::storage::{MemoryEngine, keys};
 
 fn origin() -> Origin {
@@ -211,16 +211,17 @@ fn corruption_and_missing_checksum_give_different_errors() {
 
 #[test]
 fn inconsistent_versions_are_rejected() {
-    let kv = |key: &'static [u8], create_revision, mod_revision, version| crate::pb::mvccpb::KeyValue {
-        key: Bytes::from_static(key),
-        create_revision,
-        mod_revision,
-        version,
-        ..Default::default()
-    };
+    let kv =
+        |key: &'static [u8], create_revision, mod_revision, version| pontoon_proto::pb::mvccpb::KeyValue {
+            key: Bytes::from_static(key),
+            create_revision,
+            mod_revision,
+            version,
+            ..Default::default()
+        };
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("backup");
-    let read = |key: Bytes, kv: crate::pb::mvccpb::KeyValue| {
+    let read = |key: Bytes, kv: pontoon_proto::pb::mvccpb::KeyValue| {
         let mut writer =
             bolt::Writer::new(BufWriter::new(std::fs::File::create(&path).expect("created"))).expect("begun");
         let pair = (key, kv.encode_to_vec().into());
@@ -264,7 +265,7 @@ fn damaged_backups_are_rejected_or_readable_after_restore() {
     compaction.finish();
     store.publish(Bytes::new());
     write(&store, file.path());
-    crate::fuzz::fuzz(&[std::fs::read(file.path()).expect("read")], |bytes| {
+    crate::testing::fuzz::fuzz(&[std::fs::read(file.path()).expect("read")], |bytes| {
         file.as_file().write_all_at(bytes, 0).expect("written");
         file.as_file().set_len(bytes.len() as u64).expect("cut");
         let Ok(backup) = Backup::open(file.path(), true) else {

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::{Arg, ArgMatches, Command};
 use clap_complete::Shell;
+use pontoon_cli::terminal::output;
 
 use super::reference;
-use crate::terminal::output;
 
 const HELP_COMPLETION: &str = "\
 Examples:

@@ -13,9 +13,9 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use pontoon_cli::tools::cluster::playground::{DiskMode, DiskState};
 use rustix::process::{Signal, getpid, kill_process};
 
-use crate::config::playground::{DiskMode, DiskState};
 use crate::storage::fs::{File, Fs, RealFs};
 
 /// Puts this process, a member, under the control of its supervisor. Returns the file system to run on.

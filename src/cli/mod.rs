@@ -1,14 +1,14 @@
 //! The command line: `serve`, etcdctl's subcommands and the cluster tools.
 //!
 //! This is the entry point: it parses the arguments, starts the runtime and dispatches. Small subcommands are
-//! in [`verbs`], larger ones in [`crate::tools`], and the code they share in [`crate::terminal`].
+//! in [`commands`], larger ones in [`pontoon_cli::tools`], and the code they share in [`pontoon_cli::terminal`].
 
 mod docs;
 mod faulty_disk;
 mod logging;
 mod recover;
 mod reference;
-mod verbs;
+mod snapshot;
 
 use std::ffi::OsString;
 use std::num::NonZero;
@@ -16,14 +16,16 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command};
+use pontoon_cli::commands;
+use pontoon_cli::terminal::context::Context;
+use pontoon_cli::terminal::error::exit;
+use pontoon_cli::terminal::output;
+use pontoon_cli::tools::cluster::playground::{self, Playground};
 use rustix::fs::Mode;
 use tokio::runtime::Runtime;
 
-use crate::config::playground::{self, Playground};
 use crate::config::{self, Values};
 use crate::server::environment::Environment;
-use crate::terminal::error::exit;
-use crate::terminal::output;
 
 /// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
 const ETCD: &str = "etcd";
@@ -31,15 +33,15 @@ const ETCD: &str = "etcd";
 /// Parses the arguments, runs the command and returns its exit code.
 pub fn run() -> ExitCode {
     let mut given: Vec<OsString> = std::env::args_os().collect();
-    if verbs::is_called(ETCD) && given.get(1).is_none_or(|verb| verb != "serve") {
+    if commands::is_called(ETCD) && given.get(1).is_none_or(|verb| verb != "serve") {
         given.insert(1, "serve".into());
     }
     let command = own_command();
     let given = match command.find_subcommand("serve") {
-        Some(serve) => crate::terminal::args::accept_single_dash_flags(serve, given),
+        Some(serve) => pontoon_cli::terminal::args::accept_single_dash_flags(serve, given),
         None => given,
     };
-    let given = crate::terminal::args::accept_bool_flag_values(&command, given);
+    let given = pontoon_cli::terminal::args::accept_bool_flag_values(&command, given);
     let matches = match command.try_get_matches_from(given) {
         Ok(matches) => matches,
         Err(error) => {
@@ -98,14 +100,14 @@ fn command() -> Command {
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommand(serve)
-        .subcommand(crate::tools::cluster::command())
+        .subcommand(pontoon_cli::tools::cluster::command())
         .subcommand(recover::command());
-    verbs::commands(command).subcommands(docs::commands())
+    commands::commands(command, snapshot::command()).subcommands(docs::commands())
 }
 
 /// Selects the commands by the name that the binary was invoked under.
 fn own_command() -> Command {
-    match verbs::is_called(verbs::ETCDCTL) {
+    match commands::is_called(commands::ETCDCTL) {
         true => etcdctl_command(),
         false => command(),
     }
@@ -113,30 +115,34 @@ fn own_command() -> Command {
 
 /// The commands of a binary invoked as `etcdctl`: no server and no local cluster.
 fn etcdctl_command() -> Command {
-    let command = Command::new(verbs::ETCDCTL)
+    let command = Command::new(commands::ETCDCTL)
         .version(env!("CARGO_PKG_VERSION"))
         .about("A command-line client for Pontoon and etcd")
         .subcommand_required(true)
         .arg_required_else_help(true);
-    verbs::commands(command).subcommands(docs::commands())
+    commands::commands(command, snapshot::command()).subcommands(docs::commands())
 }
 
 async fn dispatch(matches: &ArgMatches) -> ExitCode {
     let result = match matches.subcommand() {
         Some(("serve", matches)) => serve(matches).await,
-        Some(("cluster", matches)) => crate::tools::cluster::run(matches).await,
+        Some(("cluster", matches)) => pontoon_cli::tools::cluster::run(matches).await,
         Some(("completion", matches)) => docs::completion(own_command(), matches),
         Some(("man", matches)) => docs::man(own_command(), matches),
         Some(("reference", matches)) => docs::reference(command(), matches),
         Some(("recover", matches)) => recover::run(matches),
-        Some((verb, verb_matches)) => return verbs::run(matches, verb, verb_matches).await,
+        Some(("snapshot", verb)) => {
+            let result = async { snapshot::run(&Context::new(matches, verb).await?, verb).await };
+            return commands::exit_code(result.await);
+        }
+        Some((verb, verb_matches)) => return commands::run(matches, verb, verb_matches).await,
         None => Ok(()),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("pontoon: {error:#}");
-            match error.is::<crate::server::Removed>() {
+            match error.is::<crate::lifecycle::Removed>() {
                 true => ExitCode::from(exit::REMOVED),
                 false => ExitCode::from(exit::ERROR),
             }
@@ -149,7 +155,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o077));
     if matches.get_flag("version") {
         // Scripts read etcd's version from the first line.
-        let (etcd, pontoon) = (crate::api::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+        let (etcd, pontoon) = (pontoon_proto::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
         return print(format!("etcd Version: {etcd}\npontoon Version: {pontoon}\n"));
     }
     let values = Values::gather(matches, &|name| std::env::var(name).ok())?;
@@ -165,7 +171,14 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     }
     let mut faulty_fs = None;
     if let Ok(text) = std::env::var(playground::VARIABLE) {
-        let playground = Playground::parse(&text, &config)?;
+        let playground = Playground::parse(
+            &text,
+            &[
+                &config.listen_client_urls,
+                &config.listen_peer_urls,
+                &config.listen_metrics_urls,
+            ],
+        )?;
         config.http.control = Some(playground.control);
         config.dial_overrides = playground.dial_overrides;
         if playground.stops_with_stdin {
@@ -180,7 +193,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     if let Some(fs) = faulty_fs {
         environment.fs = fs;
     }
-    let ended = crate::server::run(config, environment).await;
+    let ended = crate::lifecycle::run(config, environment).await;
     ended.map_err(crate::server::restart_if_requested)
 }
 

@@ -10,9 +10,9 @@ use std::io::{IsTerminal, Read};
 use anyhow::{Context, ensure};
 use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use pontoon_cli::terminal::error::exit;
 
 use crate::config::{SETTINGS, Setting, Support, spellings};
-use crate::terminal::error::exit;
 
 const HELP: &str = "\
 Examples:

@@ -1,18 +1,18 @@
 //! Validates the settings and converts them for the server. An error names the setting, its value and its source.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pontoon_transport::dns::parse_servers;
+use pontoon_transport::tls::protocol::is_weak;
 
 use super::server_config::{Config, Connections, Discovery, HttpOptions, Retention};
 use super::settings::{SETTINGS, Support};
 use super::sources::Values;
 use super::{feature_gates, kind, tls};
-use crate::transport::tls::protocol::is_weak;
 
 /// The quota if none is set, as in etcd.
 const DEFAULT_QUOTA: u64 = 2 << 30;
@@ -304,19 +304,6 @@ fn has_member(data_dir: &Path) -> bool {
     ["member", "member.toml"]
         .iter()
         .any(|name| data_dir.join(name).exists())
-}
-
-/// Reads a list of name servers, comma-separated, with or without ports.
-pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
-    let server = |server: &str| {
-        let with_port = server.parse::<SocketAddr>();
-        with_port
-            .or_else(|_| server.parse::<IpAddr>().map(|address| (address, 53).into()))
-            .with_context(|| {
-                format!("{server:?} is not a valid address; expected one such as 10.0.0.2 or 127.0.0.1:8600")
-            })
-    };
-    kind::items(text).map(server).collect()
 }
 
 /// Reads `--initial-cluster`.

@@ -6,8 +6,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-
-use crate::transport::address::socket_path;
+use pontoon_transport::address::socket_path;
 
 /// As in etcd. Much longer durations overflow when added to a time.
 const MAX_DURATION: Duration = Duration::from_nanos(i64::MAX as u64);

@@ -13,14 +13,13 @@
 //!
 //! [`settings`] holds the table, [`file`](mod@file) reads the configuration file, [`sources`] collects the
 //! values, and [`kind`] parses them by type. [`checks`], [`tls`] and [`logging`] validate them, and
-//! [`server_config`] holds the result. [`playground`] has extra settings for members of `pontoon cluster`.
+//! [`server_config`] holds the result.
 
 mod checks;
 mod feature_gates;
 mod file;
 mod kind;
 mod logging;
-pub mod playground;
 mod server_config;
 mod settings;
 mod sources;
@@ -28,10 +27,7 @@ mod sources;
 mod tests;
 mod tls;
 
-pub use self::checks::{
-    initial_cluster_text, parse_initial_cluster, parse_initial_cluster_text, parse_servers,
-};
-pub use self::file::decode as decode_text;
+pub use self::checks::{initial_cluster_text, parse_initial_cluster, parse_initial_cluster_text};
 pub use self::logging::{LogFormat, LogOutput, Logging, Rotation};
 pub use self::server_config::{Config, Connections, Discovery, HttpOptions, Retention, Tls};
 pub use self::settings::{SETTINGS, Setting, Support, arguments, spellings};

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::transport::tls::{Options, Protocol};
+use pontoon_transport::tls::{Options, Protocol};
 
 /// The history that automatic compaction retains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::ArgMatches;
+use pontoon_cli::tools::cluster::playground;
 
+use super::file;
 use super::kind::{Kind, Value};
 use super::settings::{PREFIXES, SETTINGS, Setting, Support, find, name_of_variable, spellings, suggestion};
-use super::{file, playground};
 
 /// Where a value came from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -252,7 +253,7 @@ mod tests {
             "feature-gates=InitialCorruptCheck=true\ntls-min-version=TLS1.3\nlog-level=warn",
             "enable-log-rotation=yes\nlog-outputs=a\nlog-rotation-config-json={\"maxsize\":1,\"maxage\":2}",
         ];
-        crate::fuzz::fuzz(&samples, |bytes| {
+        crate::testing::fuzz::fuzz(&samples, |bytes| {
             let text = String::from_utf8_lossy(bytes);
             let given: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once('=')).collect();
             let values = Values::parse(|setting| Some((given.get(setting.name)?.to_string(), Origin::Flag)));

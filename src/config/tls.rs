@@ -6,11 +6,11 @@
 use std::path::PathBuf;
 
 use anyhow::bail;
+use pontoon_transport::address;
+use pontoon_transport::tls::{Admission, Files, Options, Protocol};
 
 use super::server_config::Tls;
 use super::sources::Values;
-use crate::transport::address;
-use crate::transport::tls::{Admission, Files, Options, Protocol};
 
 /// The names of the TLS settings of one port.
 pub(super) struct TlsSettings {

@@ -4,9 +4,9 @@
 //! domain name.
 
 use http::{HeaderMap, HeaderValue, Request, header};
+use pontoon_transport::tls::Encrypted;
 
 use crate::config::HttpOptions;
-use crate::transport::tls::Encrypted;
 
 pub(super) const ORIGIN_REFUSED: &str = "The request's Origin header is not allowed by --cors.\nIf pages \
      from that origin may change keys, add the origin to this member's --cors.\n";

@@ -8,14 +8,15 @@
 
 use bytes::Bytes;
 use http::{Response, StatusCode};
+use pontoon_proto::ETCD_VERSION;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{AlarmType, RangeRequest};
 use serde_json::json;
 use tonic::body::Body;
 
 use super::query::Query;
 use super::response::{json_response, text_response};
-use crate::api::{CLUSTER_VERSION, ETCD_VERSION};
-use crate::error::Error;
-use crate::pb::etcdserverpb::{AlarmType, RangeRequest};
+use crate::api::CLUSTER_VERSION;
 use crate::server::Server;
 use crate::state::ReadError;
 

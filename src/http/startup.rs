@@ -14,6 +14,7 @@ use std::time::Duration;
 use http::{Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::service::Service;
+use pontoon_proto::error::Error;
 use tokio::sync::SetOnce;
 use tonic::Status;
 use tonic::body::Body;
@@ -23,7 +24,6 @@ use super::grpc::{self, CountedBody, CountedResponse};
 use super::response::text_response;
 use super::{PortService, health, is_grpc};
 use crate::config::HttpOptions;
-use crate::error::Error;
 use crate::server::bootstrap::StartupStatus;
 
 /// How long a request waits for the member to become ready, unless its own timeout is shorter.

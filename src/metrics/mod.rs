@@ -22,13 +22,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use pontoon_proto::pb;
 
 pub use self::health_checks::HealthChecks;
 pub use self::instruments::{Counter, Histogram};
 pub use self::method_calls::{GRPC_CODES, MethodCalls};
 use self::peer_traffic::PeerTrafficMap;
 use crate::journal::Journal;
-use crate::pb;
 
 /// All counters and histograms of a member.
 #[derive(Debug)]

@@ -12,14 +12,14 @@
 //! Every event at or after the compacted revision is found, regardless of how far persistence and garbage
 //! collection have progressed on this member.
 
+use bytes::Bytes;
+use pontoon_proto::pb::mvccpb::event::EventType;
+use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+
 use super::versions::block::{Block, Version};
 use super::view::KEYS_PER_LOCK;
 use super::{KeyRange, Revision, Versions, View};
-use crate::pb::mvccpb::event::EventType;
-use crate::pb::mvccpb::{Event, KeyValue};
 use crate::storage::{Result, keys};
-
-use bytes::Bytes;
 
 /// The events of consecutive, complete revisions.
 #[derive(Debug, Clone, Default, PartialEq)]

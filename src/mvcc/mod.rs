@@ -54,32 +54,31 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, Rw
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-
-use self::index::Index;
-use self::index::key_versions::{KeyVersions, VersionMeta};
-use self::index::split_key::{Key, SplitKey};
-use self::lease_index::LeaseKeyIndex;
-use self::revision::INITIAL_REVISION;
-use self::versions::cache::ClockCache;
-use self::versions::encoded_range_cache::EncodedSegment;
-use self::versions::recent_versions::RecentVersions;
-use crate::pb::mvccpb::KeyValue;
-use crate::storage::{Engine, Result};
+use pontoon_proto::pb::mvccpb::KeyValue;
 
 pub use self::changes::Changes;
 pub use self::defrag::DefragResult;
 pub use self::gc::GcPace;
+use self::index::Index;
+use self::index::key_versions::{KeyVersions, VersionMeta};
+use self::index::split_key::{Key, SplitKey};
 pub use self::key_range::KeyRange;
+use self::lease_index::LeaseKeyIndex;
 pub use self::persist::Persister;
 pub use self::read_budget::{ReadBudget, SLICE_BYTES};
+use self::revision::INITIAL_REVISION;
 pub use self::revision::{NEVER_COMPACTED, Revision};
 pub use self::snapshot::{
     SnapshotRecord, SnapshotSource, snapshot_records, unversioned_record, with_raft_meta,
 };
 pub use self::versions::block::Version;
+use self::versions::cache::ClockCache;
+use self::versions::encoded_range_cache::EncodedSegment;
+use self::versions::recent_versions::RecentVersions;
 pub use self::view::View;
 pub use self::write::Write;
 pub use self::write_budget::WriteBudget;
+use crate::storage::{Engine, Result};
 
 /// A callback that receives each key of a range and may stop the scan.
 pub type KeyVisitor<'a> = &'a mut dyn FnMut(SplitKey<'_>, &VersionMeta) -> ControlFlow<()>;

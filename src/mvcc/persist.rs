@@ -14,8 +14,8 @@ use super::defrag::DefragCopy;
 use super::gc::GcTask;
 use super::versions::block::BlockBuilder;
 use super::{NEVER_COMPACTED, PublishedState, Revision, Store};
-use crate::known_faults::{KnownFault, is_back};
 use crate::storage::{Batch, Error, Result, keys};
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Versions packed or evicted per lock acquisition.
 const VERSIONS_PER_LOCK: usize = 200;
@@ -163,7 +163,7 @@ pub(super) fn put_meta(batch: &mut Batch, published: &PublishedState) {
         Bytes::from_static(keys::STORE_META),
         encode_store_meta(published.revision, published.compacted),
     );
-    if !is_back(KnownFault::IndexAfterData) || published.revision % 4 == 0 {
+    if !is_injected(InjectedBug::IndexAfterData) || published.revision % 4 == 0 {
         batch.put(Bytes::from_static(keys::RAFT_META), published.raft_meta.clone());
     }
 }

@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::ops::Deref;
 
+use pontoon_proto::pb::mvccpb::KeyValue;
 use smallvec::SmallVec;
 
 use super::versions::block::{Block, Version};
 use super::{Inner, Revision, Store};
-use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Engine, Error, Result, keys};
 
 /// Versions looked up per lock acquisition, so that a large range does not block the writer.

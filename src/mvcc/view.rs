@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use pontoon_proto::pb::mvccpb::KeyValue;
 
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
@@ -17,7 +18,6 @@ use super::version_reader::{Caching, VERSIONS_PER_LOCK};
 use super::versions::block::Version;
 use super::versions::pair;
 use super::{KeyRange, KeyVisitor, ReadBudget, Revision, Store, Versions};
-use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Error, Result};
 
 /// Keys visited per lock acquisition, so that a large range does not block the writer.

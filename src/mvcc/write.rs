@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::RwLockWriteGuard;
 
 use bytes::Bytes;
+use pontoon_proto::pb::mvccpb::KeyValue;
 
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
@@ -12,7 +13,6 @@ use super::version_reader::Caching;
 use super::versions::block::Version;
 use super::versions::cache::compact_copy;
 use super::{Inner, KeyRange, KeyVisitor, Revision, Store, Versions, WriteBudget};
-use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Error, Result};
 
 impl Store {

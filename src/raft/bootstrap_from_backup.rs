@@ -27,7 +27,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 use super::apply::applied_meta::AppliedMeta;
-use super::log::entry::new_log_id;
+use super::entry::new_log_id;
 use super::membership::member_specs;
 use super::replica::Replica;
 use super::snapshot::{self, SnapshotFile};
@@ -35,7 +35,7 @@ use super::{Node, Role, SnapshotMeta, StoredMembership, Vote};
 use crate::backup::RESTORED_LOG_INDEX;
 use crate::state;
 use crate::storage::fs::Fs;
-use crate::threads;
+use crate::tasks::threads;
 
 /// The term of the snapshot.
 const TERM: u64 = 1;

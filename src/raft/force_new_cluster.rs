@@ -24,7 +24,7 @@ use std::sync::{Arc, mpsc};
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
 
-use super::log::entry::{decode_log_id, decode_vote, encode_vote, new_log_id};
+use super::entry::{decode_log_id, decode_vote, encode_vote, new_log_id};
 use super::log::log_store::LogStore;
 use super::replica::OpenError;
 use super::snapshot::SnapshotStore;
@@ -188,7 +188,7 @@ impl OpenedLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::entry::encode_log_id;
+    use crate::raft::entry::encode_log_id;
     use crate::raft::{SnapshotMeta, StoredMembership};
     use crate::storage::fs::SimFs;
 

@@ -15,10 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::peer::Target;
 use tokio::time::Instant;
 use tonic::Status;
-
-use crate::pb::pontoon::peer::Target;
 
 /// How long a request from another cluster is remembered. Its members retry every few seconds at least.
 const FOREIGN_CLUSTER_TTL: Duration = Duration::from_secs(10);

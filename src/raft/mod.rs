@@ -11,7 +11,8 @@
 //!
 //! | module | |
 //! |---|---|
-//! | [`log`] | entries and their encoding; openraft's log storage |
+//! | [`entry`] | entries, votes and memberships, with their encodings |
+//! | [`log`] | openraft's log storage |
 //! | [`proposals`] | proposes commands, locally or through the leader |
 //! | [`apply`] | applies committed entries to [`state`](crate::state), and persists the result in the background |
 //! | [`snapshot`] | snapshot files and the snapshot policy, which allow the log to be purged |
@@ -29,6 +30,7 @@
 
 pub mod apply;
 pub mod bootstrap_from_backup;
+pub mod entry;
 pub mod fatal_error;
 pub mod force_new_cluster;
 pub mod identity;
@@ -45,11 +47,11 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
-pub use self::log::entry::{CommandBytes, Entry, LogId, Node, Role, StoredMembership, Vote};
-pub use self::settings::Timing;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::command::reply::Response;
 
-use crate::error::Error;
-use crate::pb::pontoon::command::reply::Response;
+pub use self::entry::{CommandBytes, Entry, LogId, Node, Role, StoredMembership, Vote};
+pub use self::settings::Timing;
 
 /// The response to the proposer of an entry.
 #[derive(Debug, Clone)]

@@ -12,16 +12,16 @@ use futures::{Stream, StreamExt, stream};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
 };
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::pb::pontoon::peer::peer_server::{Peer, PeerServer};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::network::{MAX_MESSAGE, wire_vote};
-use crate::pb::pontoon::peer;
-use crate::pb::pontoon::peer::peer_server::{Peer, PeerServer};
+use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::identity::Identity;
-use crate::raft::log::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::replica::{DiskSpace, InboundProbes, Replica};
 use crate::raft::snapshot::SnapshotStore;

@@ -41,14 +41,14 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pontoon_proto::pb::pontoon::peer::ConfirmVoteRequest;
 use tokio::sync::{mpsc, oneshot};
 
-use super::log::entry::from_wire_vote;
+use super::entry::from_wire_vote;
 use super::network::{ChannelKind, Peers, with_timeout};
 use super::{LogId, Node, Raft, Vote};
-use crate::batch::gather;
-use crate::known_faults::{KnownFault, is_back};
-use crate::pb::pontoon::peer::ConfirmVoteRequest;
+use crate::tasks::batch::gather;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Why this member cannot provide a read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -164,7 +164,7 @@ async fn confirm_round(
 ) -> Result<LogId, ReadIndexError> {
     let leader = leader_state(raft).await?;
     let committed = leader.committed.ok_or(ReadIndexError::NoQuorum)?;
-    if is_back(KnownFault::ReadWithoutQuorum) {
+    if is_injected(InjectedBug::ReadWithoutQuorum) {
         return Ok(committed);
     }
     let quorum = confirming_quorum(*raft.node_id(), voters, &leader, limit, recent).await;

@@ -19,7 +19,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
-use crate::pb::pontoon::peer::DiskPosition;
+use pontoon_proto::pb::pontoon::peer::DiskPosition;
+
 use crate::storage::wal::{LogPosition, Wal};
 
 /// Compares this member's log with the positions that its peers have seen.

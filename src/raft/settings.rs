@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use openraft::SnapshotPolicy;
 
-use crate::known_faults::{KnownFault, is_back};
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Raft's timing, from etcd's two flags.
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +49,7 @@ impl Timing {
             enable_elect: false,
             election_timeout_min: request_timeout,
             election_timeout_max: request_timeout + 1,
-            enable_leader_restore: Some(is_back(KnownFault::LeaderRestore)),
+            enable_leader_restore: Some(is_injected(InjectedBug::LeaderRestore)),
             // The log reader limits the bytes.
             max_payload_entries: 4096,
             max_append_entries: Some(4096),

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::{MemberRecord, SetMember};
 use tokio::task::JoinHandle;
 
 use super::maintenance::{compactor, corruption, feature_level};
 use super::{Server, wiring};
 use crate::config::Config;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::{MemberRecord, SetMember};
 use crate::raft::peer_service::PeerInfo;
 
 /// Delay between attempts to publish this member's addresses.
@@ -17,7 +17,7 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 const LEADER_CHECK: Duration = Duration::from_secs(1);
 
 /// Starts the background tasks, which run until they are aborted.
-pub(super) fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> Vec<JoinHandle<()>> {
+pub fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> Vec<JoinHandle<()>> {
     let own = wiring::member_record(config, server.member_id());
     let mut tasks = vec![
         tokio::spawn(publish(server.clone(), own)),
@@ -45,7 +45,7 @@ pub(super) fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> V
 }
 
 /// Publishes this member's name and addresses, unless the cluster has them already.
-pub(super) async fn publish(server: Server, own: SetMember) {
+pub async fn publish(server: Server, own: SetMember) {
     loop {
         let is_own = |record: &MemberRecord| {
             record.id == own.id

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::peer;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -21,7 +22,6 @@ use tokio::time::Instant;
 
 use super::cluster_health::{ClusterHealth, assess};
 use crate::journal::Id;
-use crate::pb::pontoon::peer;
 use crate::raft::Node;
 use crate::raft::replica::{MAX_JOURNAL_RECORDS, Replica};
 
@@ -243,7 +243,7 @@ impl ClusterMonitor {
         let replica = &self.inner.replica;
         let (me, membership) = (replica.identity().member_id(), replica.membership_status());
         let others = self.others();
-        let seen = |record: crate::pb::pontoon::command::MemberRecord| {
+        let seen = |record: pontoon_proto::pb::pontoon::command::MemberRecord| {
             let here = record.id == me;
             let reported = others.get(&record.id).and_then(|other| other.figures.as_ref());
             let (figures, age) = match (here, reported) {

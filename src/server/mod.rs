@@ -1,16 +1,15 @@
 //! One running member: everything between the services ([`api`](crate::api), [`http`](crate::http)) and the
 //! replicated state ([`raft`](crate::raft)).
 //!
-//! [`run()`] drives a member from startup to shutdown. [`Server`] is the handle that the services use to
+//! [`crate::lifecycle`] drives a member from startup to shutdown. [`Server`] is the handle that the services use to
 //! authenticate a request, propose a write through the log, or make a read linearizable.
 //!
-//! * [`run`](mod@run), [`wiring`], [`shutdown`]: startup, assembly from the configuration, shutdown triggers
+//! * [`wiring`]: assembles the components from the configuration
 //! * [`environment`]: a member's file system, threads and shutdown trigger
 //! * [`service_manager`]: notifications for systemd
 //! * [`runtimes`]: isolates votes and heartbeats from client requests, and short requests from long ones
 //! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
-//! * [`ports`]: the lifecycle of the client and metrics ports
 //! * [`listen`]: sockets, their certificates, and connections
 //! * [`auth`]: resolves a token, password or certificate to a user
 //! * [`proposals`]: writes through the log, forwarded to the leader, and retried where that is safe
@@ -23,29 +22,32 @@
 //! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
 
 pub mod auth;
-mod background;
+pub mod background;
 pub mod bootstrap;
 pub mod cluster_health;
 pub mod cluster_monitor;
 pub mod data_dir;
 pub mod environment;
 pub mod lessor;
-mod listen;
+pub mod listen;
 pub mod maintenance;
 pub mod members;
-mod ports;
 pub mod proposals;
 pub mod read_barrier;
 mod repair;
 pub mod resources;
-mod run;
 pub mod runtimes;
-mod service_manager;
-mod shutdown;
+pub mod service_manager;
 pub mod watches;
-mod wiring;
+pub mod wiring;
 
 use std::sync::Arc;
+
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::Member;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_transport::tls::ServerTls;
 
 use self::auth::{Authenticator, Caller, Credentials};
 use self::cluster_monitor::ClusterMonitor;
@@ -57,19 +59,12 @@ use self::proposals::{Limits, Proposer};
 use self::read_barrier::ReadBarrier;
 pub use self::repair::{Restart, restart_if_requested};
 use self::resources::quota::QuotaGuard;
-pub use self::run::run;
 use self::runtimes::LongWork;
-pub use self::shutdown::Removed;
 use self::watches::Watches;
-use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::pb::etcdserverpb::Member;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
 use crate::raft::replica::Replica;
 use crate::state::Reader;
 use crate::state::auth::{Auth, Principal};
-use crate::transport::tls::ServerTls;
 
 /// The allowance that etcd adds to `--max-request-bytes` for gRPC overhead.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -253,6 +248,13 @@ impl Server {
         self.authenticator
             .authenticate(&self.proposer, self.cluster_id(), name, password)
             .await
+    }
+
+    /// Ends the keep-alive, watch and status streams, which would otherwise delay shutdown forever.
+    pub fn close_streams(&self) {
+        self.lessor.close();
+        self.watches.close();
+        self.cluster_monitor.close();
     }
 
     /// Stops this member after a local failure.

@@ -10,14 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use crate::batch::gather;
-use crate::error::Error;
-use crate::known_faults::{KnownFault, is_back};
 use crate::metrics::Metrics;
 use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
+use crate::tasks::batch::gather;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Maximum reads waiting for a read index. Each belongs to a request.
 const QUEUE_CAPACITY: usize = 65_536;
@@ -70,7 +70,7 @@ impl ReadBarrier {
         let index = index
             .map_err(|gave_up| error(gave_up, Error::Timeout))?
             .map_err(|_| Error::Stopped)?;
-        if is_back(KnownFault::ReadBeforeApply) {
+        if is_injected(InjectedBug::ReadBeforeApply) {
             return Ok(());
         }
         let mut applied = self.replica.applied();
@@ -118,7 +118,7 @@ async fn fetch_read_index(replica: &Replica) -> Option<u64> {
         if leader.node_id == replica.identity().member_id() {
             return replica.read_index().await.ok().map(|log_id| log_id.index);
         }
-        if is_back(KnownFault::ReadFromFollower) {
+        if is_injected(InjectedBug::ReadFromFollower) {
             return Some(0);
         }
         let limit = replica.timing().election;

@@ -45,13 +45,13 @@ pub struct Restart {
 
 impl Restart {
     /// The restart that launched this process, if any.
-    pub(super) fn of_process() -> Option<Restart> {
+    pub fn of_process() -> Option<Restart> {
         serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok()
     }
 
     /// The error for a run that found corruption after `uptime`. `previous` is the restart that launched the
     /// run.
-    pub(super) fn after(
+    pub fn after(
         damage: String,
         replica: &Replica,
         previous: Option<&Restart>,
@@ -97,7 +97,7 @@ pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
 
 /// Opens the replica, repairing its snapshot if it is corrupt. `restart` is the restart that launched this
 /// run.
-pub(super) async fn open_replica(
+pub async fn open_replica(
     options: Options,
     bootstrap: &BootstrapConfig,
     restart: Option<&Restart>,

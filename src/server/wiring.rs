@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use pontoon_proto::pb::pontoon::command::SetMember;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -29,7 +30,6 @@ use super::{GRPC_OVERHEAD_BYTES, Server, repair};
 use crate::config::{self, Config};
 use crate::journal::Event;
 use crate::metrics::Metrics;
-use crate::pb::pontoon::command::SetMember;
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::peer_service::{MembershipRequest, PeerInfo};
@@ -40,7 +40,7 @@ use crate::storage::wal::WalOptions;
 use crate::storage::{DiskBudget, EngineDirs};
 
 /// A member whose replica is open. It can serve its peers, and clients once it belongs to a cluster.
-pub(super) struct Member {
+pub struct Member {
     pub server: Server,
     pub primary_lessor: Arc<PrimaryLessor>,
     /// Revokes expired leases while this member is the leader.
@@ -214,7 +214,7 @@ fn resource_report(
     })
 }
 
-pub(super) fn timing(config: &Config) -> Timing {
+pub fn timing(config: &Config) -> Timing {
     Timing {
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,
@@ -272,14 +272,14 @@ fn watches(config: &Config, replica: &Replica) -> Watches {
 }
 
 /// `--auth-token`: `None` for simple tokens.
-pub(super) fn jwt(config: &Config) -> anyhow::Result<Option<Arc<Jwt>>> {
+pub fn jwt(config: &Config) -> anyhow::Result<Option<Arc<Jwt>>> {
     let options = config.auth_token.strip_prefix("jwt,");
     let jwt = options.map(Jwt::new).transpose();
     Ok(jwt.context("--auth-token")?.map(Arc::new))
 }
 
 /// This member's record, as it publishes it.
-pub(super) fn member_record(config: &Config, id: u64) -> SetMember {
+pub fn member_record(config: &Config, id: u64) -> SetMember {
     SetMember {
         id,
         name: config.name.clone(),
@@ -290,7 +290,7 @@ pub(super) fn member_record(config: &Config, id: u64) -> SetMember {
 
 /// If no initial cluster is configured, a restored member uses the one it was restored for. etcd's
 /// documentation starts such members with only a name and URLs.
-pub(super) fn take_restored_cluster(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
+pub fn take_restored_cluster(config: &mut Config, data_dir: &DataDir) -> anyhow::Result<()> {
     let Some(origin) = data_dir.restore_origin() else {
         return Ok(());
     };
@@ -303,7 +303,7 @@ pub(super) fn take_restored_cluster(config: &mut Config, data_dir: &DataDir) -> 
     Ok(())
 }
 
-pub(super) fn bootstrap_config(
+pub fn bootstrap_config(
     config: &Config,
     data_dir: &DataDir,
     feature_level: u32,

@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pontoon_client::{Client, ClientError, Options};
+use pontoon_proto::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
+use pontoon_proto::pb::mvccpb::Event;
+use pontoon_proto::pb::mvccpb::event::EventType;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinHandle;
@@ -20,10 +24,6 @@ use super::support::watcher::watch;
 use super::support::workload::Workload;
 use super::support::{linearize, order};
 use super::users::{GUEST, ROOT, Users, login};
-use crate::client::{Client, ClientError, Options};
-use crate::pb::etcdserverpb::{CompactionRequest, LeaseGrantRequest, PutRequest};
-use crate::pb::mvccpb::Event;
-use crate::pb::mvccpb::event::EventType;
 
 /// Clients of the shared keys, per member.
 const WORKERS: usize = 2;

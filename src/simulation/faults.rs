@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use pontoon_proto::pb::etcdserverpb::{DefragmentRequest, MoveLeaderRequest};
 use rand::Rng;
 
 use super::member::Member;
 use super::operator;
 use super::plan::{Fault, Planned};
 use super::world::{Due, World};
-use crate::pb::etcdserverpb::{DefragmentRequest, MoveLeaderRequest};
 
 /// How long each step of loading a snapshot takes on a member that has fallen behind.
 const SNAPSHOT_STEP_MS: u64 = 300;

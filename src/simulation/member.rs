@@ -14,17 +14,17 @@ use super::network::{From, link, socket};
 use super::plan::Plan;
 use super::trees::SimTrees;
 use crate::config::{self, Config, Values};
-use crate::known_faults::{KnownFault, is_back};
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
+use crate::server::Restart;
 use crate::server::environment::Environment;
 use crate::server::runtimes::ConsensusRuntime;
-use crate::server::{self, Restart};
 use crate::state::FEATURE_LEVEL;
 use crate::storage::DiskBudget;
 use crate::storage::fs::SimFs;
 use crate::storage::wal::WalOptions;
-use crate::threads::simulated;
+use crate::tasks::threads::simulated;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 pub struct Member {
     number: usize,
@@ -93,7 +93,7 @@ impl Member {
         let known = std::fs::read_to_string(&identity);
         // The directory may not exist.
         let _ = std::fs::remove_dir_all(&self.config.data_dir);
-        if is_back(KnownFault::IdReused)
+        if is_injected(InjectedBug::IdReused)
             && let Ok(known) = known
         {
             std::fs::create_dir_all(self.path("")).expect("it is gone");
@@ -139,7 +139,7 @@ impl Member {
                 restart,
                 replica: opened,
             };
-            server::run(config, environment).await
+            crate::lifecycle::run(config, environment).await
         });
         self.process = Some(Process {
             replica,
@@ -230,7 +230,7 @@ impl Member {
             self.trees = self.trees.after_power_cut(rng);
             self.end_process();
             let marker = self.path("running");
-            if marker.exists() && !is_back(KnownFault::StateTrusted) {
+            if marker.exists() && !is_injected(InjectedBug::StateTrusted) {
                 std::fs::write(marker, "another run of the machine").expect("written");
             }
         }

@@ -4,12 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use pontoon_cli::tools::cluster::link_proxy::{LinkMode, LinkState, forward};
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
-
-use crate::tools::cluster::link_proxy::{LinkMode, LinkState, forward};
 
 /// The origin of a connection: a member, by its number, or any client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::client::{Client, ClientError};
-use crate::error::Error;
-use crate::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest};
+use pontoon_client::{Client, ClientError};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, MemberRemoveRequest};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

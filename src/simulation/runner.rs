@@ -14,7 +14,7 @@ use tempfile::TempDir;
 
 use super::plan::{Clients, Omissions, Plan};
 use super::world::World;
-use crate::known_faults::{KnownFault, put_back};
+use crate::testing::injected_bugs::{InjectedBug, inject};
 
 /// Regression seeds, each with the bug that it found. They run every time.
 const FAILED: [u64; 3] = [
@@ -46,7 +46,7 @@ fn number(name: &str) -> Option<u64> {
 struct Run {
     seed: u64,
     omitted: Omissions,
-    known_fault: Option<KnownFault>,
+    injected_bug: Option<InjectedBug>,
 }
 
 /// The outcome of a run.
@@ -84,8 +84,8 @@ impl Run {
         let omitted = self.omitted.to_string();
         variables.extend((!omitted.is_empty()).then_some(("PONTOON_OMIT", omitted)));
         variables.extend(
-            self.known_fault
-                .map(|fault| ("PONTOON_KNOWN_FAULT", format!("{fault:?}"))),
+            self.injected_bug
+                .map(|fault| ("PONTOON_INJECTED_BUG", format!("{fault:?}"))),
         );
         variables
     }
@@ -173,7 +173,7 @@ fn run_all(
             } else {
                 // Print immediately, as the remaining runs may take another hour.
                 let bug = run
-                    .known_fault
+                    .injected_bug
                     .map(|fault| format!(" with {fault:?}"))
                     .unwrap_or_default();
                 println!("seed {}{bug}: {}", run.seed, reason(&ended));
@@ -222,8 +222,8 @@ fn one_run() {
         // A panic would abort a real member's process too.
         std::process::exit(101);
     }));
-    if let Ok(name) = std::env::var("PONTOON_KNOWN_FAULT") {
-        put_back(known_fault(&name));
+    if let Ok(name) = std::env::var("PONTOON_INJECTED_BUG") {
+        inject(injected_bug(&name));
     }
     let omitted = std::env::var("PONTOON_OMIT").unwrap_or_default();
     let plan = Plan::new(
@@ -236,11 +236,11 @@ fn one_run() {
     }
 }
 
-fn known_fault(name: &str) -> KnownFault {
-    let named = KnownFault::ALL
+fn injected_bug(name: &str) -> InjectedBug {
+    let named = InjectedBug::ALL
         .into_iter()
         .find(|fault| format!("{fault:?}") == name);
-    named.unwrap_or_else(|| panic!("known faults: {:?}", KnownFault::ALL))
+    named.unwrap_or_else(|| panic!("injected bugs: {:?}", InjectedBug::ALL))
 }
 
 #[test]
@@ -255,12 +255,12 @@ fn same_seed_gives_identical_trace() {
 fn simulated_clusters_keep_their_promises() {
     let (_dir, entropy) = entropy();
     let omitted = Omissions::parse(&std::env::var("PONTOON_OMIT").unwrap_or_default());
-    let named = std::env::var("PONTOON_KNOWN_FAULT").ok();
-    let known_fault = named.map(|name| known_fault(&name));
+    let named = std::env::var("PONTOON_INJECTED_BUG").ok();
+    let injected_bug = named.map(|name| injected_bug(&name));
     let run = |seed| Run {
         seed,
         omitted: omitted.clone(),
-        known_fault,
+        injected_bug,
     };
     let (first, count) = (number("PONTOON_SEED"), number("PONTOON_SEEDS"));
     let seconds = number("PONTOON_SIMULATION_SECONDS");
@@ -299,54 +299,54 @@ fn simulated_clusters_keep_their_promises() {
 }
 
 /// Each injected bug, and a seed that finds it.
-const FOUND_BY: [(KnownFault, u64); 26] = [
-    (KnownFault::LeaderRestore, 8),
-    (KnownFault::ReadWithoutQuorum, 10),
-    (KnownFault::ReadFromFollower, 1),
-    (KnownFault::ReadBeforeApply, 5),
-    (KnownFault::VoteNotSaved, 1),
-    (KnownFault::AppendBeforeDisk, 7),
-    (KnownFault::WriteRepeated, 8),
-    (KnownFault::LeaseForgotten, 3),
-    (KnownFault::LeaseCutShort, 9),
-    (KnownFault::WatchSkipsSnapshot, 25),
-    (KnownFault::WatchSkipsGap, 25),
-    (KnownFault::LockForAll, 2),
-    (KnownFault::WriteForAll, 14),
-    (KnownFault::DamageIsEnd, 37),
-    (KnownFault::DirNotSynced, 8),
-    (KnownFault::LogNotSynced, 8),
-    (KnownFault::SyncErrorIgnored, 20),
-    (KnownFault::SnapshotNotSynced, 8),
-    (KnownFault::IndexAfterData, 1),
-    (KnownFault::StateTrusted, 188),
-    (KnownFault::IdReused, 3),
-    (KnownFault::GcTrustsRecordKeys, 15),
-    (KnownFault::GcReadsDeadRecords, 15),
-    (KnownFault::UnusedStateLeaks, 21),
-    (KnownFault::LogPurgedInTransit, 21),
-    (KnownFault::SickLeaderStays, 2),
+const FOUND_BY: [(InjectedBug, u64); 26] = [
+    (InjectedBug::LeaderRestore, 8),
+    (InjectedBug::ReadWithoutQuorum, 10),
+    (InjectedBug::ReadFromFollower, 1),
+    (InjectedBug::ReadBeforeApply, 5),
+    (InjectedBug::VoteNotSaved, 1),
+    (InjectedBug::AppendBeforeDisk, 7),
+    (InjectedBug::WriteRepeated, 8),
+    (InjectedBug::LeaseForgotten, 3),
+    (InjectedBug::LeaseCutShort, 9),
+    (InjectedBug::WatchSkipsSnapshot, 25),
+    (InjectedBug::WatchSkipsGap, 25),
+    (InjectedBug::LockForAll, 2),
+    (InjectedBug::WriteForAll, 14),
+    (InjectedBug::DamageIsEnd, 37),
+    (InjectedBug::DirNotSynced, 8),
+    (InjectedBug::LogNotSynced, 8),
+    (InjectedBug::SyncErrorIgnored, 20),
+    (InjectedBug::SnapshotNotSynced, 8),
+    (InjectedBug::IndexAfterData, 1),
+    (InjectedBug::StateTrusted, 188),
+    (InjectedBug::IdReused, 3),
+    (InjectedBug::GcTrustsRecordKeys, 15),
+    (InjectedBug::GcReadsDeadRecords, 15),
+    (InjectedBug::UnusedStateLeaks, 21),
+    (InjectedBug::LogPurgedInTransit, 21),
+    (InjectedBug::SickLeaderStays, 2),
 ];
 
 /// Any change to the server's timing changes what a seed does. So if a seed no longer finds its bug, the test
 /// searches for a new seed and prints it. Keeping [`FOUND_BY`] current only saves that search.
 #[test]
-fn known_faults_are_found() {
+fn injected_bugs_are_found() {
     let (_dir, entropy) = entropy();
-    let run = |known_fault, seed| Run {
+    let run = |injected_bug, seed| Run {
         seed,
-        known_fault: Some(known_fault),
+        injected_bug: Some(injected_bug),
         ..Run::default()
     };
     let runs = Mutex::new(FOUND_BY.map(|(fault, seed)| run(fault, seed)).into_iter());
     let (failed, _) = run_all(&entropy, usize::MAX, || runs.lock().expect("no panic").next());
-    let is_missed = |fault: &KnownFault| failed.iter().all(|(run, _)| run.known_fault != Some(*fault));
-    for fault in KnownFault::ALL.into_iter().filter(is_missed) {
+    let is_missed = |fault: &InjectedBug| failed.iter().all(|(run, _)| run.injected_bug != Some(*fault));
+    for fault in InjectedBug::ALL.into_iter().filter(is_missed) {
         let seed = AtomicU64::new(1);
         let next = || Some(seed.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed <= MAX_SEARCH);
         let (failed, _) = run_all(&entropy, 1, || next().map(|seed| run(fault, seed)));
         let first = failed.iter().map(|(run, _)| run.seed).min();
         let first = first.unwrap_or_else(|| panic!("{fault:?} is not found in {MAX_SEARCH} seeds"));
-        println!("update FOUND_BY: (KnownFault::{fault:?}, {first}),");
+        println!("update FOUND_BY: (InjectedBug::{fault:?}, {first}),");
     }
 }

@@ -4,6 +4,15 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pontoon_client::{Client, ClientError, Options};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::authpb::Permission;
+use pontoon_proto::pb::authpb::permission::Type;
+use pontoon_proto::pb::etcdserverpb::{
+    AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
+    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
+    RangeRequest,
+};
 use rand::Rng;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
@@ -11,15 +20,6 @@ use tonic::Code;
 
 use super::operator::insist;
 use super::support::rpc::put_request;
-use crate::client::{Client, ClientError, Options};
-use crate::error::Error;
-use crate::pb::authpb::Permission;
-use crate::pb::authpb::permission::Type;
-use crate::pb::etcdserverpb::{
-    AuthEnableRequest, AuthRoleAddRequest, AuthRoleDeleteRequest, AuthRoleGrantPermissionRequest,
-    AuthRoleRevokePermissionRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest,
-    RangeRequest,
-};
 
 pub const ROOT: &str = "root";
 pub const GUEST: &str = "guest";

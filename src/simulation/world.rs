@@ -16,8 +16,9 @@ use super::network::Network;
 use super::plan::{Fault, Plan, Planned};
 use super::story::Story;
 use crate::journal::Event;
-use crate::server::{Removed, Restart};
-use crate::threads;
+use crate::lifecycle::Removed;
+use crate::server::Restart;
+use crate::tasks::threads;
 
 /// How long the cluster may take to serve again once the faults are over.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);

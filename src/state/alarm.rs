@@ -15,15 +15,15 @@
 //! run out again immediately and corruption does not go away.
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
+use pontoon_proto::pb::pontoon::command::command::Op;
 use prost::Message;
 
 use super::check::quota_cost;
 use super::outcome::header;
-use crate::error::Error;
 use crate::mvcc::{Store, Versions, Write};
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
-use crate::pb::pontoon::command::command::Op;
 use crate::storage::keys;
 
 /// Raises, lists or clears alarms. Returns the affected alarms, as etcd does.

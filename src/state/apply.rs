@@ -2,19 +2,20 @@
 
 use std::sync::Arc;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{CompactionRequest, CompactionResponse};
+use pontoon_proto::pb::pontoon::command::auth_change::Change;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_proto::pb::pontoon::command::{AuthChange, Command, Done, Header};
+
 use super::auth::{self, Auth, Principal};
 use super::counts::OpCounts;
 use super::outcome::{ApplyError, EntryPosition, LeaseChanges, TokenChange, header};
 use super::{alarm, cluster, feature_level, lease, txn};
-use crate::error::Error;
-use crate::known_faults::{KnownFault, is_back};
 use crate::mvcc::{Versions, Write};
-use crate::pb::etcdserverpb::{CompactionRequest, CompactionResponse};
-use crate::pb::pontoon::command::auth_change::Change;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
-use crate::pb::pontoon::command::{AuthChange, Command, Done, Header};
 use crate::storage;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// etcd's default limit on operations per transaction, used when a command specifies none.
 const DEFAULT_TXN_OPS: u32 = 128;
@@ -52,7 +53,7 @@ pub(super) fn apply_op(
         // below.
         return Err(unknown(position));
     }
-    if !is_back(KnownFault::WriteForAll) {
+    if !is_injected(InjectedBug::WriteForAll) {
         let next_lease_key = |lease, from: &[u8]| write.next_lease_key(lease, from);
         auth.permit(&principal, command.op.as_ref(), &next_lease_key)?;
     }

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::intervals::{Intervals, interval};
-use crate::error::Error;
-use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use crate::pb::pontoon::command::command::Op;
 
 pub fn check_range(request: &RangeRequest) -> Result<(), Error> {
     if request.key.is_empty() {

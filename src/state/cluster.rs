@@ -21,11 +21,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::command::{ClaimMember, MemberRecord, SetMember, UpdateMember};
 use prost::Message;
 
-use crate::error::Error;
 use crate::mvcc::{Store, Write};
-use crate::pb::pontoon::command::{ClaimMember, MemberRecord, SetMember, UpdateMember};
 use crate::storage::{self, keys};
 
 /// The fields of a Raft member that the state machine needs.

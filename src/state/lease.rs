@@ -11,16 +11,16 @@
 //! log index of the lease's grant, because the same id may have been revoked and granted again.
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+};
+use pontoon_proto::pb::pontoon::command::{LeaseCheckpoint, LeaseExpire, LeaseRecord};
 use prost::Message;
 
 use super::counts::OpCounts;
 use super::outcome::{ApplyError, EntryPosition, Lease, LeaseChange, LeaseChanges, header};
-use crate::error::Error;
 use crate::mvcc::{Store, Versions, Write};
-use crate::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-};
-use crate::pb::pontoon::command::{LeaseCheckpoint, LeaseExpire, LeaseRecord};
 use crate::storage::{self, keys};
 
 /// etcd's maximum TTL, in seconds.

@@ -5,7 +5,7 @@
 //! this member has persisted or collected garbage. All members therefore reach the same result. (etcd rejects
 //! some transactions only on the member that received them, and members then diverge: etcd-io/etcd#18667.)
 //!
-//! There are two kinds of failure. An [`Error`](crate::error::Error) is the command's response and is the
+//! There are two kinds of failure. An [`Error`](pontoon_proto::error::Error) is the command's response and is the
 //! same on every member. A [`storage::Error`] is local and stops the member.
 //!
 //! A [`Reader`] sees changes once they are published, together with the log position that they belong to
@@ -46,7 +46,10 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::command::Command;
 
+use self::apply::{apply_op, token_change};
+use self::auth::Auth;
 pub use self::check::{
     all_serializable, check_delete_range, check_put, check_range, check_txn, is_read_only, nesting_depth,
     quota_cost,
@@ -54,24 +57,19 @@ pub use self::check::{
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
 pub use self::feature_level::{FEATURE_LEVEL, FIRST_LEVEL, USER_KEYS_LEVEL};
+use self::outcome::ApplyError;
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
 pub use self::range::chunks::{RangeChunks, is_in_key_order};
 pub use self::range::read_size::ReadSize;
 pub use self::range::{EncodedRange, ReadError};
 pub use self::reader::Reader;
 pub use self::txn::{defers_prev_kvs, has_deferred_prev_kvs};
-
-use self::apply::{apply_op, token_change};
-use self::auth::Auth;
-use self::outcome::ApplyError;
 use crate::mvcc::Store;
-use crate::pb::pontoon::command::Command;
-use crate::storage::{self, Engine, ValuePointer};
-
 pub use crate::mvcc::{
     Changes, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES, SnapshotRecord,
     SnapshotSource, View, WriteBudget, snapshot_records, with_raft_meta,
 };
+use crate::storage::{self, Engine, ValuePointer};
 
 /// The state, owned by the task that applies commands.
 pub struct State {

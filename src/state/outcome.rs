@@ -1,10 +1,11 @@
 //! The input and output types of applying a command.
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::ResponseHeader;
+use pontoon_proto::pb::pontoon::command::Authenticated;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+
 use super::counts::OpCounts;
-use crate::error::Error;
-use crate::pb::etcdserverpb::ResponseHeader;
-use crate::pb::pontoon::command::Authenticated;
-use crate::pb::pontoon::command::reply::Response;
 use crate::storage;
 
 /// Position of a command in the log.

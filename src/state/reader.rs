@@ -7,6 +7,12 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{
+    AlarmMember, AlarmType, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+};
+use pontoon_proto::pb::pontoon::command::MemberRecord;
+use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::auth::Auth;
 use super::counts::OpCounts;
@@ -15,11 +21,7 @@ use super::range::chunks::RangeChunks;
 use super::range::read_size::{self, ReadSize};
 use super::range::{EncodedRange, ReadError};
 use super::{alarm, cluster, feature_level, lease, range, txn};
-use crate::error::Error;
 use crate::mvcc::{CacheUsage, GcPace, ReadBudget, Revision, Store, Versions, View};
-use crate::pb::etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
-use crate::pb::pontoon::command::MemberRecord;
-use crate::pb::pontoon::command::command::Op;
 use crate::storage::{self, keys};
 
 /// Reads the published state. Cheap to clone, and remains valid when a snapshot is installed.

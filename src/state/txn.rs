@@ -14,6 +14,16 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::response_op::Response;
+use pontoon_proto::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+};
+use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::pb::pontoon::command::reply;
 
 use super::check::{check_delete_range, check_put, check_txn};
 use super::counts::OpCounts;
@@ -21,18 +31,8 @@ use super::intervals::{Intervals, interval};
 use super::lease;
 use super::outcome::{ApplyError, header};
 use super::range::{ReadError, range, revision_in_txn};
-use crate::error::Error;
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::{KeyRange, Versions, Write};
-use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::response_op::Response;
-use crate::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
-};
-use crate::pb::mvccpb::KeyValue;
-use crate::pb::pontoon::command::reply;
 use crate::storage;
 
 pub fn put(

@@ -174,9 +174,10 @@ pub fn open_engine(dir: &Path, cache: u64) -> Result<Arc<dyn Engine>> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
+
+    use super::*;
 
     /// Compares sled with a map across random batches and restarts.
     #[test]

@@ -2,15 +2,15 @@
 
 pub mod user_keys;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::auth_server::Auth as Service;
+use pontoon_proto::pb::etcdserverpb::*;
+use pontoon_proto::pb::pontoon::command::AuthChange;
+use pontoon_proto::pb::pontoon::command::auth_change::Change;
+use pontoon_proto::pb::pontoon::command::command::Op;
 use tonic::{Request, Response, Status};
 
 use super::{Api, credentials, status};
-use crate::error::Error;
-use crate::pb::etcdserverpb::auth_server::Auth as Service;
-use crate::pb::etcdserverpb::*;
-use crate::pb::pontoon::command::AuthChange;
-use crate::pb::pontoon::command::auth_change::Change;
-use crate::pb::pontoon::command::command::Op;
 use crate::server::auth::Credentials;
 use crate::state;
 use crate::state::auth::MAX_NAME_BYTES;

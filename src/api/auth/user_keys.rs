@@ -1,18 +1,18 @@
 //! The UserKeys service: manages the public keys that users authenticate with.
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::authpb::PublicKey;
+use pontoon_proto::pb::etcdserverpb::ResponseHeader;
+use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeys as Service;
+use pontoon_proto::pb::pontoon::client::{
+    AddKeyRequest, AddKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
+};
+use pontoon_proto::pb::pontoon::command::auth_change::Change;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::{AuthChange, UserKey};
 use tonic::{Request, Response, Status};
 
 use crate::api::{Api, credentials, status};
-use crate::error::Error;
-use crate::pb::authpb::PublicKey;
-use crate::pb::etcdserverpb::ResponseHeader;
-use crate::pb::pontoon::client::user_keys_server::UserKeys as Service;
-use crate::pb::pontoon::client::{
-    AddKeyRequest, AddKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
-};
-use crate::pb::pontoon::command::auth_change::Change;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::{AuthChange, UserKey};
 use crate::server::auth::{Credentials, key_login};
 use crate::state::USER_KEYS_LEVEL;
 

@@ -19,7 +19,7 @@
 //!
 //! Errors have the code UNKNOWN and etcd's text, as in etcd.
 //!
-//! [`queue`] implements the queue operations, and [`lock_queue`](crate::lock_queue) builds the keys and
+//! [`queue`] implements the queue operations, and [`lock_queue`](pontoon_proto::lock_queue) builds the keys and
 //! requests.
 
 mod queue;
@@ -27,21 +27,21 @@ mod queue;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
+use pontoon_proto::lock_queue::{created_at, oldest_key, prefix};
+use pontoon_proto::pb::etcdserverpb::DeleteRangeRequest;
+use pontoon_proto::pb::etcdserverpb::kv_server::Kv as _;
+use pontoon_proto::pb::v3electionpb::election_server::Election as ElectionService;
+use pontoon_proto::pb::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+use pontoon_proto::pb::v3lockpb::lock_server::Lock as LockService;
+use pontoon_proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::Api;
-use crate::lock_queue::{created_at, oldest_key, prefix};
-use crate::pb::etcdserverpb::DeleteRangeRequest;
-use crate::pb::etcdserverpb::kv_server::Kv as _;
-use crate::pb::v3electionpb::election_server::Election as ElectionService;
-use crate::pb::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
-    ProclaimResponse, ResignRequest, ResignResponse,
-};
-use crate::pb::v3lockpb::lock_server::Lock as LockService;
-use crate::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 /// The number of leader changes buffered for a slow observer. While the buffer is full, further changes wait
 /// in the watch.

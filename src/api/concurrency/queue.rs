@@ -3,6 +3,22 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::lock_queue::{
+    created_at, first_pairs, get_key, lease_key, modified_at, newest_key_before, oldest_key, ops, prefix,
+    prefix_end,
+};
+use pontoon_proto::pb::etcdserverpb::kv_server::Kv as _;
+use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::pb::etcdserverpb::watch_create_request::FilterType;
+use pontoon_proto::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
+    TxnResponse, WatchCreateRequest,
+};
+use pontoon_proto::pb::mvccpb::event::EventType;
+use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+use pontoon_proto::pb::v3electionpb::LeaderResponse;
+use pontoon_transport::tls::CommonName;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
@@ -10,25 +26,9 @@ use tonic::{Code, Request, Status};
 
 use super::{not_leader, refused};
 use crate::api::{Api, credentials, header, status};
-use crate::error::Error;
-use crate::known_faults::{KnownFault, is_back};
-use crate::lock_queue::{
-    created_at, first_pairs, get_key, lease_key, modified_at, newest_key_before, oldest_key, ops, prefix,
-    prefix_end,
-};
-use crate::pb::etcdserverpb::kv_server::Kv as _;
-use crate::pb::etcdserverpb::request_op::Request as Op;
-use crate::pb::etcdserverpb::watch_create_request::FilterType;
-use crate::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnRequest,
-    TxnResponse, WatchCreateRequest,
-};
-use crate::pb::mvccpb::event::EventType;
-use crate::pb::mvccpb::{Event, KeyValue};
-use crate::pb::v3electionpb::LeaderResponse;
 use crate::server::auth::VerifiedUser;
 use crate::server::watches::Responses;
-use crate::transport::tls::CommonName;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The TTL of the lease for callers without one, in seconds.
 const SESSION_TTL: i64 = 60;
@@ -210,8 +210,8 @@ impl QueueClient {
         let first = found.pop().flatten();
         let before = found.pop().flatten();
         let created = before.as_ref().map_or(revision, |kv| kv.create_revision);
-        let is_first =
-            is_back(KnownFault::LockForAll) || first.is_none_or(|first| first.create_revision == created);
+        let is_first = is_injected(InjectedBug::LockForAll)
+            || first.is_none_or(|first| first.create_revision == created);
         Ok(Enqueued {
             is_first,
             header: txn.header,

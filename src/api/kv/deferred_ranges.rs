@@ -8,15 +8,15 @@
 
 use std::sync::Arc;
 
-use prost::Message;
-
-use crate::error::Error;
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::response_op::Response;
-use crate::pb::etcdserverpb::{
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::response_op::Response;
+use pontoon_proto::pb::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
-use crate::pb::mvccpb::KeyValue;
+use pontoon_proto::pb::mvccpb::KeyValue;
+use prost::Message;
+
 use crate::server::Server;
 use crate::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs};
 

@@ -18,25 +18,25 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::stream::BoxStream;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::kv_server::Kv as Service;
+use pontoon_proto::pb::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
+};
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply;
+use pontoon_transport::grpc_frame::PREFIX_LEN;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
 use self::bulk_response::Bulk;
 use self::deferred_ranges::{DeferredPrevKvs, DeferredRanges};
 use super::{Api, credentials, header, learner, read_error, status, unexpected};
-use crate::error::Error;
-use crate::pb::etcdserverpb::kv_server::Kv as Service;
-use crate::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
-};
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply;
 use crate::server::auth::Credentials;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::state::auth::{Auth, Principal};
 use crate::state::{self, EncodedRange, GcPace, OpCounts, ReadError, ReadSize, Reader};
-use crate::transport::grpc_frame::PREFIX_LEN;
 
 /// How often a physical compaction checks whether the space is reclaimed.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -12,17 +12,17 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
 use http_body_util::{BodyExt, Full, StreamBody};
+use pontoon_proto::codec::ProtobufCodec;
+use pontoon_proto::pb::etcdserverpb::kv_server::KvServer;
+use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
+use pontoon_transport::grpc_frame::{ok_trailers, write_prefix_before};
 use prost::Message;
 use tonic::body::Body;
 use tonic::server::{Grpc, NamedService, UnaryService};
 use tonic::{Request, Response, Status};
 
 use crate::api::{Api, ResponseFuture};
-use crate::pb::etcdserverpb::kv_server::KvServer;
-use crate::pb::etcdserverpb::{RangeRequest, RangeResponse, ResponseHeader};
 use crate::state::EncodedRange;
-use crate::transport::codec::ProtobufCodec;
-use crate::transport::grpc_frame::{ok_trailers, write_prefix_before};
 
 /// Whether `path` is the path of the Range method.
 pub fn is_range(path: &str) -> bool {
@@ -120,13 +120,13 @@ fn body(Encoded { first, rest }: Encoded) -> Body {
 mod tests {
     use bytes::BytesMut;
     use http::StatusCode;
+    use pontoon_proto::pb::mvccpb::KeyValue;
+    use pontoon_transport::grpc_frame::PREFIX_LEN;
     use tonic::Streaming;
     use tonic::codec::{Codec, Decoder};
 
     use super::*;
     use crate::mvcc::versions::pair;
-    use crate::pb::mvccpb::KeyValue;
-    use crate::transport::grpc_frame::PREFIX_LEN;
 
     #[test]
     fn only_range_is_matched() {

@@ -6,13 +6,13 @@
 use std::time::Duration;
 
 use futures::Stream;
+use pontoon_proto::pb::etcdserverpb::{RangeResponse, RangeStreamResponse};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 
 use crate::api::{header, read_error};
-use crate::pb::etcdserverpb::{RangeResponse, RangeStreamResponse};
 use crate::server::Server;
 use crate::server::runtimes::bulk_throttle::timed;
 use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};

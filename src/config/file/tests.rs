@@ -311,7 +311,7 @@ fn fuzzed_files_do_not_panic() {
         "name = \"n1\"\nlisten-client-urls = [\"http://a:1\", 'http://b:1']\nheartbeat-interval = \"100ms\"\n",
         "{\"name\": \"n1\", \"client-transport-security\": {\"cert-file\": \"a\", \"auto-tls\": true}}",
     ];
-    crate::fuzz::fuzz(&samples, |bytes| {
+    crate::testing::fuzz::fuzz(&samples, |bytes| {
         let Ok(text) = super::decode(bytes) else { return };
         for name in ["a.toml", "a.yml", "a"] {
             let _ = super::parse(std::path::Path::new(name), &text);

@@ -215,13 +215,13 @@ impl Fields {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb;
+    use pontoon_proto::pb::etcdserverpb::response_op::Response;
+    use pontoon_proto::pb::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
+    use pontoon_proto::pb::mvccpb::KeyValue;
     use prost::Message;
 
     use super::*;
-    use crate::pb;
-    use crate::pb::etcdserverpb::response_op::Response;
-    use crate::pb::etcdserverpb::{RangeResponse, ResponseHeader, ResponseOp, TxnResponse};
-    use crate::pb::mvccpb::KeyValue;
 
     fn range(pairs: usize) -> RangeResponse {
         let pair = |number: usize| KeyValue {

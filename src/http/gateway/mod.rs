@@ -32,6 +32,7 @@ use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Incoming;
+use pontoon_proto::pb;
 use prost_reflect::{DynamicMessage, ExtensionDescriptor, MessageDescriptor, MethodDescriptor, Value};
 use serde_json::json;
 use tonic::Status;
@@ -42,7 +43,6 @@ use self::json_pieces::{json_body, json_text, parse_request};
 use self::protobuf_json::{DynamicCodec, JsonObjectSplitter};
 use super::grpc::Grpc;
 use super::response::{read_body, status_code, text_response};
-use crate::pb;
 use crate::server::runtimes::LongWork;
 
 /// How long a client may take to send the first object of a request stream.

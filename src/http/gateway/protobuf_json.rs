@@ -156,8 +156,9 @@ impl JsonObjectSplitter {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb;
+
     use super::*;
-    use crate::pb;
 
     fn message(name: &str) -> MessageDescriptor {
         pb::REFLECTION.get_message_by_name(name).expect("a message")
@@ -322,7 +323,7 @@ mod tests {
             r#"{"compare":[{"target":"CREATE","key":"Zm9v","create_revision":"0"}],"success":[{"request_put":{"key":"Zm9v"}}]}"#,
             r#" {"failure":[{"requestRange":{"key":"Zm9v","limit":5,"sortOrder":"DESCEND"}}]} {"a":"\\u00e4"}"#,
         ];
-        crate::fuzz::fuzz(&samples, |bytes| {
+        crate::testing::fuzz::fuzz(&samples, |bytes| {
             let mut objects = JsonObjectSplitter::default();
             objects.push(bytes);
             while let Some(object) = objects.pop() {

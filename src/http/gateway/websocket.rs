@@ -12,6 +12,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Versio
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use pontoon_transport::upgrade::AfterUpgrade;
 use prost_reflect::DynamicMessage;
 use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
@@ -24,7 +25,6 @@ use tonic::body::Body;
 use super::json_pieces::parse_request;
 use super::{Gateway, Route, error_response, stream_error};
 use crate::http::response::text_response;
-use crate::transport::upgrade::AfterUpgrade;
 
 /// The maximum number of received requests that the service has not consumed yet.
 const MAX_WAITING: usize = 16;

@@ -2,11 +2,10 @@
 
 use std::fmt::Write;
 
+use pontoon_proto::pb::etcdserverpb::WatchResponse;
+use pontoon_proto::pb::mvccpb::event::EventType;
+use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 use tonic::Status;
-
-use crate::pb::etcdserverpb::WatchResponse;
-use crate::pb::mvccpb::event::EventType;
-use crate::pb::mvccpb::{Event, KeyValue};
 
 /// The target size of a piece of text, in bytes. The last line may exceed it.
 pub(super) const PIECE_BYTES: usize = 64 << 10;

@@ -36,6 +36,17 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::body::Incoming;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon_proto::pb::etcdserverpb::watch_client::WatchClient;
+use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
+use pontoon_proto::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+};
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -46,17 +57,6 @@ use super::grpc::Grpc;
 use super::query::{Query, percent_decode};
 use super::response::{read_body, status_code, text_response};
 use crate::api::status;
-use crate::error::Error;
-use crate::pb::etcdserverpb::kv_client::KvClient;
-use crate::pb::etcdserverpb::lease_client::LeaseClient;
-use crate::pb::etcdserverpb::request_op::Request as Op;
-use crate::pb::etcdserverpb::response_op::Response as OpAnswer;
-use crate::pb::etcdserverpb::watch_client::WatchClient;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
-};
 use crate::server::runtimes::{BULK_RESPONSE_BYTES, LongWork};
 
 /// Serves `/kv/…`.
@@ -404,7 +404,7 @@ fn with_revision_header(mut response: Response<Body>, header: Option<&ResponseHe
     response
 }
 
-fn deleted(responses: &[crate::pb::etcdserverpb::ResponseOp]) -> i64 {
+fn deleted(responses: &[pontoon_proto::pb::etcdserverpb::ResponseOp]) -> i64 {
     let of = |response: &OpAnswer| match response {
         OpAnswer::ResponseDeleteRange(done) => done.deleted,
         _ => 0,

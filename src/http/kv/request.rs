@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, header};
+use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon_proto::pb::etcdserverpb::{Compare, RangeRequest};
 use tonic::Status;
 
 use crate::http::gateway::metadata;
 use crate::http::query::Query;
-use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use crate::pb::etcdserverpb::{Compare, RangeRequest};
 
 /// The key, parameters and headers of one request.
 pub(super) struct KvRequest {

@@ -1,7 +1,9 @@
 //! Identity and version, the expiry of certificates, and the process metrics of Linux.
 
+use pontoon_proto::ETCD_VERSION;
+
 use super::text::MetricsText;
-use crate::api::{CLUSTER_VERSION, ETCD_VERSION};
+use crate::api::CLUSTER_VERSION;
 use crate::config::HttpOptions;
 use crate::server::Server;
 

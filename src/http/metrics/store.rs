@@ -1,8 +1,9 @@
 //! The applied state: sizes, revisions, caches, alarms, watches and leases.
 
+use pontoon_proto::pb::etcdserverpb::AlarmType;
+
 use super::text::MetricsText;
 use crate::metrics::Metrics;
-use crate::pb::etcdserverpb::AlarmType;
 use crate::server::Server;
 
 /// Writes these metrics.

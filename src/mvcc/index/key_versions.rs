@@ -15,9 +15,10 @@
 //!
 //! Most keys have one version and no lease, and are stored without a heap allocation.
 
+use pontoon_proto::pb::mvccpb::KeyValue;
+
 use crate::mvcc::revision::Revision;
 use crate::mvcc::versions::block::Version;
-use crate::pb::mvccpb::KeyValue;
 
 /// A version without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

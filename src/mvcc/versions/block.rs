@@ -11,11 +11,11 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use pontoon_proto::pb::mvccpb::KeyValue;
 use prost::Message;
 
 use super::pair::{self, KeyValueRef};
 use crate::mvcc::revision::Revision;
-use crate::pb::mvccpb::KeyValue;
 use crate::storage::{Error, Result};
 
 /// Target size of a block in bytes: a trade-off between the cost of a put and the cost of reading one
@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn damaged_blocks_do_not_panic() {
         let whole = encode(&[version(2, 0), version(3, 1), version(9, 0)]);
-        crate::fuzz::fuzz(&[whole], |bytes| {
+        crate::testing::fuzz::fuzz(&[whole], |bytes| {
             let Ok(block) = Block::parse(Bytes::copy_from_slice(bytes)) else {
                 return;
             };

@@ -12,10 +12,10 @@
 //!                                 ▲ hand
 //! ```
 
-use crate::mvcc::revision::Revision;
-use crate::pb::mvccpb::KeyValue;
-
 use bytes::{Bytes, BytesMut};
+use pontoon_proto::pb::mvccpb::KeyValue;
+
+use crate::mvcc::revision::Revision;
 
 /// Slots in a set.
 const WAYS: usize = 8;

@@ -5,11 +5,10 @@
 //! itself.
 
 use bytes::{BufMut, BytesMut};
+use pontoon_proto::pb::mvccpb::KeyValue;
 use prost::encoding::{
     WireType, decode_key, decode_varint, encode_key, encode_varint, encoded_len_varint, int64,
 };
-
-use crate::pb::mvccpb::KeyValue;
 
 const KEY: u32 = 1;
 const CREATE_REVISION: u32 = 2;
@@ -140,10 +139,10 @@ fn encoded_len(pair: &KeyValue) -> usize {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use pontoon_proto::pb::etcdserverpb::RangeResponse;
     use prost::Message;
 
     use super::*;
-    use crate::pb::etcdserverpb::RangeResponse;
 
     #[test]
     fn encoding_matches_prost() {

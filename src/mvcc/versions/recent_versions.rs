@@ -10,9 +10,10 @@
 //! versions   4.0   5.0 5.1  6.0      position of 5.1 = start of 5 + 1 - evicted
 //! ```
 
+use pontoon_proto::pb::mvccpb::KeyValue;
+
 use super::block::Version;
 use crate::mvcc::revision::Revision;
-use crate::pb::mvccpb::KeyValue;
 use crate::storage::CompactDeque;
 
 /// Memory overhead of a version: its slot in the queue, and the approximate overhead of the buffer that holds

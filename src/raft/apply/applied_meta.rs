@@ -5,9 +5,7 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::raft::log::entry::{
-    decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership,
-};
+use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
 use crate::raft::{LogId, StoredMembership};
 
 /// The last applied entry, and the membership at that entry.
@@ -62,7 +60,7 @@ impl AppliedMeta {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
 
     #[test]
     fn applied_meta_round_trips() {

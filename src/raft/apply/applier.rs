@@ -29,6 +29,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::ApplyResponder;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_proto::pb::pontoon::command::{Command, Done};
 use prost::Message;
 use tokio::sync::watch;
 
@@ -37,11 +40,7 @@ use super::apply_latency::ApplyLatencyMonitor;
 use super::change_feed::{ChangeFeed, NewRevisions};
 use super::defragmenter::Defragmenter;
 use super::persist_thread::PersistThread;
-use crate::known_faults::{KnownFault, is_back};
 use crate::metrics::Metrics;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
-use crate::pb::pontoon::command::{Command, Done};
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::snapshot::SnapshotStore;
@@ -49,6 +48,7 @@ use crate::raft::{Entry, LogId, Reply, StoredMembership, Types};
 use crate::state::{
     EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange, WriteBudget,
 };
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Apply waits while more than this many applied bytes have not been written to the engine.
 const MAX_UNPERSISTED_BYTES: usize = 128 << 20;
@@ -401,7 +401,7 @@ impl Applier {
         self.context
             .forwarded_proposals
             .snapshot_installed(self.applied_meta.applied.map(|applied| applied.leader_id));
-        if !is_back(KnownFault::WatchSkipsSnapshot) {
+        if !is_injected(InjectedBug::WatchSkipsSnapshot) {
             self.context
                 .change_feed
                 .publish_gap(self.state.reader().revision());

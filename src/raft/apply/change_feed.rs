@@ -15,9 +15,9 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use pontoon_proto::pb::mvccpb::Event;
 use tokio::sync::Notify;
 
-use crate::pb::mvccpb::Event;
 use crate::state::{Changes, View};
 
 /// The approximate size limit of the queued events, in bytes. Keys and values are shared with the store, so
@@ -212,11 +212,11 @@ impl ChangeFeed {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use pontoon_proto::pb::etcdserverpb::PutRequest;
+    use pontoon_proto::pb::pontoon::command::Command;
+    use pontoon_proto::pb::pontoon::command::command::Op;
 
     use super::*;
-    use crate::pb::etcdserverpb::PutRequest;
-    use crate::pb::pontoon::command::Command;
-    use crate::pb::pontoon::command::command::Op;
     use crate::state::{EntryPosition, Options, State};
     use crate::storage::MemoryEngine;
 

@@ -14,7 +14,7 @@ use super::defragmenter::Defragmenter;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
 use crate::state::Persister;
-use crate::threads::{Thread, timeout};
+use crate::tasks::threads::{Thread, timeout};
 
 /// Pause between two commits, so that one transaction covers many entries.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);

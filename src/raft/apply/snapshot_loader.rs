@@ -12,7 +12,7 @@ use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
 use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
 use crate::state::{Options, State};
-use crate::threads;
+use crate::tasks::threads;
 
 /// Loads snapshots. See the module documentation.
 #[derive(Clone)]

@@ -38,7 +38,7 @@ use crate::raft::fatal_error::FatalErrorSignal;
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Reader, SnapshotSource, State};
-use crate::threads::{self, Thread};
+use crate::tasks::threads::{self, Thread};
 
 /// The maximum number of entries in a batch. It bounds how long the first entry waits for the last.
 const MAX_BATCH: usize = 256;
@@ -330,13 +330,13 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
 mod tests {
     use openraft::EntryPayload;
     use openraft::entry::RaftEntry;
+    use pontoon_proto::pb::etcdserverpb::PutRequest;
+    use pontoon_proto::pb::pontoon::command::command::Op;
+    use pontoon_proto::pb::pontoon::command::{AuthChange, Command};
     use prost::Message;
 
     use super::*;
-    use crate::pb::etcdserverpb::PutRequest;
-    use crate::pb::pontoon::command::command::Op;
-    use crate::pb::pontoon::command::{AuthChange, Command};
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
     use crate::raft::{CommandBytes, Entry};
 
     #[tokio::test(start_paused = true)]

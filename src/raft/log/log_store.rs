@@ -26,11 +26,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::backlog::Backlog;
-use super::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote};
-use crate::known_faults::{KnownFault, is_back};
+use crate::raft::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Types, Vote};
 use crate::storage::wal::Wal;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Maximum bytes that one read returns to replication or apply: below the peer message limit, but large
 /// enough that catch-up is not bound by round trips.
@@ -175,7 +175,7 @@ impl LogStore {
 
     /// Saves a vote, and waits until it is durable.
     async fn sync_vote(&self, vote: Vote) -> io::Result<()> {
-        if is_back(KnownFault::VoteNotSaved) {
+        if is_injected(InjectedBug::VoteNotSaved) {
             return Ok(());
         }
         let (tx, rx) = oneshot::channel();
@@ -335,7 +335,7 @@ impl RaftLogStorage<Types> for LogStore {
             .collect();
         let last = entries.last().map(|(index, _)| *index);
         let mut callback = Some(callback);
-        if let Some(callback) = callback.take_if(|_| is_back(KnownFault::AppendBeforeDisk)) {
+        if let Some(callback) = callback.take_if(|_| is_injected(InjectedBug::AppendBeforeDisk)) {
             callback.io_completed(Ok(()));
         }
         let backlog = self.backlog.clone();

@@ -1,13 +1,11 @@
-//! The Raft log: its entries, and openraft's log storage over the write-ahead log of `storage/wal`.
+//! The Raft log: openraft's log storage over the write-ahead log of `storage/wal`.
 //!
 //! | file | |
 //! |---|---|
-//! | [`entry`] | entries, votes and memberships, with their encodings |
 //! | [`log_store`] | reads, appends, truncates and purges |
 //! | [`backlog`] | the writes that are not durable yet |
 //! | [`purge`] | how much of the log is kept after a snapshot |
 
 pub mod backlog;
-pub mod entry;
 pub mod log_store;
 pub mod purge;

@@ -18,9 +18,9 @@
 //!   1                9000                       15000          19000
 //! ```
 
-use crate::known_faults::{KnownFault, is_back};
 use crate::storage::DiskBudget;
 use crate::storage::wal::Wal;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Entry counts that control when the log is purged.
 #[derive(Debug, Clone, Copy)]
@@ -95,7 +95,7 @@ impl Contents {
     fn decide(&self, needs: Needs, limits: Limits, budget: DiskBudget) -> Option<Purge> {
         let state_bytes = if needs.is_disk_low { 0 } else { needs.state_bytes };
         let is_forced = self.bytes > budget.max_log_bytes(state_bytes);
-        let is_waiting = !is_forced && !is_back(KnownFault::LogPurgedInTransit);
+        let is_waiting = !is_forced && !is_injected(InjectedBug::LogPurgedInTransit);
         let needed_after = needs.needed_after.filter(|_| is_waiting).unwrap_or(u64::MAX);
         let upto = self
             .kept_from

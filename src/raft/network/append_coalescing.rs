@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
     use crate::raft::Entry;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
 
     const LONG: Duration = Duration::from_secs(3600);
 

@@ -21,6 +21,9 @@ use openraft::raft::{
     AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
+use pontoon_transport::root_cause::root_cause;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -31,13 +34,10 @@ use super::heartbeats::Heartbeats;
 use super::peer_metrics::MeteredClient;
 use super::{ChannelKind, Peers, with_timeout};
 use crate::journal::{Event, Id};
-use crate::pb::pontoon::peer;
-use crate::pb::pontoon::peer::peer_client::PeerClient;
-use crate::raft::log::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
+use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::{LogId, Node, Snapshot, Types, Vote};
-use crate::transport::root_cause::root_cause;
 
 /// Initial and maximum backoff after a failed snapshot transfer, which must be restarted from the beginning.
 const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(3)];

@@ -86,7 +86,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
 
     /// A heartbeat whose response is controlled by the test.
     fn heartbeat() -> (oneshot::Sender<Answer>, impl Future<Output = Answer> + Send) {

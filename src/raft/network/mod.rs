@@ -30,10 +30,9 @@ use std::sync::Arc;
 
 use openraft::network::RaftNetworkFactory;
 
-use self::heartbeats::Heartbeats;
-
 pub use self::connection::{PeerConnection, wire_vote};
-pub use self::peers::{ChannelKind, MAX_MESSAGE, Peers, is_connect_error, with_timeout};
+use self::heartbeats::Heartbeats;
+pub use self::peers::{ChannelKind, MAX_MESSAGE, Peers, with_timeout};
 use super::log::log_store::LogStore;
 use crate::raft::{Node, Types};
 

@@ -17,13 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pontoon_transport::peer_channel::is_connect_error;
+use pontoon_transport::root_cause::root_cause;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::is_connect_error;
 use crate::journal::{Event, Id, Journal};
-use crate::transport::root_cause::root_cause;
 
 /// How long a snapshot waits for a heartbeat. A member may be so slow that every heartbeat times out, and still be able to
 /// receive a snapshot.

@@ -11,13 +11,13 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::{Frame, SizeHint};
+use pontoon_transport::peer_channel::PeerChannel;
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
 use crate::metrics::peer_traffic::PeerTraffic;
 use crate::metrics::{Counter, Metrics};
-use crate::transport::peer_channel::PeerChannel;
 
 /// The header with the sender's member id, in hex.
 const FROM: HeaderName = HeaderName::from_static("pontoon-from");

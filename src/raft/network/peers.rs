@@ -12,6 +12,10 @@ use std::time::Duration;
 
 use http::HeaderValue;
 use openraft::raft::{VoteRequest, VoteResponse};
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
+use pontoon_transport::peer_channel::PeerChannel;
+use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -24,14 +28,10 @@ use super::vote_events::VoteEventRecorder;
 use super::voter_logs::VoterLogs;
 use super::wire_vote;
 use crate::metrics::Metrics;
-use crate::pb::pontoon::peer;
-use crate::pb::pontoon::peer::peer_client::PeerClient;
+use crate::raft::entry::{from_wire_log_id, to_wire_log_id, to_wire_vote};
 use crate::raft::identity::Identity;
-use crate::raft::log::entry::{from_wire_log_id, to_wire_log_id, to_wire_vote};
 use crate::raft::rollback::PeerPositions;
 use crate::raft::{Node, Timing, Types};
-use crate::transport::peer_channel::PeerChannel;
-use crate::transport::tls::ClientTls;
 
 /// The largest message between members: one read of the log (1 MiB) or an entry with the largest request fits
 /// easily.
@@ -335,18 +335,6 @@ pub async fn with_timeout<T>(
         Ok(reply) => Ok(reply?.into_inner()),
         Err(_) => Err(Status::unavailable("no answer in time")),
     }
-}
-
-/// Whether the connection failed, in which case the request was definitely not sent.
-pub fn is_connect_error(status: &Status) -> bool {
-    let mut source = std::error::Error::source(status);
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
 }
 
 #[cfg(test)]

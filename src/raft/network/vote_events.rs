@@ -13,12 +13,12 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::raft::{VoteRequest, VoteResponse};
+use pontoon_transport::root_cause::root_cause;
 use tonic::Status;
 
 use crate::journal::event::{VoteOutcome, VoteRefusal};
 use crate::journal::{Event, Id, Journal};
 use crate::raft::Types;
-use crate::transport::root_cause::root_cause;
 
 /// Remembers the last event of each kind and peer, to journal only changes.
 #[derive(Default)]
@@ -136,7 +136,7 @@ fn refusal(request: &VoteRequest<Types>, response: &VoteResponse<Types>) -> Vote
 mod tests {
     use super::*;
     use crate::raft::Vote;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
 
     fn request(term: u64, by: u64, last: u64) -> VoteRequest<Types> {
         VoteRequest::new(Vote::new(term, by), Some(new_log_id(1, 1, last)))

@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use openraft::raft::AppendEntriesRequest;
 
-use crate::raft::log::entry::LeaderId;
+use crate::raft::entry::LeaderId;
 use crate::raft::{LogId, Types};
 
 /// The logs of the members that voted for this one in its latest election.
@@ -71,7 +71,7 @@ impl VoterLogs {
 mod tests {
     use super::*;
     use crate::raft::Vote;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
 
     #[test]
     fn only_advancing_steps_within_a_matching_log_are_skipped() {

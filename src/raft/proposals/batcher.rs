@@ -3,7 +3,7 @@
 //! An append has a fixed cost, however many commands it has: an fsync on each member, a message to each
 //! follower, and about twenty thread switches (docs/internals/decisions.md). openraft appends everything
 //! queued when it wakes, but it would wake at the first command, ahead of the tasks that are about to send
-//! others. Commands therefore go first to a task that [gathers](crate::batch) them, and then sends them to
+//! others. Commands therefore go first to a task that [gathers](crate::tasks::batch) them, and then sends them to
 //! openraft together.
 
 use bytes::Bytes;
@@ -13,10 +13,10 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::{mpsc, oneshot};
 
 use super::forwarded::ProposalOutcome;
-use crate::batch::gather;
 use crate::raft::ProposeError;
-use crate::raft::log::entry::LeaderId;
+use crate::raft::entry::LeaderId;
 use crate::raft::{CommandBytes, LogId, Raft, Reply, Types};
+use crate::tasks::batch::gather;
 
 /// Maximum commands waiting for a batch. This far exceeds what members can have in flight.
 const QUEUE_CAPACITY: usize = 65_536;

@@ -10,11 +10,11 @@
 //! which leaves the command pending.
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::command::{self, reply};
+use pontoon_proto::pb::pontoon::peer;
 use prost::Message;
 
-use crate::error::Error;
-use crate::pb::pontoon::command::{self, reply};
-use crate::pb::pontoon::peer;
 use crate::raft::ProposeError;
 use crate::raft::Reply;
 use crate::state::has_deferred_prev_kvs;
@@ -80,9 +80,10 @@ fn reply_from_wire(bytes: Bytes) -> Result<Reply, ProposeError> {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::etcdserverpb::DeleteRangeResponse;
+    use pontoon_proto::pb::mvccpb::KeyValue;
+
     use super::*;
-    use crate::pb::etcdserverpb::DeleteRangeResponse;
-    use crate::pb::mvccpb::KeyValue;
 
     fn round_trip(key: &'static str, value_len: usize) -> Result<Reply, ProposeError> {
         let pair = KeyValue {

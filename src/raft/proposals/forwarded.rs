@@ -36,10 +36,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::oneshot;
 
-use crate::known_faults::{KnownFault, is_back};
 use crate::raft::ProposeError;
 use crate::raft::Reply;
-use crate::raft::log::entry::LeaderId;
+use crate::raft::entry::LeaderId;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The reply from apply, or the reason why there is none.
 pub type ProposalOutcome = Result<Reply, ProposeError>;
@@ -205,8 +205,8 @@ impl Table {
                 pending.acknowledged = Some(reply);
                 None
             }
-            Err(ProposeError::Unknown(_)) if !is_back(KnownFault::WriteRepeated) => None,
-            Err(_) if is_back(KnownFault::WriteRepeated) => {
+            Err(ProposeError::Unknown(_)) if !is_injected(InjectedBug::WriteRepeated) => None,
+            Err(_) if is_injected(InjectedBug::WriteRepeated) => {
                 self.take(id, |_| true).zip(Some(Err(not_proposed())))
             }
             outcome => self.take(id, |_| true).zip(Some(outcome)),
@@ -238,10 +238,11 @@ fn not_proposed() -> ProposeError {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::pontoon::command::Done;
+    use pontoon_proto::pb::pontoon::command::reply::Response;
+
     use super::*;
-    use crate::pb::pontoon::command::Done;
-    use crate::pb::pontoon::command::reply::Response;
-    use crate::raft::log::entry::leader_id;
+    use crate::raft::entry::leader_id;
 
     fn reply() -> Reply {
         Reply(Ok(Response::Done(Done {})))

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::peer;
+
 use super::Replica;
-use crate::pb::pontoon::peer;
 use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::state::ReadError;
-use crate::threads;
+use crate::tasks::threads;
 
 /// How long a request waits for this member to reach the revision.
 const CATCH_UP: Duration = Duration::from_secs(5);

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
+use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::peer::ConfirmVoteRequest;
 use prost::Message;
 
 use super::Replica;
-use crate::pb::pontoon::command::Command;
-use crate::pb::pontoon::peer::ConfirmVoteRequest;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::read_index::is_quorum;
 use crate::raft::{Entry, Node};

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
+use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::command::command::Op;
 use prost::Message;
 use serde::Serialize;
 
@@ -16,8 +18,6 @@ use super::Replica;
 use super::leadership::observer;
 use crate::journal::event::Problem;
 use crate::journal::{Id, Role};
-use crate::pb::pontoon::command::Command;
-use crate::pb::pontoon::command::command::Op;
 use crate::raft::Entry;
 
 /// Number of entries in `tail`.
@@ -265,11 +265,11 @@ fn op(op: Option<Op>) -> (&'static str, Option<Bytes>) {
 #[cfg(test)]
 mod tests {
     use openraft::entry::RaftEntry;
+    use pontoon_proto::pb::etcdserverpb::PutRequest;
 
     use super::*;
-    use crate::pb::etcdserverpb::PutRequest;
     use crate::raft::CommandBytes;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
 
     #[test]
     fn entry_key_is_shown_only_without_authentication() {

@@ -38,6 +38,7 @@ use std::sync::atomic::AtomicU8;
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
+use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, oneshot, watch};
 
@@ -73,8 +74,7 @@ use crate::state::{self, DefragResult, Reader, SnapshotSource};
 use crate::storage::fs::Fs;
 use crate::storage::wal::{Wal, WalError, WalOptions};
 use crate::storage::{DiskBudget, EngineDirs};
-use crate::threads;
-use crate::transport::tls::ClientTls;
+use crate::tasks::threads;
 
 /// Options for opening a replica.
 #[derive(Clone)]

@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::Stream;
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_transport::peer_channel::is_connect_error;
+use pontoon_transport::root_cause::root_cause;
 use tonic::Streaming;
 
 use super::{ProposeError, Replica};
 use crate::journal::{Event, Id};
-use crate::pb::pontoon::peer;
-use crate::raft::log::entry::{LeaderId, from_wire_log_id, leader_id, to_wire_vote};
-use crate::raft::network::{ChannelKind, append_coalescing, is_connect_error, with_timeout};
+use crate::raft::entry::{LeaderId, from_wire_log_id, leader_id, to_wire_vote};
+use crate::raft::network::{ChannelKind, append_coalescing, with_timeout};
 use crate::raft::proposals::batcher::await_entry;
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::proposals::forwarded::ProposalOutcome;
 use crate::raft::{LogId, Node};
-use crate::transport::root_cause::root_cause;
 
 /// Maximum journal records per response.
 pub const MAX_JOURNAL_RECORDS: usize = 1000;

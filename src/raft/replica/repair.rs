@@ -20,19 +20,19 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage;
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_transport::root_cause::root_cause;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::open::{open_existing, open_wal};
 use super::{FatalErrorSignal, OpenError, Options, Replica};
-use crate::pb::pontoon::peer;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::snapshot::{DamagedSnapshot, SnapshotStore};
 use crate::raft::{Snapshot, SnapshotMeta, Vote};
 use crate::storage::wal::Wal;
-use crate::threads;
-use crate::transport::root_cause::root_cause;
+use crate::tasks::threads;
 
 /// How long a member keeps requesting a healthy copy, in addition to a few election timeouts. The other
 /// members may be starting too.

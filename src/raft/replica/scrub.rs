@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 
 use super::Replica;
-use crate::threads;
+use crate::tasks::threads;
 
 /// Delay between slices.
 const SLICE_INTERVAL: Duration = Duration::from_secs(1);

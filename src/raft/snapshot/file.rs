@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::format::{FrameEncoder, FrameReader, encode_head, is_damage, write};
 use super::loaded::LoadedState;
 use super::names::ReservedNames;
-use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
-use crate::raft::log::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
+use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
 use crate::raft::{Snapshot, Vote};
 use crate::storage::ValuePointer;
 use crate::storage::fs::Fs;
-use crate::threads::Thread;
+use crate::tasks::threads::Thread;
 
 /// The size of one message to a peer, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -269,7 +269,7 @@ mod tests {
     use super::super::format::SnapshotWriter;
     use super::*;
     use crate::raft::SnapshotMeta;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
     use crate::storage::fs::SimFs;
 
     fn written(frames: &[&[u8]]) -> (SimFs, PathBuf) {
@@ -330,7 +330,7 @@ mod tests {
         let (fs, path) = written(&[b"some records", b"", &[7; 100]]);
         let disk = fs.disk();
         let whole = disk.of(&path).expect("there").to_vec();
-        crate::fuzz::fuzz(std::slice::from_ref(&whole), |bytes| {
+        crate::testing::fuzz::fuzz(std::slice::from_ref(&whole), |bytes| {
             let mut damaged = disk.clone();
             let file = damaged.names[&path];
             damaged.files.insert(file, Arc::new(bytes.to_vec()));

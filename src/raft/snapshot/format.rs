@@ -23,9 +23,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::names::value_file_name;
 use crate::raft::SnapshotMeta;
-use crate::raft::log::entry::{
-    decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership,
-};
+use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
 use crate::storage::ValuePointer;
 use crate::storage::fs::{File, Fs};
 

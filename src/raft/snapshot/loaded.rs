@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use tokio::runtime::Handle;
 
-use crate::known_faults::{KnownFault, is_back};
 use crate::state::State;
-use crate::threads;
+use crate::tasks::threads;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Owns the state's engine until the state is installed. An install can be abandoned at any point: the
 /// leader's request is cancelled, a write fails, or Raft no longer needs the snapshot. In each case this
@@ -41,7 +41,7 @@ impl LoadedState {
 impl Drop for LoadedState {
     fn drop(&mut self) {
         let Some(state) = self.state.take() else { return };
-        if !is_back(KnownFault::UnusedStateLeaks) {
+        if !is_injected(InjectedBug::UnusedStateLeaks) {
             state.discard();
         }
         // Dropping the state takes time proportional to its size, and this may be the consensus thread.

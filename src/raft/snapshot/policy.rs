@@ -89,7 +89,7 @@ impl SnapshotPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::log::entry::new_log_id;
+    use crate::raft::entry::new_log_id;
 
     const MIB: u64 = 1 << 20;
 

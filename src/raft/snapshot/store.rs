@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use tonic::{Status, Streaming};
 
 use super::file::{SnapshotFile, TempFile, verify};
@@ -15,13 +16,12 @@ use super::names::{
     ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, parse_file_name, prefix,
     value_file_name,
 };
-use crate::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
-use crate::raft::log::entry::{decode_stored_membership, from_wire_log_id};
+use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{Snapshot, SnapshotMeta, StoredMembership};
 use crate::state::{SnapshotRecord, SnapshotSource};
 use crate::storage::fs::Fs;
 use crate::storage::{DiskBudget, LinkTargets};
-use crate::threads::block_in_place;
+use crate::tasks::threads::block_in_place;
 
 /// This member's snapshots. At most one is current; the others are being written or received.
 pub struct SnapshotStore {

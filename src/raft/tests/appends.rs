@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
+use pontoon_proto::pb::pontoon::peer::{AppendReply, AppendRequest, append_reply};
 
 use super::cluster::Cluster;
-use crate::pb::pontoon::peer::{AppendReply, AppendRequest, append_reply};
 use crate::raft::LogId;
-use crate::raft::log::entry::{to_wire_log_id, to_wire_vote};
+use crate::raft::entry::{to_wire_log_id, to_wire_vote};
 use crate::raft::peer_service::handle_append;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
+use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::command::command::Op;
 use prost::Message;
 
 use super::context;
 use super::sim_network::{NetworkLinks, Peer, SimNetwork, VoteRequests};
-use crate::pb::etcdserverpb::RangeRequest;
-use crate::pb::pontoon::command::Command;
-use crate::pb::pontoon::command::command::Op;
 use crate::raft::apply::state_machine::StateMachine;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::proposals::batcher::ProposalBatcher;
@@ -259,7 +259,7 @@ pub fn versions(reader: &Reader, key: &str) -> i64 {
 }
 
 pub async fn put(raft: Raft, key: String) -> Result<LogId, String> {
-    let op = Op::Put(crate::pb::etcdserverpb::PutRequest {
+    let op = Op::Put(pontoon_proto::pb::etcdserverpb::PutRequest {
         value: Bytes::from(key.clone()),
         key: Bytes::from(key),
         ..Default::default()

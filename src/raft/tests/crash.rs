@@ -8,12 +8,12 @@ use bytes::Bytes;
 use openraft::entry::RaftEntry;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, RaftSnapshotBuilder};
+use pontoon_proto::pb::pontoon::command::Command;
 use prost::Message;
 
 use super::{put, state_machine};
-use crate::pb::pontoon::command::Command;
 use crate::raft::apply::state_machine::StateMachine;
-use crate::raft::log::entry::{encode_log_id, new_log_id};
+use crate::raft::entry::{encode_log_id, new_log_id};
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Snapshot, SnapshotMeta};

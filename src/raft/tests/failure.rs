@@ -14,9 +14,9 @@ use openraft::storage::RaftStateMachine;
 
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::state_machine::{StateMachine, StateMachineContext};
+use crate::raft::entry::new_log_id;
 use crate::raft::fatal_error::{FatalErrorSignal, watch_core};
 use crate::raft::identity::Identity;
-use crate::raft::log::entry::new_log_id;
 use crate::raft::replica::{Options, ProposeError, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, Node, Timing};

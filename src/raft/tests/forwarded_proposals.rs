@@ -8,17 +8,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::async_runtime::WatchReceiver;
+use pontoon_proto::pb::etcdserverpb::PutRequest;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::{Command, Header};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::sync::oneshot;
 
 use super::cluster::{Cluster, until, versions};
-use crate::pb::etcdserverpb::PutRequest;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::{Command, Header};
 use crate::raft::ProposeError;
-use crate::raft::log::entry::{LeaderId, leader_id};
+use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::network::append_coalescing::advance_commit_index;
 use crate::raft::proposals::batcher::{await_entry, await_outcome};
 use crate::raft::proposals::forwarded::ProposalOutcome;

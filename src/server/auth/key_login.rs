@@ -1,14 +1,14 @@
 //! Public key authentication: verifies a [`LoginProof`].
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::login_proof::{LoginProof, NAMESPACE, statement};
+use pontoon_proto::pb::authpb::PublicKey;
+use pontoon_proto::pb::pontoon::command::KeyLogin;
 use ring::signature::{ECDSA_P256_SHA256_FIXED, ED25519, UnparsedPublicKey};
 use ssh_key::public::{EcdsaPublicKey, KeyData};
 use ssh_key::{Algorithm, EcdsaCurve, SshSig};
 
-use crate::error::Error;
-use crate::login_proof::{LoginProof, NAMESPACE, statement};
-use crate::pb::authpb::PublicKey;
-use crate::pb::pontoon::command::KeyLogin;
 use crate::state::auth::Auth;
 
 /// How long a proof is valid, in microseconds.

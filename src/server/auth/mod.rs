@@ -21,19 +21,19 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use pontoon_proto::error::Error;
+use pontoon_proto::login_proof::LoginProof;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_proto::pb::pontoon::command::{Authenticate, KeyLogin};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
 use super::proposals::Proposer;
-use crate::error::Error;
-use crate::login_proof::LoginProof;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
-use crate::pb::pontoon::command::{Authenticate, KeyLogin};
 use crate::state::auth::{Auth, LoginMeans, Principal};
 use crate::state::{Reader, TokenChange};
-use crate::threads;
+use crate::tasks::threads;
 
 /// The number of random letters in a token, as in etcd. 16 letters from an alphabet of 52 give more than 90
 /// bits.
@@ -382,8 +382,9 @@ fn random_secret() -> String {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::pontoon::command::Authenticated;
+
     use super::*;
-    use crate::pb::pontoon::command::Authenticated;
 
     fn granted(user: &str, token: &str) -> TokenChange {
         TokenChange::Granted(Authenticated {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use anyhow::bail;
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_transport::root_cause::root_cause;
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
-use crate::pb::pontoon::peer;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::replica::Replica;
-use crate::transport::root_cause::root_cause;
 
 /// A URL, and the identity of the member that responded there.
 pub(super) type PeerReply = (String, peer::IdentifyReply);

@@ -10,9 +10,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use pontoon_transport::dns::Resolver;
+
 use super::status::{StartupReporter, StartupStatus};
 use crate::config::Discovery;
-use crate::transport::dns::Resolver;
 
 /// The SRV service name that etcd uses for peers.
 const SERVICE: &str = "etcd-server";

@@ -4,21 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_proto::pb::etcdserverpb::MemberListRequest;
+use pontoon_proto::pb::etcdserverpb::cluster_client::ClusterClient;
+use pontoon_proto::pb::pontoon::client::IdentifyRequest;
+use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_transport::root_cause::root_cause;
+use pontoon_transport::tls::ClientTls;
 use tonic::Code;
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::status::StartupReporter;
-use crate::pb::etcdserverpb::MemberListRequest;
-use crate::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::pb::pontoon::client::IdentifyRequest;
-use crate::pb::pontoon::client::discovery_client::DiscoveryClient;
-use crate::pb::pontoon::peer;
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::server::data_dir::DataDir;
-use crate::transport::root_cause::root_cause;
-use crate::transport::tls::ClientTls;
 
 /// The interval between attempts to join.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

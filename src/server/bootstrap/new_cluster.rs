@@ -3,14 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_transport::root_cause::root_cause;
+
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::discover::{DiscoveredPeers, PeerReply};
-use crate::pb::pontoon::peer;
 use crate::raft::identity::Identity;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::replica::Replica;
 use crate::raft::{Node, Role};
-use crate::transport::root_cause::root_cause;
 
 /// Returns the reason if the discovered members can't form a new cluster yet.
 pub(super) fn check_can_bootstrap(

@@ -20,21 +20,21 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use pontoon_proto::pb::pontoon::peer::takeover_client::TakeoverClient;
+use pontoon_proto::pb::pontoon::peer::takeover_server::{self, TakeoverServer};
+use pontoon_proto::pb::pontoon::peer::{DescribeReply, DescribeRequest};
+use pontoon_transport::root_cause::root_cause;
 use tonic::{Code, Request, Response, Status};
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::discover::identify;
 use super::new_cluster::bootstrap_with;
 use crate::backup::etcd_members::EtcdMember;
-use crate::pb::pontoon::peer::takeover_client::TakeoverClient;
-use crate::pb::pontoon::peer::takeover_server::{self, TakeoverServer};
-use crate::pb::pontoon::peer::{DescribeReply, DescribeRequest};
 use crate::raft::identity::Identity;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::replica::Replica;
 use crate::raft::{Node, Role};
 use crate::server::data_dir::etcd_takeover::{Hex, Takeover};
-use crate::transport::root_cause::root_cause;
 
 /// The `etcd_member_id` of a member with an empty data directory.
 const STAND_IN: u64 = 0;

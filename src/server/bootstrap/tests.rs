@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::peer;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
@@ -15,7 +16,6 @@ use super::discover::{DiscoveredPeers, discover_peers};
 use super::new_cluster::{bootstrap_cluster, check_can_bootstrap};
 use super::steps::{QuietPeriod, bootstrap_step, describe_wait};
 use super::*;
-use crate::pb::pontoon::peer;
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};

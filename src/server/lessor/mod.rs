@@ -16,12 +16,12 @@ mod serving_time;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use self::primary::PrimaryLessor;
-use crate::error::Error;
-use crate::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest};
 use crate::raft::peer_service::LeaseClock;
 use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
 
@@ -237,7 +237,7 @@ mod tests {
             (asked.renew, asked.look_up, asked.list),
             (vec![1, 3], vec![2], false)
         );
-        let times = crate::pb::pontoon::peer::LeaseTimes {
+        let times = pontoon_proto::pb::pontoon::peer::LeaseTimes {
             granted: 9,
             remaining: 4,
         };

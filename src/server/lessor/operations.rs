@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
+};
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
 
 use super::primary::LEASE_EXPIRED;
 use super::{LeaseQuery, LeaseTtl};
-use crate::error::Error;
-use crate::pb::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse,
-};
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
 use crate::server::Server;
 use crate::server::auth::Credentials;
 use crate::state::auth::{Access, Auth, Principal};

@@ -19,13 +19,13 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::{LeaseCheckpoint, LeaseRemaining};
+use pontoon_proto::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest, LeaseTimes};
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::clock::{Clock, Renewal, Settings};
 use super::serving_time::ServingTime;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::{LeaseCheckpoint, LeaseRemaining};
-use crate::pb::pontoon::peer::{LeaseClockReply, LeaseClockRequest, LeaseTimes};
 use crate::raft::apply::state_machine::LeaseSink;
 use crate::raft::peer_service::LeaseClock;
 use crate::raft::replica::Replica;

@@ -413,7 +413,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .expect("a runtime");
-        crate::fuzz::fuzz(&[sample], |bytes| {
+        crate::testing::fuzz::fuzz(&[sample], |bytes| {
             let read = runtime.block_on(received(bytes, bytes.len().max(1)));
             assert_eq!(
                 runtime.block_on(received(bytes, 7)),

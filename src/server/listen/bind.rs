@@ -9,10 +9,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use pontoon_transport::address::{is_encrypted, socket_path};
+use pontoon_transport::tls::ServerTls;
 
 use super::socket::Listener;
-use crate::transport::address::{is_encrypted, socket_path};
-use crate::transport::tls::ServerTls;
 
 /// A bound socket, before TLS is set up.
 pub struct BoundListener {
@@ -146,9 +146,10 @@ async fn bind_one(url: &str, flag: &str) -> anyhow::Result<Vec<Listener>> {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_transport::tls::Options;
+    use pontoon_transport::tls::files::self_signed;
+
     use super::*;
-    use crate::transport::tls::Options;
-    use crate::transport::tls::files::self_signed;
 
     async fn bound(urls: &[&str]) -> Vec<BoundListener> {
         let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();

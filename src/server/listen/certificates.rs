@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use pontoon_transport::address::socket_path;
+use pontoon_transport::tls::files::self_signed;
+use pontoon_transport::tls::{ClientTls, Options, ServerTls};
 
 use crate::config::{Config, Tls};
-use crate::transport::address::socket_path;
-use crate::transport::tls::files::self_signed;
-use crate::transport::tls::{ClientTls, Options, ServerTls};
 
 /// The certificates that a member presents, by port: `client` or `peer`.
 pub type PresentedCertificates = Arc<[(&'static str, Arc<ServerTls>)]>;

@@ -31,6 +31,11 @@ use hyper::body::Incoming;
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
+use pontoon_transport::address::{Stream, remote};
+use pontoon_transport::root_cause::root_cause;
+use pontoon_transport::tls::{CommonName, Encrypted};
+use pontoon_transport::upgrade::AfterUpgrade;
+use pontoon_transport::{ConnectionTask, InlineExecutor, defer_flushes};
 use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle, set_tcp_keepintvl};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -41,11 +46,6 @@ use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
 use self::warnings::Warnings;
 use crate::config::Connections;
-use crate::transport::address::{Stream, remote};
-use crate::transport::root_cause::root_cause;
-use crate::transport::tls::{CommonName, Encrypted};
-use crate::transport::upgrade::AfterUpgrade;
-use crate::transport::{ConnectionTask, InlineExecutor, defer_flushes};
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
 /// next request.

@@ -5,10 +5,9 @@ use std::net::SocketAddr;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use pontoon_transport::address::Stream;
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::either::Either;
-
-use crate::transport::address::Stream;
 
 /// A bound socket.
 pub enum Listener {

@@ -11,17 +11,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use pontoon_proto::error::Error;
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::backup::{self, Origin};
-use crate::error::Error;
 use crate::raft::replica::Replica;
 use crate::server::data_dir::random_id;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
-use crate::threads;
+use crate::tasks::threads;
 
 /// The maximum number of concurrent backups, each of which takes as much disk space as the store. Further
 /// requests are rejected.

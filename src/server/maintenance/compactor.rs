@@ -15,12 +15,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::CompactionRequest;
+use pontoon_proto::pb::pontoon::command::command::Op;
 use tokio::time::Instant;
 
 use crate::config::Retention;
-use crate::error::Error;
-use crate::pb::etcdserverpb::CompactionRequest;
-use crate::pb::pontoon::command::command::Op;
 use crate::server::Server;
 
 /// The maximum interval between compactions, even if the retention period is longer.

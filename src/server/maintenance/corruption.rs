@@ -14,10 +14,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::bail;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use pontoon_proto::pb::pontoon::command::command::Op;
 
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use crate::pb::pontoon::command::command::Op;
 use crate::raft::replica::Checksum;
 use crate::server::Server;
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::peer::IdentifyRequest;
 
-use crate::error::Error;
-use crate::pb::pontoon::command::SetFeatureLevel;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::peer::IdentifyRequest;
 use crate::raft::Node;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::peer_service::PeerInfo;

@@ -1,15 +1,14 @@
 //! Tracks the members' peer addresses. Each member publishes its peer URLs in its member record, and
 //! announces them directly when it is partitioned.
 
-use std::time::Duration;
-
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pontoon_proto::pb::pontoon::peer;
 
 use super::RESPONSE_TIMEOUT;
-use crate::pb::pontoon::peer;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;

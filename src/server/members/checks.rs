@@ -1,10 +1,11 @@
 //! Validates membership changes, as pure functions of the member list: etcd's checks, and whether a process
 //! may join.
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::command::MemberRecord;
+use pontoon_proto::pb::pontoon::peer;
+
 use super::Rules;
-use crate::error::Error;
-use crate::pb::pontoon::command::MemberRecord;
-use crate::pb::pontoon::peer;
 use crate::raft::membership::MembershipStatus;
 
 /// The information about a member that the checks need.

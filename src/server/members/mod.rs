@@ -33,16 +33,16 @@ pub mod manager;
 
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::Member;
+use pontoon_proto::pb::pontoon::command::MemberRecord;
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::pb::pontoon::peer::change_members_reply::Result as Outcome;
+use pontoon_proto::pb::pontoon::peer::change_members_request::Change as RequestedChange;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::error::Error;
 use crate::journal::event::TransferReason;
-use crate::pb::etcdserverpb::Member;
-use crate::pb::pontoon::command::MemberRecord;
-use crate::pb::pontoon::peer;
-use crate::pb::pontoon::peer::change_members_reply::Result as Outcome;
-use crate::pb::pontoon::peer::change_members_request::Change as RequestedChange;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::{ProposeError, Replica};
 use crate::state::Reader;

@@ -12,15 +12,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::peer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::batch::gather;
-use crate::pb::pontoon::peer;
 use crate::raft::Node;
-use crate::raft::log::entry::LeaderId;
+use crate::raft::entry::LeaderId;
 use crate::raft::proposals::forwarded::{ForwardedProposals, OutcomeSender};
 use crate::raft::replica::{ProposeError, Replica};
+use crate::tasks::batch::gather;
 
 /// The maximum number of commands and bytes in a batch: well below the size limit of peer messages.
 const BATCH_COMMANDS: usize = 512;

@@ -18,16 +18,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_proto::pb::pontoon::command::{Command, Header};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
-use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
-use crate::pb::pontoon::command::{Command, Header};
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
 use crate::state;
@@ -236,9 +236,10 @@ pub(crate) fn encode_system_command(op: Op) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::etcdserverpb::request_op::Request;
+    use pontoon_proto::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+
     use super::*;
-    use crate::pb::etcdserverpb::request_op::Request;
-    use crate::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 
     /// A put within `depth` nested transactions.
     fn nested(depth: usize) -> Op {

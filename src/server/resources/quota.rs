@@ -32,14 +32,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use pontoon_proto::pb::pontoon::command::command::Op;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::error::Error;
 use crate::journal::event::TransferReason;
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use crate::pb::pontoon::command::command::Op;
 use crate::raft::replica::{DiskSpace, Replica};
 use crate::server::proposals::Proposer;
 use crate::state;

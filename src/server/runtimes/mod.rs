@@ -27,15 +27,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, stream};
+use pontoon_proto::error::Error;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use self::bulk_throttle::{BulkThrottle, timed};
-use crate::error::Error;
 use crate::metrics::Metrics;
 use crate::state::{ReadBudget, ReadSize};
-use crate::threads;
+use crate::tasks::threads;
 
 /// Converting and sending a larger response counts as bulk work.
 pub const BULK_RESPONSE_BYTES: usize = ReadSize::Long.max_bytes() as usize;

@@ -6,12 +6,12 @@
 //! no watcher data.
 
 use bytes::Bytes;
+use pontoon_proto::pb::mvccpb::event::EventType;
+use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 use smallvec::SmallVec;
 
 use super::interval_tree::WatcherIntervalTree;
 use super::message::{EncodedEvent, Events};
-use crate::pb::mvccpb::event::EventType;
-use crate::pb::mvccpb::{Event, KeyValue};
 use crate::storage;
 
 /// Events of several revisions are packed into one message up to about this size, which is below the default

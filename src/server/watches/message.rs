@@ -5,12 +5,11 @@
 use std::cell::OnceCell;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use pontoon_proto::pb::etcdserverpb::{ResponseHeader, WatchResponse};
+use pontoon_proto::pb::mvccpb::Event;
 use prost::Message as _;
 use prost::encoding::{WireType, bool, encode_key, encode_varint, encoded_len_varint, int64, message};
 use smallvec::SmallVec;
-
-use crate::pb::etcdserverpb::{ResponseHeader, WatchResponse};
-use crate::pb::mvccpb::Event;
 
 /// Field numbers in `WatchResponse`.
 const HEADER: u32 = 1;
@@ -213,7 +212,7 @@ impl<'a> EncodedEvent<'a> {
     /// The encoded event with the previous key-value pair, which `previous` reads from the store.
     pub fn with_previous<E>(
         &self,
-        previous: impl FnOnce() -> Result<Option<crate::pb::mvccpb::KeyValue>, E>,
+        previous: impl FnOnce() -> Result<Option<pontoon_proto::pb::mvccpb::KeyValue>, E>,
     ) -> Result<Bytes, E> {
         if let Some(bytes) = self.with_previous.get() {
             return Ok(bytes.clone());
@@ -240,8 +239,9 @@ fn encode_event(event: &Event) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_proto::pb::mvccpb::KeyValue;
+
     use super::*;
-    use crate::pb::mvccpb::KeyValue;
 
     fn event(key: &str, value: usize) -> Event {
         let kv = KeyValue {

@@ -47,22 +47,21 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+pub use message::{EncodedHeader, Message};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
+use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio::time::{Instant, timeout_at};
 
 use self::hub::{Hub, Options, Owner};
 use self::send_queue::{Messages, SendQueue};
-use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use crate::raft::apply::change_feed::ChangeFeed;
 use crate::raft::replica::FatalErrorSignal;
 use crate::server::auth::Caller;
 use crate::state::Reader;
 use crate::storage;
-use crate::threads::Thread;
-
-pub use message::{EncodedHeader, Message};
+use crate::tasks::threads::Thread;
 
 /// How often idle watchers are checked, per progress interval.
 const TICKS_PER_INTERVAL: u32 = 10;

@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::WatchCreateRequest;
+use pontoon_proto::pb::etcdserverpb::watch_create_request::FilterType;
 use tokio::time::Instant;
 
 use super::fan_out::WatchFilter;
 use super::interval_tree::{Keys, WatcherIntervalTree};
 use super::send_queue::SendQueue;
-use crate::error::Error;
-use crate::known_faults::{KnownFault, is_back};
-use crate::pb::etcdserverpb::WatchCreateRequest;
-use crate::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::server::auth::Caller;
 use crate::state::auth::{Access, Auth, Principal};
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The maximum number of watchers on one member. Further watchers are rejected.
 const MAX_WATCHERS: usize = 1 << 20;
@@ -286,7 +286,7 @@ impl Registry {
         let mut missed = Vec::new();
         for (number, watcher) in self.watchers.iter_mut().filter(|(_, watcher)| watcher.is_synced) {
             watcher.filter.next = watcher.filter.next.max(self.revision + 1);
-            if watcher.filter.next <= revision && !is_back(KnownFault::WatchSkipsGap) {
+            if watcher.filter.next <= revision && !is_injected(InjectedBug::WatchSkipsGap) {
                 missed.push(*number);
             }
         }

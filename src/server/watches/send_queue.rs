@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use pontoon_proto::error::Error;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
 use super::message::Message;
-use crate::error::Error;
 
 /// The base limit of a client's queue, in bytes.
 const LIMIT: usize = 1 << 20;

@@ -8,20 +8,20 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    WatchResponse,
+};
+use pontoon_proto::pb::mvccpb::event::EventType;
+use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::command::command::Op;
 use tokio::time::Instant;
 
 use super::hub::{Hub, Options, Owner};
 use super::send_queue::{Messages, SendQueue};
-use crate::error::Error;
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest,
-    WatchResponse,
-};
-use crate::pb::mvccpb::event::EventType;
-use crate::pb::mvccpb::{Event, KeyValue};
-use crate::pb::pontoon::command::Command;
-use crate::pb::pontoon::command::command::Op;
 use crate::raft::apply::change_feed::{ChangeFeed, FeedItem};
 use crate::server::auth::Caller;
 use crate::state::{self, Changes, EntryPosition, Persister, State, View};

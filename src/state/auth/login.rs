@@ -1,12 +1,12 @@
 //! User credentials: a password, public keys, or both.
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::authpb::{PublicKey, User};
+use pontoon_proto::pb::pontoon::command::{Authenticate, Authenticated, KeyLogin, UserKey};
 
 use super::{Auth, has_no_password};
-use crate::error::Error;
 use crate::mvcc::Write;
-use crate::pb::authpb::{PublicKey, User};
-use crate::pb::pontoon::command::{Authenticate, Authenticated, KeyLogin, UserKey};
 use crate::storage::keys;
 
 /// Maximum number of public keys per user.

@@ -19,26 +19,25 @@ mod tests;
 use std::fmt;
 
 use bytes::Bytes;
+pub use login::LoginMeans;
+pub(super) use login::accept_key_login;
+pub use permit::{Access, Principal};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::authpb::permission::Type;
+use pontoon_proto::pb::authpb::{Permission, Role, User};
+use pontoon_proto::pb::etcdserverpb::{
+    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
+    AuthUserChangePasswordRequest,
+};
+use pontoon_proto::pb::pontoon::command::auth_change::Change;
+use pontoon_proto::pb::pontoon::command::{AuthChange, AuthStatus};
 use prost::Message;
 
 use super::intervals::{Intervals, interval};
 use super::outcome::ApplyError;
-use crate::error::Error;
 use crate::mvcc::{Store, Write};
-use crate::pb::authpb::permission::Type;
-use crate::pb::authpb::{Permission, Role, User};
-use crate::pb::etcdserverpb::{
-    AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
-    AuthUserChangePasswordRequest,
-};
-use crate::pb::pontoon::command::auth_change::Change;
-use crate::pb::pontoon::command::{AuthChange, AuthStatus};
-use crate::storage::{self, keys};
-
 pub use crate::storage::keys::MAX_NAME_BYTES;
-pub use login::LoginMeans;
-pub(super) use login::accept_key_login;
-pub use permit::{Access, Principal};
+use crate::storage::{self, keys};
 
 /// The name of the superuser, and of the role that has all permissions.
 const ROOT: &str = "root";

@@ -1,12 +1,12 @@
 //! Authorization: checks that a request's user has the required key permissions or the root role.
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::{Auth, MergedPermissions};
-use crate::error::Error;
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
-use crate::pb::pontoon::command::command::Op;
 use crate::state::intervals::interval;
 
 /// The identity that a request runs as.

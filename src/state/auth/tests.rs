@@ -1,19 +1,20 @@
 //! Scripts of commands with their expected responses.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::authpb::permission::Type;
+use pontoon_proto::pb::authpb::{Permission, PublicKey, UserAddOptions};
+use pontoon_proto::pb::etcdserverpb::*;
+use pontoon_proto::pb::pontoon::command::auth_change::Change;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_proto::pb::pontoon::command::{AuthChange, Authenticate, Command, Header, KeyLogin, UserKey};
 
 use super::Principal;
-use crate::error::Error;
-use crate::pb::authpb::permission::Type;
-use crate::pb::authpb::{Permission, PublicKey, UserAddOptions};
-use crate::pb::etcdserverpb::*;
-use crate::pb::pontoon::command::auth_change::Change;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
-use crate::pb::pontoon::command::{AuthChange, Authenticate, Command, Header, KeyLogin, UserKey};
 use crate::state::{EntryPosition, Options, State};
 use crate::storage::MemoryEngine;
-use std::sync::Arc;
 
 struct Script {
     state: State,

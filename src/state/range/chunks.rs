@@ -4,13 +4,13 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 
 use super::{ReadError, has_filter, load_pair, revision_of};
-use crate::error::Error;
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::{KeyRange, Versions, View};
-use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use crate::state::Reader;
 use crate::state::outcome::header;
 

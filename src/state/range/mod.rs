@@ -6,17 +6,17 @@ pub mod read_size;
 use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
-use crate::error::Error;
+use bytes::{Bytes, BytesMut};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
+use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
+use pontoon_proto::pb::mvccpb::KeyValue;
+
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::index::split_key::SplitKey;
 use crate::mvcc::versions::pair;
 use crate::mvcc::{KeyRange, Revision, Versions, View};
-use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::pb::etcdserverpb::{RangeRequest, RangeResponse};
-use crate::pb::mvccpb::KeyValue;
 use crate::storage;
-
-use bytes::{Bytes, BytesMut};
 
 /// Why a read failed.
 #[derive(Debug)]

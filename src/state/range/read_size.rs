@@ -5,9 +5,10 @@
 //! many of them are deleted or filtered out, or how large the values are, so no read starts as a bulk read. A
 //! read that finds more keys or bytes than its class allows aborts, and is retried in the next class.
 
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{RangeRequest, TxnRequest};
+
 use crate::mvcc::{KeyRange, Store};
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{RangeRequest, TxnRequest};
 
 /// Visiting more index entries than this takes longer than a few tens of microseconds.
 const MAX_SHORT_KEYS: usize = 64;

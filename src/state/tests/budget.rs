@@ -1,7 +1,8 @@
 //! Tests of the cost of a command: its work under a budget, and the memory that it retains.
 
+use pontoon_proto::pb::etcdserverpb::Compare;
+
 use super::*;
-use crate::pb::etcdserverpb::Compare;
 use crate::state::has_deferred_prev_kvs;
 
 const BUDGET: usize = 64 << 10;
@@ -107,10 +108,10 @@ fn prev_kvs_are_deferred_only_for_range_deletes() {
 
 #[test]
 fn state_does_not_retain_log_entry_buffers() {
-    use crate::pb::authpb::Permission;
-    use crate::pb::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
-    use crate::pb::pontoon::command::AuthChange;
-    use crate::pb::pontoon::command::auth_change::Change;
+    use pontoon_proto::pb::authpb::Permission;
+    use pontoon_proto::pb::etcdserverpb::{AuthRoleAddRequest, AuthRoleGrantPermissionRequest};
+    use pontoon_proto::pb::pontoon::command::AuthChange;
+    use pontoon_proto::pb::pontoon::command::auth_change::Change;
 
     let entry = Bytes::from(vec![b'x'; 1 << 20]);
     let auth = |change| Op::Auth(AuthChange { change: Some(change) });

@@ -86,7 +86,7 @@ fn lease_revoke_deletes_its_keys_in_one_revision() {
 
 #[test]
 fn duplicate_and_unknown_lease_ids_are_rejected() {
-    use crate::error::Error;
+    use pontoon_proto::error::Error;
     let mut member = Member::blank();
     let responses = applied(
         &mut member,

@@ -307,7 +307,7 @@ fn damaged_snapshot_records_do_not_panic() {
         .records()
         .map(|record| record.expect("readable"))
         .collect();
-    crate::fuzz::fuzz(&whole, |damaged| {
+    crate::testing::fuzz::fuzz(&whole, |damaged| {
         // A later record replaces an earlier one with the same key.
         let records = whole.iter().cloned().chain([Bytes::copy_from_slice(damaged)]);
         let engine = Arc::new(MemoryEngine::default());

@@ -9,6 +9,20 @@ mod reads;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::pb::etcdserverpb::range_request::SortOrder;
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+};
+use pontoon_proto::pb::mvccpb::Event;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::command::reply::Response;
+use pontoon_proto::pb::pontoon::command::{
+    Command, LeaseCheckpoint, LeaseExpire, LeaseRemaining, Reply, SetFeatureLevel,
+};
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -16,20 +30,6 @@ use rand::{Rng, SeedableRng};
 use super::{
     ApplyOutcome, EntryPosition, FIRST_LEVEL, Lease, LeaseChange, Options, Persister, ReadError, ReadSize,
     Reader, Revision, State, WriteBudget,
-};
-use crate::error::Error;
-use crate::pb::etcdserverpb::alarm_request::AlarmAction;
-use crate::pb::etcdserverpb::range_request::SortOrder;
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
-};
-use crate::pb::mvccpb::Event;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::command::reply::Response;
-use crate::pb::pontoon::command::{
-    Command, LeaseCheckpoint, LeaseExpire, LeaseRemaining, Reply, SetFeatureLevel,
 };
 use crate::storage::{Engine, MemoryEngine};
 
@@ -156,7 +156,7 @@ fn options() -> Options {
 }
 
 /// Applies commands one by one, each in its own entry, all in term 1.
-fn applied(member: &mut Member, ops: Vec<Op>) -> Vec<Result<Response, crate::error::Error>> {
+fn applied(member: &mut Member, ops: Vec<Op>) -> Vec<Result<Response, pontoon_proto::error::Error>> {
     let apply = |(at, op): (usize, Op)| {
         let position = EntryPosition {
             term: 1,

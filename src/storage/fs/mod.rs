@@ -16,10 +16,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
-
-pub use self::read_only::ReadOnlyFs;
 #[cfg(test)]
 pub use sim::{Disk, Op as DiskOp, SimFs, crash_states};
+
+pub use self::read_only::ReadOnlyFs;
 
 pub trait Fs: Send + Sync {
     /// Creates a directory and its parents, durably.

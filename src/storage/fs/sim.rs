@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{File, Fs};
-use crate::known_faults::{KnownFault, is_back};
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Unit of atomic writes, in bytes.
 pub const SECTOR: usize = 512;
@@ -130,8 +130,8 @@ impl Inner {
 
     /// Whether an injected bug turns a sync of this file into a no-op.
     fn loses_sync(&self, file: usize) -> bool {
-        (is_back(KnownFault::LogNotSynced) && self.is_in(file, "wal"))
-            || (is_back(KnownFault::SnapshotNotSynced) && self.is_in(file, "snapshots"))
+        (is_injected(InjectedBug::LogNotSynced) && self.is_in(file, "wal"))
+            || (is_injected(InjectedBug::SnapshotNotSynced) && self.is_in(file, "snapshots"))
     }
 
     /// Total size of all files that have a name.
@@ -464,7 +464,7 @@ impl Fs for SimFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        if is_back(KnownFault::DirNotSynced) {
+        if is_injected(InjectedBug::DirNotSynced) {
             return Ok(());
         }
         self.apply(Op::SyncDir {
@@ -539,7 +539,7 @@ impl File for SimFile {
         };
         if fails {
             self.fs.apply(Op::FailedSync { file: self.file })?;
-            if is_back(KnownFault::SyncErrorIgnored) {
+            if is_injected(InjectedBug::SyncErrorIgnored) {
                 return Ok(());
             }
             return Err(io::Error::other("the disk failed to sync"));

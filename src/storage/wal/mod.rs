@@ -62,15 +62,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
+pub use self::index::LogState;
 use self::index::{Index, RecordLocation};
 use self::io_thread::{IoThread, Job};
+pub use self::record::LogPosition;
 use self::record::Record;
 use self::segment_files::segment_name;
 use super::fs::Fs;
-use crate::threads::{Sender, Thread, channel};
-
-pub use self::index::LogState;
-pub use self::record::LogPosition;
+use crate::tasks::threads::{Sender, Thread, channel};
 
 /// Called once with the result, on the I/O thread.
 pub type DurableCallback = Box<dyn FnOnce(io::Result<()>) + Send>;

@@ -16,8 +16,8 @@ use super::record::{
 };
 use super::segment_files::{BackgroundJob, create_zero_filled, parse_segment_name, segment_name};
 use super::{Shared, WalError, WalOptions};
-use crate::known_faults::{KnownFault, is_back};
 use crate::storage::fs::{File, Fs};
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 const FIRST_SEGMENT: u64 = 1;
 
@@ -289,7 +289,7 @@ impl Replay {
         };
         let covered = durable_mark_after(&segment.bytes, segment.number, segment.log, offset)
             .is_some_and(|durable| durable > position);
-        if is_back(KnownFault::DamageIsEnd) {
+        if is_injected(InjectedBug::DamageIsEnd) {
             return Ok(());
         }
         if !segment.is_last || self.closed.is_some() || covered {
@@ -372,7 +372,7 @@ impl Replay {
 
     fn check_closed(&self, log: u64, tail: &Tail) -> Result<(), WalError> {
         match &self.closed {
-            _ if is_back(KnownFault::DamageIsEnd) => Ok(()),
+            _ if is_injected(InjectedBug::DamageIsEnd) => Ok(()),
             Some(closed) if *closed != encode_closed(log, tail.at, tail.chain) => {
                 Err(self.corrupt(CLOSED_FILE, 0, "the log does not end where it was closed"))
             }

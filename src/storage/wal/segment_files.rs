@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::storage::fs::{File, Fs};
-use crate::threads::Thread;
+use crate::tasks::threads::Thread;
 
 /// Size of each write of zeros. Linux stores the data of one write as one page cache folio, and every later
 /// small write iterates over all blocks of its folio.

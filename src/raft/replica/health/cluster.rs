@@ -8,9 +8,10 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
+
 use crate::journal::Id;
 use crate::journal::event::{Problem, ProblemKind, TransferReason};
-use crate::pb::pontoon::peer::{HealthReport, LinkReport};
 use crate::raft::Timing;
 use crate::raft::read_index::is_quorum;
 

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
 use tokio::time::Instant;
 
-use crate::pb::pontoon::peer::{HealthReport, LinkReport};
 use crate::raft::Timing;
 
 /// The number of recent probes from which packet loss is estimated.

@@ -30,6 +30,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -37,7 +38,6 @@ pub(super) use self::cluster::ClusterHealth;
 use self::link::Link;
 pub(in crate::raft) use self::probe::InboundProbes;
 use crate::journal::event::Problem;
-use crate::pb::pontoon::peer::{HealthReport, LinkReport};
 use crate::raft::Timing;
 
 /// This member's view of its own health and of the others'.

@@ -7,15 +7,16 @@
 use std::time::Duration;
 
 use futures::StreamExt;
+use pontoon_proto::pb::pontoon::peer::{ConfirmVoteRequest, HealthReport, ProbeReply, ProbeRequest};
+use pontoon_transport::peer_channel::is_connect_error;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_stream::wrappers::IntervalStream;
 use tonic::{Code, Status};
 
 use super::link::Link;
-use crate::pb::pontoon::peer::{ConfirmVoteRequest, HealthReport, ProbeReply, ProbeRequest};
 use crate::raft::Node;
-use crate::raft::network::{ChannelKind, is_connect_error, with_timeout};
+use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::replica::Replica;
 
 /// Pings to a member of 0.1.0 before the next attempt to probe it, as it may have been upgraded.

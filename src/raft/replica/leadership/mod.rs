@@ -29,6 +29,7 @@ use std::time::Duration;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::InstantOf;
+use pontoon_proto::pb::pontoon::peer;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -37,8 +38,7 @@ pub use self::retry::LeaderBackoff;
 use super::{Replica, next_change};
 use crate::journal::event::TransferReason;
 use crate::journal::{Event, Id};
-use crate::pb::pontoon::peer;
-use crate::raft::log::entry::{LeaderId, from_wire_vote, leader_id};
+use crate::raft::entry::{LeaderId, from_wire_vote, leader_id};
 use crate::raft::{Node, Types};
 
 /// How long a leader that is shutting down waits for its successor.

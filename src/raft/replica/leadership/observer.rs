@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-
 use tokio::time::Instant;
 
 use crate::journal::event::{LeaderLossReason, Role};
 use crate::journal::{Event, Id};
-use crate::raft::log::entry::{LeaderId, leader_id};
+use crate::raft::entry::{LeaderId, leader_id};
 use crate::raft::replica::{Replica, next_change};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -23,10 +23,10 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::journal::event::TransferReason;
-use crate::known_faults::{KnownFault, is_back};
-use crate::raft::log::entry::LeaderId;
+use crate::raft::entry::LeaderId;
 use crate::raft::replica::Replica;
 use crate::raft::replica::health::ClusterHealth;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The length of successive rests, in election timeouts.
 const RESTS: [u32; 5] = [10, 60, 120, 300, 900];
@@ -72,7 +72,7 @@ impl Placement {
     }
 
     pub fn update(&mut self, now: Instant, cluster: &ClusterHealth) {
-        if is_back(KnownFault::SickLeaderStays) {
+        if is_injected(InjectedBug::SickLeaderStays) {
             return;
         }
         let Some(leader) = self.replica.leader_id() else {

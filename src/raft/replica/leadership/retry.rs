@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
-use crate::raft::log::entry::LeaderId;
+use crate::raft::entry::LeaderId;
 use crate::raft::replica::Replica;
 
 /// A new leader refuses requests until its first entry is committed, which takes about this long.

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::journal::event::LeaderLossReason;
-use crate::raft::log::entry::LeaderId;
+use crate::raft::entry::LeaderId;
 use crate::raft::log::log_store::VoteWrite;
 use crate::raft::replica::Replica;
 use crate::raft::{Types, Vote};

@@ -31,11 +31,11 @@ mod tests;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
+use pontoon_proto::pb::pontoon::command::{LeaseExpire, LeaseRemaining};
 use tokio::time::Instant;
 
-use crate::known_faults::{KnownFault, is_back};
-use crate::pb::pontoon::command::{LeaseExpire, LeaseRemaining};
 use crate::state::{Lease, LeaseChange};
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// A lease whose TTL is at most this many checkpoint intervals is not checkpointed.
 const MAX_UNCHECKPOINTED_INTERVALS: u32 = 3;
@@ -104,11 +104,11 @@ impl Clock {
             due: BTreeSet::new(),
         };
         for lease in leases {
-            let remaining = match is_back(KnownFault::LeaseCutShort) {
+            let remaining = match is_injected(InjectedBug::LeaseCutShort) {
                 true => 0,
                 false => lease.remaining.unwrap_or(lease.ttl),
             };
-            if is_back(KnownFault::LeaseForgotten) {
+            if is_injected(InjectedBug::LeaseForgotten) {
                 continue;
             }
             clock.insert(lease, now, now + seconds(remaining) + settings.extension);

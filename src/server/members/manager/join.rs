@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use pontoon_proto::pb::pontoon::command::ClaimMember;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::peer;
 use tokio::time::Instant;
 
 use super::{MembershipManager, Refusal};
-use crate::pb::pontoon::command::ClaimMember;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::peer;
 use crate::raft::membership::{Change, MembershipStatus};
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::{Node, Role};

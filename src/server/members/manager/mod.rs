@@ -5,18 +5,18 @@ mod join;
 
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::command::UpdateMember;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_proto::pb::pontoon::peer::change_members_reply::Result as Outcome;
+use pontoon_proto::pb::pontoon::peer::change_members_request::Change as RequestedChange;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, timeout_at};
 
 use super::catch_up::CatchUpTracker;
 use super::checks::{MemberEntry, MemberTable};
 use super::{RETRY, Rules, failed_outcome};
-use crate::error::Error;
-use crate::pb::pontoon::command::UpdateMember;
-use crate::pb::pontoon::command::command::Op;
-use crate::pb::pontoon::peer;
-use crate::pb::pontoon::peer::change_members_reply::Result as Outcome;
-use crate::pb::pontoon::peer::change_members_request::Change as RequestedChange;
 use crate::raft::membership::{Change, MembershipStatus};
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::{ProposeError, Replica};

@@ -3,12 +3,12 @@
 use std::sync::MutexGuard;
 use std::time::Duration;
 
+use pontoon_proto::pb::etcdserverpb::WatchResponse;
 use tokio::time::Instant;
 
 use super::live::Enqueued;
 use super::{Hub, canceled};
 use crate::mvcc::Versions;
-use crate::pb::etcdserverpb::WatchResponse;
 use crate::server::watches::fan_out::{BatchesByWatcher, FanOut};
 use crate::server::watches::message::Message;
 use crate::server::watches::registry::{Registry, UnsyncedGroup};

@@ -2,10 +2,10 @@
 
 use std::task::Waker;
 
+use pontoon_proto::pb::mvccpb::Event;
 use tokio::time::Instant;
 
 use super::Hub;
-use crate::pb::mvccpb::Event;
 use crate::raft::apply::change_feed::FeedItem;
 use crate::server::watches::fan_out::{EventBatch, EventBatches, FanOut};
 use crate::server::watches::message::{Message, fragments};

@@ -33,6 +33,8 @@ mod live;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -41,9 +43,7 @@ use super::message::Message;
 pub use super::registry::Owner;
 use super::registry::{Registry, Watcher, cancel_reason};
 use super::send_queue::SendQueue;
-use crate::error::Error;
 use crate::metrics::Metrics;
-use crate::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use crate::raft::apply::change_feed::ChangeFeed;
 use crate::state::Reader;
 

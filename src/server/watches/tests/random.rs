@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{
+    CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchResponse,
+};
+use pontoon_proto::pb::mvccpb::Event;
+use pontoon_proto::pb::pontoon::command::command::Op;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{Client, World, bytes, put, revision, short, small, watch};
-use crate::pb::etcdserverpb::request_op::Request;
-use crate::pb::etcdserverpb::{
-    CompactionRequest, DeleteRangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchResponse,
-};
-use crate::pb::mvccpb::Event;
-use crate::pb::pontoon::command::command::Op;
 use crate::raft::apply::change_feed::FeedItem;
 use crate::state::State;
 use crate::storage::MemoryEngine;

@@ -1,8 +1,8 @@
 use bytes::Buf;
 
 use super::*;
-use crate::known_faults::{KnownFault, is_back};
 use crate::storage::fs::SimFs;
+use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 const FILE_BYTES: u64 = 2 << 10;
 
@@ -10,10 +10,10 @@ impl ValueLog {
     /// Whether garbage collection misses a live value because of an injected bug that makes it find values by
     /// reading the records.
     pub(crate) fn is_missed_by_injected_bug(&self, key: &[u8], pointer: &ValuePointer) -> bool {
-        if is_back(KnownFault::GcTrustsRecordKeys) {
+        if is_injected(InjectedBug::GcTrustsRecordKeys) {
             return self.record_key(pointer).is_some_and(|found| found != key);
         }
-        is_back(KnownFault::GcReadsDeadRecords) && self.record_key(pointer).is_none()
+        is_injected(InjectedBug::GcReadsDeadRecords) && self.record_key(pointer).is_none()
     }
 
     /// Returns the key in a value's record, if a sequential walk of the file's records reaches it.

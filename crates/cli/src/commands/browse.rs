@@ -1,0 +1,246 @@
+//! `ls`, `tree`, `exists`: commands that etcdctl lacks. Keys are treated as paths separated by `/`.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use bytes::Bytes;
+use clap::{ArgMatches, Command};
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
+
+use crate::terminal::args::{bytes, int, number, positional, prefix_end, prefix_range};
+use crate::terminal::context::Context;
+use crate::terminal::error::{CommandError, exit};
+use crate::terminal::output;
+use crate::terminal::shown::for_terminal;
+
+/// The number of keys per request.
+const PAGE: i64 = 1000;
+
+const HELP_LS: &str = "\
+Lists the keys under PREFIX, up to the next slash. Keys that continue after the slash are shown once, \
+as a directory with a trailing slash. All keys are read at the same revision.
+
+  pontoon put app/db/host a; pontoon put app/db/port 1; pontoon put app/name x
+  pontoon ls app/
+  app/db/
+  app/name";
+
+pub fn commands() -> Vec<Command> {
+    let prefix = || positional("prefix", "Key prefix; all keys if omitted");
+    vec![
+        Command::new("ls")
+            .about("List the keys under a prefix, one level deep")
+            .arg(prefix())
+            .after_help(HELP_LS),
+        Command::new("tree")
+            .about("Show the keys under a prefix as a tree")
+            .arg(prefix())
+            .arg(number("depth", "Maximum depth; unlimited if omitted"))
+            .arg(
+                number("limit", "Fail if there are more keys than this [default: 100000]")
+                    .default_value("100000"),
+            ),
+        Command::new("exists")
+            .about(
+                "Check whether a key exists: exits with 0 if it does, 1 if it does not, 2 or more on error",
+            )
+            .arg(positional("key", "The key").required(true)),
+    ]
+}
+
+pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+    match verb {
+        "ls" => ls(context, bytes(matches, "prefix")).await,
+        "tree" => tree(context, matches).await,
+        _ => exists(context, matches).await.map_err(|failed| CommandError {
+            // 1 means that the key does not exist.
+            code: failed.code.max(exit::BAD_CONNECTION),
+            ..failed
+        }),
+    }
+}
+
+async fn exists(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+    let request = RangeRequest {
+        key: bytes(matches, "key"),
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    let count = context.client.range(request).await?.count;
+    Ok(ExitCode::from(if count == 0 { exit::ERROR } else { 0 }))
+}
+
+/// Reads the keys of a range in order, page by page, all at the revision of the first page.
+struct KeyPages<'a> {
+    context: &'a Context,
+    next: Bytes,
+    end: Bytes,
+    revision: i64,
+}
+
+impl<'a> KeyPages<'a> {
+    fn of(context: &'a Context, prefix: Bytes) -> KeyPages<'a> {
+        let (next, end) = prefix_range(prefix);
+        KeyPages {
+            context,
+            next,
+            end,
+            revision: 0,
+        }
+    }
+
+    /// The next keys, and whether there are more.
+    async fn next(&mut self) -> Result<(Vec<Bytes>, bool), CommandError> {
+        let request = RangeRequest {
+            key: self.next.clone(),
+            range_end: self.end.clone(),
+            limit: PAGE,
+            revision: self.revision,
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        let response = self.context.client.range(request).await?;
+        if self.revision == 0 {
+            self.revision = response.header.as_ref().map_or(0, |header| header.revision);
+        }
+        let keys: Vec<Bytes> = response.kvs.into_iter().map(|kv| kv.key).collect();
+        if let Some(last) = keys.last() {
+            self.next = [last, &b"\0"[..]].concat().into();
+        }
+        Ok((keys, response.more))
+    }
+
+    /// Skips the remaining keys that begin with `prefix`. False if the range ends there.
+    fn skip(&mut self, prefix: &[u8]) -> bool {
+        let after = prefix_end(prefix);
+        let is_end = after == b"\0"[..] || (self.end != b"\0"[..] && after >= self.end);
+        self.next = after;
+        !is_end
+    }
+}
+
+/// The key up to its first slash after `prefix`, or all of it.
+fn up_to_next_slash<'a>(key: &'a [u8], prefix: &[u8]) -> &'a [u8] {
+    let below = &key[prefix.len()..];
+    match below.iter().position(|byte| *byte == b'/') {
+        Some(slash) => &key[..prefix.len() + slash + 1],
+        None => key,
+    }
+}
+
+async fn ls(context: &Context, prefix: Bytes) -> Result<ExitCode, CommandError> {
+    let mut pages = KeyPages::of(context, prefix.clone());
+    loop {
+        let (keys, more) = pages.next().await?;
+        let mut lines = Vec::new();
+        let mut last: &[u8] = b"";
+        for key in &keys {
+            let name = up_to_next_slash(key, &prefix);
+            if name != last {
+                lines.extend([&for_terminal(name)[..], b"\n"].concat());
+                last = name;
+            }
+        }
+        output::write(&lines)?;
+        // Skips the rest of the last directory instead of reading it.
+        let goes_on = !last.ends_with(b"/") || pages.skip(last);
+        if !more || !goes_on {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+}
+
+/// A path segment and its children.
+#[derive(Default)]
+struct TreeNode(BTreeMap<Vec<u8>, TreeNode>);
+
+impl TreeNode {
+    fn add(&mut self, path: &[u8], depth: usize) {
+        if path.is_empty() || depth == 0 {
+            return;
+        }
+        let part = up_to_next_slash(path, b"");
+        self.0
+            .entry(part.to_vec())
+            .or_default()
+            .add(&path[part.len()..], depth - 1);
+    }
+
+    fn draw(&self, before: &str, out: &mut Vec<u8>) {
+        let last = self.0.len().saturating_sub(1);
+        for (at, (part, below)) in self.0.iter().enumerate() {
+            let (branch, indent) = if at == last {
+                ("└── ", "    ")
+            } else {
+                ("├── ", "│   ")
+            };
+            let part = for_terminal(part);
+            out.extend([before.as_bytes(), branch.as_bytes(), &part, b"\n"].concat());
+            below.draw(&format!("{before}{indent}"), out);
+        }
+    }
+}
+
+async fn tree(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+    let prefix = bytes(matches, "prefix");
+    let (limit, depth) = (int(matches, "limit"), int(matches, "depth"));
+    let depth = usize::try_from(depth)
+        .ok()
+        .filter(|depth| *depth > 0)
+        .unwrap_or(usize::MAX);
+    let mut pages = KeyPages::of(context, prefix.clone());
+    let (mut root, mut count) = (TreeNode::default(), 0);
+    loop {
+        let (keys, more) = pages.next().await?;
+        count += keys.len();
+        if i64::try_from(count).is_ok_and(|count| count > limit) {
+            let reason = format!("more than {limit} keys: use a longer PREFIX or a higher --limit");
+            return Err(CommandError::other(reason));
+        }
+        for key in &keys {
+            root.add(&key[prefix.len()..], depth);
+        }
+        if !more {
+            break;
+        }
+    }
+    let mut out = [&for_terminal(&prefix)[..], b"\n"].concat();
+    root.draw("", &mut out);
+    output::write(&out)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_is_truncated_after_the_next_slash() {
+        assert_eq!(up_to_next_slash(b"a/b/c", b""), b"a/");
+        assert_eq!(up_to_next_slash(b"a/b/c", b"a/"), b"a/b/");
+        assert_eq!(up_to_next_slash(b"a/b/c", b"a"), b"a/");
+        assert_eq!(up_to_next_slash(b"a/b", b"a/"), b"a/b");
+        assert_eq!(up_to_next_slash(b"/a", b""), b"/");
+    }
+
+    #[test]
+    fn tree_is_drawn_with_branches() {
+        let mut root = TreeNode::default();
+        for key in ["a", "a/b", "a/c/d", "e"] {
+            root.add(key.as_bytes(), usize::MAX);
+        }
+        let mut out = Vec::new();
+        root.draw("", &mut out);
+        let drawn = "├── a\n├── a/\n│   ├── b\n│   └── c/\n│       └── d\n└── e\n";
+        assert_eq!(String::from_utf8_lossy(&out), drawn);
+    }
+
+    #[test]
+    fn tree_respects_the_depth_limit() {
+        let mut root = TreeNode::default();
+        root.add(b"a/b/c", 2);
+        let mut out = Vec::new();
+        root.draw("", &mut out);
+        assert_eq!(String::from_utf8_lossy(&out), "└── a/\n    └── b/\n");
+    }
+}

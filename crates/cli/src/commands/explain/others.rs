@@ -1,0 +1,215 @@
+//! Messages that are not in [`pontoon_proto::error`]: client errors, HTTP errors and rare cases.
+
+use pontoon_proto::error::Error;
+
+/// The explanation for a group of related messages.
+pub(super) struct Other {
+    pub code: &'static str,
+    /// Substrings that identify the messages. The first one is displayed for the whole group.
+    pub texts: &'static [&'static str],
+    /// The gRPC status code.
+    pub grpc: &'static str,
+    pub meaning: &'static str,
+    pub cause: &'static str,
+    pub next: &'static str,
+}
+
+/// Alternative messages for API errors.
+pub(super) const ALIASES: [(&str, Error); 6] = [
+    // For some methods, etcd returns the error without its usual prefix.
+    ("auth: permission denied", Error::PermissionDenied),
+    ("received message larger than max", Error::RequestTooLarge),
+    ("an object is longer than", Error::RequestTooLarge),
+    ("is compacted", Error::Compacted),
+    ("RAFT NO LEADER", Error::NoLeader),
+    ("ALARM NOSPACE", Error::NoSpace),
+];
+
+pub(super) const OTHERS: &[Other] = &[
+    Other {
+        code: "unreachable",
+        texts: &["cannot reach", "transport error", "closed the connection"],
+        grpc: "none",
+        meaning: "The client could not connect to any endpoint. Nothing was sent.",
+        cause: "No member is running there, the address is wrong, a firewall blocks the connection, or one \
+             side rejects the other's certificate.",
+        next: "Run pontoon doctor. Check --endpoints, and --cacert if the members use https://. To start a \
+             local test cluster, run pontoon cluster.",
+    },
+    Other {
+        code: "not-grpc",
+        texts: &[
+            "h2 protocol error",
+            "did not respond with HTTP/2",
+            "is this the port for clients?",
+        ],
+        grpc: "none",
+        meaning: "The port accepts connections, but does not serve plaintext gRPC.",
+        cause: "The member's port uses TLS, or another program is listening on it.",
+        next: "Use an https:// endpoint with --cacert. Run pontoon doctor for details.",
+    },
+    Other {
+        code: "tls",
+        texts: &[
+            "one side uses TLS, the other does not",
+            "presented no certificate, but one is required",
+            "the other side requires a certificate",
+            "does not trust the CA of the certificate",
+            "refused the certificate presented to it",
+            "the certificate presented to the other side has expired",
+            "the two sides have no",
+            "not signed by a trusted CA",
+            "invalid peer certificate",
+            "the certificate has expired",
+            "the certificate is not valid yet",
+        ],
+        grpc: "none",
+        meaning: "The TLS handshake failed. Nothing was sent.",
+        cause: "The endpoint uses http:// instead of https://, or a certificate is missing, \
+             expired or signed \
+             by a different CA.",
+        next: "Set --cacert, --cert and --key to match the members' TLS settings. Run openssl x509 -noout \
+             -text -in FILE to see a certificate's names and expiry date.",
+    },
+    Other {
+        code: "deadline-exceeded",
+        texts: &["context deadline exceeded"],
+        grpc: "DeadlineExceeded",
+        meaning: "No response arrived within --command-timeout. A write may or may not have been applied.",
+        cause: "The cluster has no quorum, a disk or the network is slow, or the range is very large.",
+        next: "Run pontoon endpoint health --cluster. Check whether the write took effect before you retry.",
+    },
+    Other {
+        code: "not-served",
+        texts: &[
+            "unknown method",
+            "unknown service",
+            "streams in key order",
+            "needs no preparation",
+        ],
+        grpc: "Unimplemented",
+        meaning: "This version does not support the RPC, or does not support these options.",
+        cause: "The client uses a newer API, the method name is misspelled, or Pontoon does \
+             not need this RPC.",
+        next: "See docs/reference/etcd-api.md for the supported RPCs, and for alternatives to the others.",
+    },
+    Other {
+        code: "bad-parameter",
+        texts: &[
+            "; supported parameters: ",
+            "= must be true or false",
+            "= must be a number",
+            "= must be a hexadecimal lease ID",
+            "writes support only If-None-Match",
+            "If-Match must be an ETag",
+            "a precondition applies to a single key",
+        ],
+        grpc: "InvalidArgument",
+        meaning: "A request to /kv/ has an unknown or invalid parameter or header. The request \
+             had no effect.",
+        cause: "A name is misspelled. Unknown parameters are rejected instead of silently ignored.",
+        next: "See docs/reference/http.md for the parameters of each method.",
+    },
+    Other {
+        code: "bad-json",
+        texts: &["duplicate field", "invalid base64", "invalid type: "],
+        grpc: "InvalidArgument",
+        meaning: "The JSON body does not match the request message, so the request had no effect. The error \
+             begins with the field name.",
+        cause: "A key or value is not base64-encoded, or a field has the wrong type.",
+        next: "Encode keys and values (printf foo | base64), or use /kv/, which accepts them unencoded.",
+    },
+    Other {
+        code: "precondition-failed",
+        texts: &["the precondition does not hold"],
+        grpc: "none",
+        meaning: "The key does not satisfy If-Match or If-None-Match. Nothing was written.",
+        cause: "Another client wrote or deleted the key after it was read.",
+        next: "Read the key again, and retry with its new ETag.",
+    },
+    Other {
+        code: "slow-client",
+        texts: &["timed out reading the request body", "the client read no data"],
+        grpc: "Cancelled",
+        meaning: "The client was too slow to send its request or to read the response, so the \
+             member canceled \
+             the request.",
+        cause: "The client process was paused, or the connection is half-open.",
+        next: "Retry the request. Members do not hold resources for stalled clients.",
+    },
+    Other {
+        code: "bad-timeout",
+        texts: &["malformed grpc-timeout"],
+        grpc: "Internal",
+        meaning: "The grpc-timeout header is not a valid duration. The request had no effect.",
+        cause: "The client sets the header manually.",
+        next: "Use at most eight digits and a unit: 500m is 500 milliseconds, and 5S is 5 seconds.",
+    },
+    Other {
+        code: "session-expired",
+        texts: &["mutex: session is expired", "session expired"],
+        grpc: "Unknown",
+        meaning: "The lease of a lock holder or waiter has expired. Another client may hold the lock.",
+        cause: "The program was paused or partitioned for longer than the lease's TTL.",
+        next: "Stop the work that the lock protects, and acquire the lock again. A longer --ttl tolerates \
+             longer pauses.",
+    },
+    Other {
+        code: "election",
+        texts: &[
+            "election: no leader",
+            "election: not leader",
+            "\"leader\" field must be provided",
+        ],
+        grpc: "Unknown",
+        meaning: "The election has no leader, or the caller is not the leader.",
+        cause: "The leader has resigned, or its lease has expired.",
+        next: "Run pontoon elect --listen NAME to see the leader, and campaign again.",
+    },
+    Other {
+        code: "backup-failed",
+        texts: &[
+            "cannot write the backup",
+            "cannot read the backup",
+            "the backup is not complete",
+        ],
+        grpc: "Internal",
+        meaning: "The member could not write or read its temporary backup file. The member keeps running.",
+        cause: "The member's disk is full.",
+        next: "Free up space on the disk that holds its --data-dir, or take the backup from another member.",
+    },
+    Other {
+        code: "no-room-to-defragment",
+        texts: &["defragmenting needs"],
+        grpc: "ResourceExhausted",
+        meaning: "There is not enough disk space for the copy that defragmentation writes. \
+             Nothing was changed.",
+        cause: "The disk is small, or other files are filling it.",
+        next: "Free up space, or compact first: the copy contains only the retained data.",
+    },
+    Other {
+        code: "downgrade",
+        texts: &[
+            "invalid downgrade target version",
+            "wrong downgrade target version format",
+            "no inflight downgrade job",
+        ],
+        grpc: "InvalidArgument",
+        meaning: "The downgrade request is invalid.",
+        cause: "The target is not the version immediately before the cluster's, or there is no \
+             downgrade to cancel.",
+        next: "See docs/operating/upgrades.md for how to roll back to an older build.",
+    },
+    Other {
+        code: "internal",
+        texts: &[
+            "the leader sent an unexpected reply",
+            "a response is malformed",
+            "this member is not ready",
+        ],
+        grpc: "Internal",
+        meaning: "A member received a message that it cannot interpret, or is in an unexpected state.",
+        cause: "The members' versions are too far apart.",
+        next: "Run pontoon doctor to compare the versions. If they are the same, please report a bug.",
+    },
+];

@@ -1,0 +1,236 @@
+//! `txn` and its input format: comparisons, success requests and failure requests. An empty line ends each
+//! part.
+//!
+//! ```text
+//! value("key") = "bar"          version create mod value lease, with = > < !=
+//!
+//! put key "new value"           get, put and del as on the command line
+//!
+//! get key
+//! ```
+
+use std::ffi::OsString;
+use std::io::{BufRead, IsTerminal};
+use std::os::unix::ffi::OsStringExt;
+use std::process::ExitCode;
+
+use bytes::Bytes;
+use clap::{ArgMatches, Command};
+use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon_proto::pb::etcdserverpb::request_op::Request;
+use pontoon_proto::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
+
+use super::{kv, shell_words};
+use crate::terminal::args::flag;
+use crate::terminal::args::parse_lease_id;
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+use crate::terminal::format::txn_lines;
+use crate::terminal::output;
+
+const HELP_TXN: &str = "\
+The transaction is read from stdin in three parts, each followed by an empty line: the comparisons, \
+the requests to run if all comparisons succeed, and the requests to run otherwise.
+
+  pontoon txn <<EOF
+  mod(\"config\") = \"17\"
+  value(\"owner\") = \"me\"
+
+  put config \"new value\"
+  get config
+
+  get config
+
+  EOF
+
+A comparison tests a key's create, mod, version, value or lease with =, !=, < or >. The requests are \
+get, put and del, with their usual options.";
+
+pub fn command() -> Command {
+    Command::new("txn")
+        .about("Read a transaction from stdin and run it")
+        .arg(flag("interactive", "Prompt for each part").short('i'))
+        .after_help(HELP_TXN)
+}
+
+pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+    let stdin = std::io::stdin();
+    let interactive = matches.get_flag("interactive") || stdin.is_terminal();
+    let lines = stdin.lock().split(b'\n').map_while(Result::ok);
+    let request = read(lines, interactive)?;
+    let response = context.client.txn(request).await?;
+    context.print(txn_lines(&response, context.style), &response)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads a transaction. If `interactive`, prompts for each of its parts.
+fn read(mut lines: impl Iterator<Item = Vec<u8>>, interactive: bool) -> Result<TxnRequest, CommandError> {
+    let mut part = |question: &str| -> Result<Vec<Vec<u8>>, CommandError> {
+        if interactive {
+            output::line(format!("{question}:"))?;
+        }
+        let mut part = Vec::new();
+        loop {
+            match lines.next() {
+                Some(line) if line.trim_ascii().is_empty() => return Ok(part),
+                Some(line) => part.push(line),
+                // The input may be truncated, so do not run a transaction that could be incomplete.
+                None => {
+                    return Err(CommandError::invalid_input(
+                        "EOF: each of the three parts must end with an empty line",
+                    ));
+                }
+            }
+        }
+    };
+    let compares = part("compares")?;
+    let compare = compares
+        .iter()
+        .map(|line| parse_compare(line))
+        .collect::<Result<_, _>>()?;
+    let ops = part("success requests (get, put, del)")?;
+    let success = ops.iter().map(|line| parse_op(line)).collect::<Result<_, _>>()?;
+    let ops = part("failure requests (get, put, del)")?;
+    let failure = ops.iter().map(|line| parse_op(line)).collect::<Result<_, _>>()?;
+    Ok(TxnRequest {
+        compare,
+        success,
+        failure,
+    })
+}
+
+fn malformed_input(what: &str, line: &[u8]) -> CommandError {
+    CommandError::invalid_input(format!("malformed {what}: {}", String::from_utf8_lossy(line)))
+}
+
+/// `target("key") op "operand"`.
+fn parse_compare(line: &[u8]) -> Result<Compare, CommandError> {
+    let malformed = || malformed_input("comparison", line);
+    let text = line.trim_ascii();
+    let open = text.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
+    let (target, rest) = (&text[..open], &text[open + 1..]);
+    let (key, rest) = shell_words::split_first_word(rest, b")").ok_or_else(malformed)?;
+    let rest = rest.trim_ascii_start().strip_prefix(b")").ok_or_else(malformed)?;
+    let (result, operand) = parse_operator(rest.trim_ascii_start()).ok_or_else(malformed)?;
+    let (operand, rest) = shell_words::split_first_word(operand, b"").ok_or_else(malformed)?;
+    if !rest.trim_ascii().is_empty() {
+        return Err(malformed());
+    }
+    let operand_text = || std::str::from_utf8(&operand).map_err(|_| malformed());
+    let number = || operand_text()?.parse::<i64>().map_err(|_| malformed());
+    let (target, union) = match target.trim_ascii() {
+        b"ver" | b"version" => (CompareTarget::Version, TargetUnion::Version(number()?)),
+        b"c" | b"create" => (CompareTarget::Create, TargetUnion::CreateRevision(number()?)),
+        b"m" | b"mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number()?)),
+        b"val" | b"value" => (CompareTarget::Value, TargetUnion::Value(Bytes::from(operand))),
+        b"lease" => {
+            let lease = parse_lease_id(operand_text()?).map_err(|_| malformed())?;
+            (CompareTarget::Lease, TargetUnion::Lease(lease))
+        }
+        _ => return Err(malformed()),
+    };
+    Ok(Compare {
+        result: result as i32,
+        target: target as i32,
+        key: key.into(),
+        range_end: Bytes::new(),
+        target_union: Some(union),
+    })
+}
+
+fn parse_operator(rest: &[u8]) -> Option<(CompareResult, &[u8])> {
+    let signs: [(&[u8], CompareResult); 4] = [
+        (b"!=", CompareResult::NotEqual),
+        (b"=", CompareResult::Equal),
+        (b">", CompareResult::Greater),
+        (b"<", CompareResult::Less),
+    ];
+    let fits = |(sign, result): &(&[u8], CompareResult)| Some((*result, rest.strip_prefix(*sign)?));
+    signs.iter().find_map(fits)
+}
+
+/// get, put or del, as on the command line.
+fn parse_op(line: &[u8]) -> Result<RequestOp, CommandError> {
+    let malformed = || malformed_input("request", line);
+    let words = shell_words::split(line).into_iter().map(OsString::from_vec);
+    let words: Vec<OsString> = words.collect();
+    let verb = words.first().and_then(|verb| verb.to_str()).unwrap_or_default();
+    let command = match verb {
+        "get" => kv::get_command(),
+        "put" => kv::put_command(),
+        "del" => kv::del_command(),
+        _ => return Err(malformed()),
+    };
+    let matches = command.try_get_matches_from(&words).map_err(|_| malformed())?;
+    let request = match verb {
+        "get" => Request::RequestRange(kv::get_request(&matches)?),
+        "put" => Request::RequestPut(kv::put_request(&matches, || Err(kv::no_value()))?),
+        _ => Request::RequestDeleteRange(kv::del_request(&matches)?),
+    };
+    Ok(RequestOp {
+        request: Some(request),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read_text(text: &str) -> Result<TxnRequest, CommandError> {
+        read(text.lines().map(|line| line.as_bytes().to_vec()), false)
+    }
+
+    #[test]
+    fn etcdctl_transaction_format_is_parsed() {
+        let text = "value(\"k\") = \"a b\"\nmod(\"k\") > \"3\"\n\nput k \"c d\" --lease 1f\nget --prefix k\n\ndel k\n\n";
+        let txn = read_text(text).expect("well formed");
+        assert_eq!(
+            (txn.compare.len(), txn.success.len(), txn.failure.len()),
+            (2, 2, 1)
+        );
+        assert_eq!(
+            txn.compare[0].target_union,
+            Some(TargetUnion::Value(Bytes::from_static(b"a b")))
+        );
+        assert_eq!(txn.compare[1].target_union, Some(TargetUnion::ModRevision(3)));
+        let Some(Request::RequestPut(put)) = &txn.success[0].request else {
+            panic!("not a put")
+        };
+        assert_eq!((&put.value[..], put.lease), (&b"c d"[..], 0x1f));
+        let Some(Request::RequestRange(get)) = &txn.success[1].request else {
+            panic!("not a get")
+        };
+        assert_eq!((&get.key[..], &get.range_end[..]), (&b"k"[..], &b"l"[..]));
+    }
+
+    #[test]
+    fn truncated_transaction_is_rejected() {
+        assert!(read_text("\n\n\n").is_ok());
+        assert!(read_text("\nput a b\n\n").is_err());
+        assert!(read_text("\nput a b").is_err());
+    }
+
+    #[test]
+    fn keys_may_hold_any_bytes() {
+        let compare = parse_compare(br#"lease("a)\"\x00") != "7f""#).expect("well formed");
+        assert_eq!(&compare.key[..], b"a)\"\0");
+        assert_eq!(compare.target_union, Some(TargetUnion::Lease(0x7f)));
+        assert_eq!(compare.result, CompareResult::NotEqual as i32);
+    }
+
+    #[test]
+    fn malformed_lines_are_rejected() {
+        for line in [
+            "value(k = 1",
+            "size(\"k\") = \"1\"",
+            "mod(\"k\") = \"x\"",
+            "mod(\"k\") ~ \"1\"",
+            "mod(\"k\") = \"1\" 2",
+        ] {
+            assert!(parse_compare(line.as_bytes()).is_err(), "{line}");
+        }
+        for line in ["put k", "fetch k", "get", "get k l m", "get --all k"] {
+            assert!(parse_op(line.as_bytes()).is_err(), "{line}");
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! `watch`: one watch, several interactive ones, or a command for each event.
+
+use std::convert::Infallible;
+use std::ffi::{OsStr, OsString};
+use std::io::BufRead;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::process::{ExitCode, Stdio};
+
+use bytes::Bytes;
+use clap::{Arg, ArgMatches, Command};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use pontoon_client::WatchError;
+use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchResponse};
+use pontoon_proto::pb::mvccpb::Event;
+use tokio::sync::{mpsc, watch};
+
+use super::shell_words;
+use crate::terminal::args::{OPEN_END, flag, int, number, optional_bytes, positional, prefix_range};
+use crate::terminal::context::Context;
+use crate::terminal::error::{CommandError, exit};
+use crate::terminal::format::{event_lines, quote, type_name};
+use crate::terminal::output;
+
+/// The maximum number of unprocessed input lines. When the queue is full, the reader blocks.
+const LINE_QUEUE: usize = 16;
+
+const HELP: &str = "\
+Prints each change as it happens. If the connection is lost, the watch resumes on another endpoint \
+without missing or repeating any event.
+
+Examples:
+  pontoon watch greeting
+  pontoon watch users/ --prefix --prev-kv
+  pontoon watch config --rev 17                replays changes from revision 17, then keeps watching
+  pontoon watch jobs/ --prefix -- ./handle     runs ./handle for each event
+
+COMMAND receives the event in ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and \
+ETCD_WATCH_VALUE; the last three are quoted. If COMMAND fails, the watch exits with 1.
+
+With -i, these requests are read from stdin, one per line:
+  watch [OPTIONS] KEY [RANGE_END] [-- COMMAND…]
+  progress
+
+Without KEY, the range is read from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END.";
+
+pub fn commands() -> Vec<Command> {
+    vec![command()]
+}
+
+fn command() -> Command {
+    let exec = Arg::new("exec")
+        .value_name("COMMAND")
+        .help("A command to run for each event")
+        .value_parser(clap::value_parser!(OsString))
+        .num_args(0..)
+        .last(true);
+    Command::new("watch")
+        .about("Watch a key or a range, and print changes as they happen")
+        .arg(positional("key", "The key"))
+        .arg(positional("range_end", "End of the range (exclusive)"))
+        .arg(exec)
+        .arg(flag("prefix", "Watch all keys with the prefix KEY"))
+        .arg(flag("from-key", "Watch all keys greater than or equal to KEY"))
+        .arg(number("rev", "Start at this revision"))
+        .arg(flag("prev-kv", "Also print the previous key-value pair"))
+        .arg(flag(
+            "progress-notify",
+            "Request progress notifications while there are no changes",
+        ))
+        .arg(flag("interactive", "Read watch requests from stdin").short('i'))
+        .after_help(HELP)
+}
+
+pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+    if matches.get_flag("interactive") {
+        return interactive(context).await;
+    }
+    let has_separator = std::env::args_os().any(|arg| arg == "--");
+    let target = WatchTarget::of(matches, has_separator)?;
+    let (_progress, progress_requests) = watch::channel(());
+    match follow(context, target, progress_requests).await {
+        Err(WatchEnd::Failed(failed)) => Err(failed),
+        Err(WatchEnd::Canceled) => {
+            let message = "watch is canceled by the server";
+            Err(CommandError::new(exit::INTERRUPTED, message))
+        }
+        Ok(never) => match never {},
+    }
+}
+
+/// The range to watch, and the command to run for each event.
+struct WatchTarget {
+    request: WatchCreateRequest,
+    exec: Vec<OsString>,
+}
+
+impl WatchTarget {
+    fn of(matches: &ArgMatches, has_separator: bool) -> Result<WatchTarget, CommandError> {
+        let exec = matches.get_many::<OsString>("exec").unwrap_or_default().cloned();
+        let exec: Vec<OsString> = exec.collect();
+        if has_separator && exec.is_empty() {
+            return Err(CommandError::bad_arguments(
+                "bad number of arguments (found separator --, but no commands)",
+            ));
+        }
+        let (key, range_end) = watched_range(matches)?;
+        let request = WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: int(matches, "rev"),
+            progress_notify: matches.get_flag("progress-notify"),
+            prev_kv: matches.get_flag("prev-kv"),
+            ..WatchCreateRequest::default()
+        };
+        Ok(WatchTarget { request, exec })
+    }
+}
+
+/// Reads the range from the arguments, falling back to the environment.
+fn watched_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
+    let from_environment = |name: &str| std::env::var_os(name).map(|value| Bytes::from(value.into_vec()));
+    let (key, end) = match optional_bytes(matches, "key") {
+        Some(key) => (Some(key), optional_bytes(matches, "range_end")),
+        None => (
+            from_environment("ETCDCTL_WATCH_KEY"),
+            from_environment("ETCDCTL_WATCH_RANGE_END"),
+        ),
+    };
+    let Some(key) = key else {
+        return Err(CommandError::bad_arguments("bad number of arguments"));
+    };
+    match (matches.get_flag("prefix"), matches.get_flag("from-key"), end) {
+        (true, true, _) | (true, _, Some(_)) | (_, true, Some(_)) => Err(CommandError::bad_arguments(
+            "RANGE_END, `--prefix` and `--from-key` are mutually exclusive",
+        )),
+        (true, ..) => Ok(prefix_range(key)),
+        (_, true, _) => Ok((prefix_range(key).0, OPEN_END)),
+        (_, _, end) => Ok((key, end.unwrap_or_default())),
+    }
+}
+
+enum WatchEnd {
+    /// The server canceled the watch, and the reason has been printed.
+    Canceled,
+    Failed(CommandError),
+}
+
+impl From<CommandError> for WatchEnd {
+    fn from(failed: CommandError) -> WatchEnd {
+        WatchEnd::Failed(failed)
+    }
+}
+
+async fn follow(
+    context: &Context,
+    target: WatchTarget,
+    mut progress: watch::Receiver<()>,
+) -> Result<Infallible, WatchEnd> {
+    let watch_ended = |error: WatchError| watch_ended(context, error);
+    let mut watcher = context.client.watch(target.request).await.map_err(watch_ended)?;
+    loop {
+        let response = tokio::select! {
+            response = watcher.next() => response.map_err(watch_ended)?,
+            Ok(()) = progress.changed() => {
+                watcher.request_progress();
+                continue;
+            }
+        };
+        print_response(context, &response)?;
+        if !target.exec.is_empty() {
+            for event in &response.events {
+                run_command(&target.exec, &response, event).await?;
+            }
+        }
+    }
+}
+
+/// Prints why a watch ended, and the response that carried the reason.
+fn watch_ended(context: &Context, error: WatchError) -> WatchEnd {
+    let reason = error.to_string();
+    match error {
+        WatchError::Client(error) => WatchEnd::Failed(error.into()),
+        WatchError::Compacted(response) | WatchError::Canceled(response) => {
+            output::error_line(format!("watch was canceled ({reason})"));
+            match context.print(Vec::new(), response.as_ref()) {
+                Ok(()) => WatchEnd::Canceled,
+                Err(failed) => WatchEnd::Failed(failed),
+            }
+        }
+    }
+}
+
+fn print_response(context: &Context, response: &WatchResponse) -> Result<(), CommandError> {
+    if response.events.is_empty() {
+        let revision = response.header.as_ref().map_or(0, |header| header.revision);
+        output::line(format!("progress notify: {revision}"))?;
+    }
+    let lines = response
+        .events
+        .iter()
+        .flat_map(|event| event_lines(event, context.style));
+    context.print(lines.collect(), response)
+}
+
+async fn run_command(
+    command: &[OsString],
+    response: &WatchResponse,
+    event: &Event,
+) -> Result<(), CommandError> {
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
+    let kv = event.kv.clone().unwrap_or_default();
+    let status = tokio::process::Command::new(&command[0])
+        .args(&command[1..])
+        .env("ETCD_WATCH_REVISION", revision.to_string())
+        .env("ETCD_WATCH_EVENT_TYPE", quote(type_name(event).as_bytes()))
+        .env("ETCD_WATCH_KEY", quote(&kv.key))
+        .env("ETCD_WATCH_VALUE", quote(&kv.value))
+        .stdin(Stdio::null())
+        .status()
+        .await;
+    let error = match status {
+        Ok(status) if status.success() => return Ok(()),
+        Ok(status) => status.to_string(),
+        Err(error) => error.to_string(),
+    };
+    let words = command.iter().map(|word| quote(word.as_bytes()));
+    let words: Vec<String> = words.collect();
+    output::error_line(format!("command [{}] error ({error})", words.join(" ")));
+    Err(CommandError::silent(exit::ERROR))
+}
+
+/// Reads watches from stdin and runs them concurrently.
+async fn interactive(context: &Context) -> Result<ExitCode, CommandError> {
+    let mut lines = stdin_lines();
+    let (progress, progress_requests) = watch::channel(());
+    let mut watches = FuturesUnordered::new();
+    loop {
+        let line = tokio::select! {
+            line = lines.recv() => line,
+            Some(ended) = watches.next() => match ended {
+                Err(WatchEnd::Failed(failed)) => return Err(failed),
+                Err(WatchEnd::Canceled) => continue,
+                Ok::<Infallible, _>(never) => match never {},
+            },
+        };
+        let Some(line) = line else {
+            return Err(CommandError::invalid_input(
+                "error reading watch request line: EOF",
+            ));
+        };
+        let words: Vec<OsString> = shell_words::split(&line)
+            .into_iter()
+            .map(OsString::from_vec)
+            .collect();
+        let text = String::from_utf8_lossy(&line);
+        match words.first().map(|word| word.as_bytes()) {
+            Some(b"progress") => drop(progress.send(())),
+            Some(b"watch") => match parse_watch(&words) {
+                Ok(target) => watches.push(follow(context, target, progress_requests.clone())),
+                Err(reason) => output::error_line(format!("Invalid command {text} ({reason})")),
+            },
+            Some(_) => output::error_line(format!("Invalid command {text} (only support watch)")),
+            None => output::error_line(format!("Invalid command: {text} (watch and progress supported)")),
+        }
+    }
+}
+
+fn parse_watch(words: &[OsString]) -> Result<WatchTarget, String> {
+    let matches = command().try_get_matches_from(words).map_err(|error| {
+        let text = error.to_string();
+        text.lines()
+            .next()
+            .unwrap_or_default()
+            .trim_start_matches("error: ")
+            .to_string()
+    })?;
+    let has_separator = words.iter().any(|word| word == OsStr::new("--"));
+    WatchTarget::of(&matches, has_separator).map_err(|failed| failed.message)
+}
+
+/// Reads stdin on a dedicated thread, because reading from a terminal blocks.
+fn stdin_lines() -> mpsc::Receiver<Vec<u8>> {
+    let (sender, lines) = mpsc::channel(LINE_QUEUE);
+    std::thread::spawn(move || {
+        let stdin = std::io::stdin().lock();
+        for line in stdin.split(b'\n').map_while(Result::ok) {
+            if sender.blocking_send(line).is_err() {
+                return;
+            }
+        }
+    });
+    lines
+}

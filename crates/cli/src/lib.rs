@@ -1,0 +1,9 @@
+//! The client side of the `pontoon` command: etcdctl's subcommands and the cluster tools.
+//!
+//! Everything here reaches a cluster through its public API, so this crate builds without the server.
+//! Subcommands that send a request or two are in [`commands`], larger ones in [`tools`], and the code that
+//! they share in [`terminal`].
+
+pub mod commands;
+pub mod terminal;
+pub mod tools;

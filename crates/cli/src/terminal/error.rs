@@ -1,0 +1,80 @@
+//! The error that ends a command: its message, and etcdctl's exit code for it.
+
+use pontoon_client::{ClientError, WatchError};
+
+/// etcdctl's exit codes.
+pub mod exit {
+    /// The server rejected the request, or an error has no more specific code.
+    pub const ERROR: u8 = 1;
+    /// Connecting or logging in failed.
+    pub const BAD_CONNECTION: u8 = 2;
+    /// The input on stdin is malformed.
+    pub const INVALID_INPUT: u8 = 3;
+    /// An option has a value that is not supported.
+    pub const BAD_FEATURE: u8 = 4;
+    /// Interrupted by a signal, or a watch canceled by the server.
+    pub const INTERRUPTED: u8 = 5;
+    /// Reading or writing a file or a pipe failed.
+    pub const IO: u8 = 6;
+    /// `serve` only: the member was removed from its cluster, so it should not be restarted.
+    pub const REMOVED: u8 = 6;
+    pub const BAD_ARGUMENTS: u8 = 128;
+}
+
+#[derive(Debug)]
+pub struct CommandError {
+    /// Empty if nothing is to be printed.
+    pub message: String,
+    /// See [`exit`].
+    pub code: u8,
+}
+
+impl CommandError {
+    pub fn new(code: u8, message: impl Into<String>) -> Self {
+        CommandError {
+            message: message.into(),
+            code,
+        }
+    }
+
+    pub fn other(message: impl Into<String>) -> Self {
+        CommandError::new(exit::ERROR, message)
+    }
+
+    pub fn invalid_input(message: impl Into<String>) -> Self {
+        CommandError::new(exit::INVALID_INPUT, message)
+    }
+
+    pub fn bad_arguments(message: impl Into<String>) -> Self {
+        CommandError::new(exit::BAD_ARGUMENTS, message)
+    }
+
+    pub fn unsupported(message: impl Into<String>) -> Self {
+        CommandError::new(exit::BAD_FEATURE, message)
+    }
+
+    /// An exit code without a message, for errors that have already been printed.
+    pub fn silent(code: u8) -> Self {
+        CommandError::new(code, "")
+    }
+}
+
+impl From<ClientError> for CommandError {
+    fn from(error: ClientError) -> Self {
+        let code = match error {
+            ClientError::Unreachable { .. } | ClientError::Login(_) => exit::BAD_CONNECTION,
+            ClientError::Server(_) => exit::ERROR,
+            ClientError::Address(_) => exit::BAD_ARGUMENTS,
+        };
+        CommandError::new(code, error.to_string())
+    }
+}
+
+impl From<WatchError> for CommandError {
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Client(error) => error.into(),
+            ended => CommandError::other(ended.to_string()),
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! A benchmark client, which sends one operation after another, built from prepared parts.
+//!
+//! Failed requests are not retried, so the results reflect the servers alone. A client uses its connections
+//! round-robin, so even a single client spreads its load over all endpoints.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::pb::etcdserverpb::response_op::Response as Answer;
+use pontoon_proto::pb::etcdserverpb::{
+    Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+};
+use tonic::Status;
+
+use super::fan_out::FanOut;
+use super::grpc_client::call_timeout::CallTimeout;
+use super::grpc_client::connection::{Method, SharedConnection};
+use super::grpc_client::wire::FieldCounter;
+use super::grpc_client::{BidiStream, GrpcClient};
+use super::keys::{DataGenerator, ValuePool};
+use super::plan::{Plan, Workload};
+use super::schedule::Schedule;
+use super::stats::{LoadStats, Outcome};
+use super::workers::lock;
+
+/// The pause after a failed operation, so that immediate failures do not cause a busy loop.
+const PAUSE: Duration = Duration::from_millis(10);
+/// The field `kvs` of RangeResponse.
+const RANGE_RESPONSE_KVS: u64 = 2;
+
+pub struct Shared {
+    pub plan: Plan,
+    pub values: ValuePool,
+    pub timeout: Duration,
+    /// For `txn`: the last known revision of each key.
+    pub revisions: Vec<AtomicI64>,
+    /// For the workload `watch`.
+    pub fan_out: Option<Arc<FanOut>>,
+}
+
+impl Shared {
+    pub fn update_revision(&self, number: u64, revision: i64) {
+        if let Some(known) = self.revisions.get(number as usize) {
+            known.fetch_max(revision, Ordering::Relaxed);
+        }
+    }
+
+    fn revision(&self, number: u64) -> i64 {
+        let known = self.revisions.get(number as usize);
+        known.map_or(0, |known| known.load(Ordering::Relaxed))
+    }
+}
+
+pub struct Client {
+    shared: Arc<Shared>,
+    grpc_clients: Vec<GrpcClient>,
+    /// Index of the last used connection.
+    last_used: usize,
+    timeout: CallTimeout,
+    generator: DataGenerator,
+    renewal: Option<Renewal>,
+}
+
+impl Client {
+    /// `first` is the index of the connection to start with.
+    pub async fn new(
+        shared: Arc<Shared>,
+        connections: &[Arc<SharedConnection>],
+        first: usize,
+        generator: DataGenerator,
+    ) -> Client {
+        let clients = connections.iter().map(GrpcClient::new);
+        Client {
+            grpc_clients: futures::future::join_all(clients).await,
+            last_used: first % connections.len(),
+            timeout: CallTimeout::new(shared.timeout),
+            generator,
+            renewal: None,
+            shared,
+        }
+    }
+
+    /// Prepares what the workload needs before it starts.
+    pub async fn prepared(mut self) -> Result<Client, Status> {
+        if self.shared.plan.workload == Workload::LeaseKeepAlive {
+            self.renewal = Some(self.start_renewing().await?);
+        }
+        Ok(self)
+    }
+
+    /// Runs operations until the schedule has no more.
+    pub async fn run(mut self, schedule: Arc<Schedule>, stats: Arc<Mutex<LoadStats>>) {
+        loop {
+            if let Some(fan_out) = &self.shared.fan_out {
+                fan_out.wait_for_capacity().await;
+            }
+            let Some(started) = schedule.next().await else {
+                break;
+            };
+            let outcome = match self.run_operation(started).await {
+                Ok(outcome) => outcome,
+                Err(status) => Outcome::Failed(status.code()),
+            };
+            lock(&stats).record(&schedule.interval, started, Instant::now(), outcome);
+            if matches!(outcome, Outcome::Failed(_)) {
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+        if let Some(fan_out) = &self.shared.fan_out {
+            fan_out.release_capacity();
+        }
+    }
+
+    async fn run_operation(&mut self, started: Instant) -> Result<Outcome, Status> {
+        match self.shared.plan.workload {
+            Workload::Put => self.put().await,
+            Workload::Get => self.get().await,
+            Workload::Range { keys } => self.range(keys).await,
+            Workload::Txn => self.compare_and_swap().await,
+            Workload::Mixed { reads } if self.generator.chance(reads) => self.get().await,
+            Workload::Mixed { .. } => self.put().await,
+            Workload::Watch { .. } => self.put_watched(started).await,
+            Workload::LeaseGrant => self.grant().await.map(|_| Outcome::Done),
+            Workload::LeaseKeepAlive => self.renew().await,
+        }
+    }
+
+    fn next_connection(&mut self) -> usize {
+        self.last_used = (self.last_used + 1) % self.grpc_clients.len();
+        self.last_used
+    }
+
+    fn put_request(&mut self, key: Bytes) -> PutRequest {
+        PutRequest {
+            key,
+            value: self.generator.value(&self.shared.values),
+            ..PutRequest::default()
+        }
+    }
+
+    fn next_key(&mut self) -> Bytes {
+        self.shared.plan.space.key(self.generator.next())
+    }
+
+    async fn put(&mut self) -> Result<Outcome, Status> {
+        let key = self.next_key();
+        let pair = self.put_request(key);
+        self.send_put(pair).await
+    }
+
+    async fn send_put(&mut self, pair: PutRequest) -> Result<Outcome, Status> {
+        let at = self.next_connection();
+        let answer = self.grpc_clients[at].call_unary::<PutResponse>(Method::Put, &pair);
+        self.timeout.apply(answer).await?;
+        Ok(Outcome::Done)
+    }
+
+    async fn get(&mut self) -> Result<Outcome, Status> {
+        let key = self.next_key();
+        self.read(key, Bytes::new(), 1).await
+    }
+
+    async fn range(&mut self, keys: u64) -> Result<Outcome, Status> {
+        let (key, end) = self.shared.plan.space.range(self.generator.next(), keys);
+        self.read(key, end, keys).await
+    }
+
+    async fn read(&mut self, key: Bytes, range_end: Bytes, expected: u64) -> Result<Outcome, Status> {
+        let request = RangeRequest {
+            key,
+            range_end,
+            serializable: self.shared.plan.serializable,
+            ..RangeRequest::default()
+        };
+        let at = self.next_connection();
+        let mut found = FieldCounter::of(RANGE_RESPONSE_KVS);
+        let answer = self.grpc_clients[at].call(Method::Range, &request, &mut found);
+        self.timeout.apply(answer).await?;
+        Ok(match found.count()? == expected {
+            true => Outcome::Done,
+            false => Outcome::Missed,
+        })
+    }
+
+    async fn compare_and_swap(&mut self) -> Result<Outcome, Status> {
+        let number = self.generator.next();
+        let key = self.shared.plan.space.key(number);
+        let pair = self.put_request(key.clone());
+        let request = compare_and_swap_request(key, self.shared.revision(number), pair);
+        let at = self.next_connection();
+        let answer = self.grpc_clients[at].call_unary(Method::Txn, &request);
+        let answer: TxnResponse = self.timeout.apply(answer).await?;
+        self.shared.update_revision(number, revision_of(&answer));
+        Ok(match answer.succeeded {
+            true => Outcome::Done,
+            false => Outcome::Missed,
+        })
+    }
+
+    async fn put_watched(&mut self, started: Instant) -> Result<Outcome, Status> {
+        let Some(fan_out) = self.shared.fan_out.clone() else {
+            return Err(Status::internal("no watchers are running"));
+        };
+        let mut pair = self.put_request(self.shared.plan.space.key(0));
+        pair.value = fan_out.with_timestamp(started, &pair.value);
+        let written = self.send_put(pair).await;
+        fan_out.record_write(written.is_ok());
+        written
+    }
+
+    async fn grant(&mut self) -> Result<i64, Status> {
+        let ttl = self.shared.plan.ttl_s;
+        let at = self.next_connection();
+        let request = LeaseGrantRequest { ttl, id: 0 };
+        let answer = self.grpc_clients[at].call_unary::<LeaseGrantResponse>(Method::Grant, &request);
+        Ok(self.timeout.apply(answer).await?.id)
+    }
+
+    async fn renew(&mut self) -> Result<Outcome, Status> {
+        let mut renewal = match self.renewal.take() {
+            Some(renewal) => renewal,
+            None => self.start_renewing().await?,
+        };
+        let ttl = self.timeout.apply(renewal.renew()).await?;
+        // After an error the next operation starts with a new lease.
+        self.renewal = Some(renewal);
+        Ok(match ttl > 0 {
+            true => Outcome::Done,
+            false => Outcome::Missed,
+        })
+    }
+
+    /// Grants a lease and opens a stream to renew it.
+    async fn start_renewing(&mut self) -> Result<Renewal, Status> {
+        let id = self.grant().await?;
+        let request = LeaseKeepAliveRequest { id };
+        let stream = self.grpc_clients[self.last_used].open_stream(Method::KeepAlive, &request);
+        let stream = self.timeout.apply(stream).await?;
+        let mut renewal = Renewal { request, stream };
+        self.timeout.apply(renewal.next_ttl()).await?;
+        Ok(renewal)
+    }
+}
+
+struct Renewal {
+    request: LeaseKeepAliveRequest,
+    stream: BidiStream,
+}
+
+impl Renewal {
+    /// Returns the new TTL.
+    async fn renew(&mut self) -> Result<i64, Status> {
+        self.stream.send(&self.request)?;
+        self.next_ttl().await
+    }
+
+    async fn next_ttl(&mut self) -> Result<i64, Status> {
+        let answer: Option<LeaseKeepAliveResponse> = self.stream.next().await?;
+        let ended = || Status::unavailable("the stream has ended");
+        Ok(answer.ok_or_else(ended)?.ttl)
+    }
+}
+
+/// Builds a transaction that puts `pair` if the key's revision is `known`, and otherwise reads the revision.
+fn compare_and_swap_request(key: Bytes, known: i64, pair: PutRequest) -> TxnRequest {
+    let op = |request| RequestOp {
+        request: Some(request),
+    };
+    let read = RangeRequest {
+        key: key.clone(),
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    TxnRequest {
+        compare: vec![Compare {
+            result: CompareResult::Equal.into(),
+            target: CompareTarget::Mod.into(),
+            key,
+            range_end: Bytes::new(),
+            target_union: Some(TargetUnion::ModRevision(known)),
+        }],
+        success: vec![op(Op::RequestPut(pair))],
+        failure: vec![op(Op::RequestRange(read))],
+    }
+}
+
+/// The key's revision after [`compare_and_swap_request`].
+fn revision_of(answer: &TxnResponse) -> i64 {
+    if answer.succeeded {
+        return answer.header.as_ref().map_or(0, |header| header.revision);
+    }
+    match answer.responses.first().and_then(|op| op.response.as_ref()) {
+        Some(Answer::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
+        _ => 0,
+    }
+}

@@ -1,0 +1,254 @@
+//! `pontoon cluster`: a local cluster of real processes, to try and to break.
+//!
+//! The members are separate processes, started with ordinary arguments. This process supervises them ([`member`]),
+//! proxies the connections between them ([`link_proxy`]), and injects faults on behalf of the status page and of other
+//! commands ([`control_server`], [`control_client`]). Only disk faults need the member's help (`cli/faulty_disk.rs`).
+
+pub mod control_client;
+pub mod control_server;
+pub mod link_proxy;
+mod local_cluster;
+pub mod member;
+pub mod playground;
+
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use clap::{Arg, ArgMatches, Command};
+use pontoon_client::Client;
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
+use tokio::process::Child;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+use self::link_proxy::LinkProxies;
+use self::local_cluster::LocalCluster;
+use self::member::Member;
+use crate::terminal::output;
+
+/// The default of `--data-dir`.
+pub const DATA_DIR: &str = "pontoon-cluster";
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const LOG_TAIL_LINES: usize = 10;
+
+pub fn command() -> Command {
+    let nodes = Arg::new("nodes")
+        .long("nodes")
+        .value_name("N")
+        .help("How many members, 1 to 7")
+        .default_value("3");
+    let dir = Arg::new("data-dir")
+        .long("data-dir")
+        .value_name("DIR")
+        .help("Directory for the data of the members");
+    let port = Arg::new("base-port")
+        .long("base-port")
+        .value_name("PORT")
+        .help("Client port of member 1. The next ones have 20000 and 30000 more, as with docker compose; from 10000 on, 10 and 20")
+        .default_value("2379");
+    Command::new("cluster")
+        .about("Run a whole cluster on this machine, to try it and to break it")
+        .arg(nodes.value_parser(clap::value_parser!(u16).range(1..=7)))
+        .arg(dir.default_value(DATA_DIR))
+        .arg(port.value_parser(clap::value_parser!(u16).range(1..)))
+}
+
+/// Starts the members and supervises them until a signal arrives. Then stops them.
+pub async fn run(matches: &ArgMatches) -> anyhow::Result<()> {
+    let nodes = *matches.get_one::<u16>("nodes").context("--nodes")?;
+    let base = *matches.get_one::<u16>("base-port").context("--base-port")?;
+    let dir = PathBuf::from(matches.get_one::<String>("data-dir").context("--data-dir")?);
+    let members: Vec<Member> = (0..nodes)
+        .map(|index| Member::new(index, base, &dir))
+        .collect::<anyhow::Result<_>>()?;
+    check_ports(&members)?;
+    std::fs::create_dir_all(&dir).with_context(|| format!("cannot create --data-dir {}", dir.display()))?;
+    let (control, listener) = control_server::listen()
+        .await
+        .context("cannot listen on 127.0.0.1")?;
+    // Unbounded, but restarts are requested one at a time, by hand.
+    let (restarts, restart_requests) = mpsc::unbounded_channel();
+    let mut cluster = LocalCluster {
+        links: LinkProxies::open(&members.iter().map(|member| member.peer_port).collect::<Vec<_>>())
+            .context("cannot listen on 127.0.0.1")?,
+        members,
+        control,
+        token: control_server::new_token(),
+        restarts,
+    };
+    cluster.configure_members();
+    let cluster = Arc::new(cluster);
+    let mut children = Vec::new();
+    for index in 0..cluster.members.len() {
+        children.push(Some(cluster.spawn(index)?));
+    }
+    control_client::write_address_file(&dir, &format!("http://{}", cluster.control), &cluster.token)
+        .with_context(|| format!("cannot write to {}", dir.display()))?;
+    let control_task = tokio::spawn(control_server::serve(cluster.clone(), listener));
+    // From here on a signal ends the supervision below instead of this process, so no member is left running.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let outcome = tokio::select! {
+        outcome = supervise(&cluster, &mut children, restart_requests, &dir) => outcome,
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+    };
+    control_task.abort();
+    control_client::remove_address_file(&dir);
+    stop_members(&cluster, children).await;
+    outcome
+}
+
+/// Fails before any member is started, with the port that is in use.
+fn check_ports(members: &[Member]) -> anyhow::Result<()> {
+    for port in members
+        .iter()
+        .flat_map(|member| [member.client_port, member.peer_port])
+    {
+        if let Err(error) = TcpListener::bind(("127.0.0.1", port)) {
+            bail!("port {port} is not free ({error}): stop what uses it, or choose others with --base-port");
+        }
+    }
+    Ok(())
+}
+
+/// Waits until the cluster is ready, and prints how to use it. Then reports crashed members, and starts those that the
+/// user wants to run again. Returns once all have crashed.
+async fn supervise(
+    cluster: &LocalCluster,
+    children: &mut [Option<Child>],
+    mut restarts: mpsc::UnboundedReceiver<usize>,
+    dir: &Path,
+) -> anyhow::Result<()> {
+    let ready = tokio::time::timeout(READY_TIMEOUT, wait_ready(&cluster.members));
+    tokio::select! {
+        ready = ready => if ready.is_err() {
+            bail!("the cluster was not ready within {READY_TIMEOUT:?}: see the logs in {}", dir.display());
+        },
+        (index, status) = next_exit(children) => {
+            report_crash(&cluster.members[index], &status);
+            bail!("a member did not start");
+        }
+    }
+    if let Err(failed) = output::write(welcome(cluster, dir).as_bytes()) {
+        anyhow::ensure!(failed.code == 0, failed.message);
+        // The reader has closed the pipe.
+        return Ok(());
+    }
+    let mut any_stop_requested = false;
+    loop {
+        let any_running = children.iter().any(Option::is_some);
+        tokio::select! {
+            (index, status) = next_exit(children), if any_running => {
+                children[index] = None;
+                cluster.links.set_running(index, false);
+                match cluster.members[index].mark_exited() {
+                    true => any_stop_requested = true,
+                    false => report_crash(&cluster.members[index], &status),
+                }
+                if children.iter().all(Option::is_none) && !any_stop_requested {
+                    bail!("no member is left");
+                }
+            }
+            Some(index) = restarts.recv() => {
+                if children[index].is_none() {
+                    children[index] = Some(cluster.spawn(index)?);
+                }
+            }
+        }
+    }
+}
+
+/// Waits until any of the running processes exits.
+async fn next_exit(children: &mut [Option<Child>]) -> (usize, String) {
+    let running = children
+        .iter_mut()
+        .enumerate()
+        .filter_map(|(index, child)| Some((index, child.as_mut()?)));
+    let exits = running.map(|(index, child)| Box::pin(async move { (index, child.wait().await) }));
+    let ((index, status), _, _) = futures::future::select_all(exits).await;
+    (index, status.map(|status| status.to_string()).unwrap_or_default())
+}
+
+async fn wait_ready(members: &[Member]) {
+    for member in members {
+        let endpoint = format!("127.0.0.1:{}", member.client_port);
+        while !is_serving(&endpoint).await {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+async fn is_serving(endpoint: &str) -> bool {
+    let second = Duration::from_secs(1);
+    let Ok(client) = Client::new(&[endpoint.to_string()], second, second) else {
+        return false;
+    };
+    client
+        .range(RangeRequest {
+            key: bytes::Bytes::from_static(b"health"),
+            ..RangeRequest::default()
+        })
+        .await
+        .is_ok()
+}
+
+/// How to use the cluster.
+fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
+    let members = &cluster.members;
+    let count = members.len();
+    let line = |member: &Member| {
+        let process = member.state().1.unwrap_or(0);
+        format!(
+            "  {}  clients 127.0.0.1:{:<5}  process {process}\n",
+            member.name, member.client_port
+        )
+    };
+    let each: String = members.iter().map(line).collect();
+    let ports = members
+        .iter()
+        .map(|member| format!("127.0.0.1:{}", member.client_port));
+    let ports: Vec<String> = ports.collect();
+    let (first, last, all) = (&ports[0], &ports[count - 1], ports.join(","));
+    let (page, token, pid) = (members[0].client_url(), &cluster.token, members[0].pid.display());
+    let dir = dir.display();
+    format!(
+        "A cluster of {count} is ready. Everything it keeps is in {dir}.\n\n\
+         {each}\n\
+         Watch it, and break it, in a browser:\n  {page}/#token={token}\n\n\
+         In another terminal:\n  \
+         pontoon put hello world --endpoints {first}\n  \
+         pontoon get hello --endpoints {last}\n  \
+         pontoon endpoint status -w table --endpoints {all}\n  \
+         pontoon top --cluster {dir} --endpoints {all}\n  \
+         pontoon events --follow --endpoints {all}\n  \
+         kill -9 $(cat {pid})      one member dies; the others carry on\n\n\
+         Ctrl-C stops all of it; the same command starts it again.\n"
+    )
+}
+
+fn report_crash(member: &Member, status: &str) {
+    eprintln!(
+        "\n{} stopped ({status}). The end of its log, {}:",
+        member.name,
+        member.log.display()
+    );
+    let log = std::fs::read(&member.log).unwrap_or_default();
+    let log = String::from_utf8_lossy(&log);
+    let lines: Vec<&str> = log.lines().collect();
+    for line in &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
+        eprintln!("  {line}");
+    }
+    eprintln!("The others carry on while they are a majority. You can start it again on the status page.");
+}
+
+async fn stop_members(cluster: &LocalCluster, mut children: Vec<Option<Child>>) {
+    // All at once, as the last one would have nobody to transfer the leadership to.
+    let running = children.iter_mut().enumerate();
+    let running =
+        running.filter_map(|(index, child)| Some(cluster.members[index].shut_down(child.as_mut()?)));
+    futures::future::join_all(running).await;
+}

@@ -1,0 +1,525 @@
+//! Checks on the members' state.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytesize::ByteSize;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::StatusResponse;
+use serde_json::Value;
+
+use super::cluster_view::{ClusterView, MemberView};
+use super::finding::Finding;
+use super::health;
+use super::machine::SYNC_FAILS_ABOVE;
+
+/// A larger difference disturbs certificates and makes logs hard to compare. The protocol does not depend on clocks.
+const MAX_CLOCK_DIFFERENCE_S: i64 = 2;
+/// A busy member may be this far behind.
+const MAX_LAG_ENTRIES: u64 = 5000;
+const MAX_OPEN_FILES_PERCENT: u64 = 80;
+
+pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
+    let availability = [reach, leader, health::last_election, health::serving];
+    let others = [lag, alarms, repairs, resources, versions, clocks, disks, files];
+    let mut findings = vec![quorum(cluster)];
+    findings.extend(availability.iter().filter_map(|check| check(cluster)));
+    findings.extend(health::problems(cluster));
+    findings.extend(others.iter().filter_map(|check| check(cluster)));
+    findings
+}
+
+fn answering(cluster: &ClusterView) -> impl Iterator<Item = (&MemberView, &StatusResponse)> {
+    let members = cluster.members.iter();
+    members.filter_map(|member| Some((member, member.status.as_ref().ok()?)))
+}
+
+/// `name: value` for each member, comma-separated.
+fn per_member<'a>(members: impl Iterator<Item = (&'a MemberView, String)>) -> String {
+    let values: Vec<String> = members
+        .map(|(member, value)| format!("{}: {value}", member.name))
+        .collect();
+    values.join(", ")
+}
+
+fn quorum(cluster: &ClusterView) -> Finding {
+    let voters = cluster.members.iter().filter(|member| member.is_voter).count();
+    let answering = || answering(cluster).filter(|(member, _)| member.is_voter);
+    // A partitioned member responds to clients, but does not count for the quorum.
+    let newest = answering().max_by_key(|(_, status)| (status.leader != 0, status.raft_term));
+    let leader = newest.map_or(0, |(_, status)| status.leader);
+    let partitioned: Vec<&str> = answering()
+        .filter(|(_, status)| leader != 0 && status.leader != leader)
+        .map(|(member, _)| member.name.as_str())
+        .collect();
+    let answer = answering().count() - partitioned.len();
+    let majority = voters / 2 + 1;
+    let found = match partitioned.is_empty() {
+        true => format!("{answer} of {voters} voters are reachable"),
+        false => format!(
+            "{answer} of {voters} voters are reachable and follow the leader, not {}",
+            partitioned.join(", ")
+        ),
+    };
+    let reads = || cluster.members.iter().filter_map(|member| member.read.as_ref());
+    if !reads().any(Result::is_ok) {
+        let error = reads().find_map(|read| read.as_ref().err());
+        let error = error.map_or("no voter is reachable", String::as_str);
+        let next = match answer < majority {
+            true => format!("start {} more: {majority} are needed; if their disks are lost for good: pontoon recover --help", majority - answer),
+            false => "check the members' logs: they are running but have no quorum, so they may be unable to reach each other's peer URLs".to_string(),
+        };
+        return Finding::fail("quorum", format!("{found}, and none can read: {error}"), next);
+    }
+    if !cluster.is_listed {
+        let next = "pass a --user that is allowed to read it";
+        return Finding::warn(
+            "quorum",
+            format!("{found}; the member list is not available"),
+            next,
+        );
+    }
+    match answer.saturating_sub(majority) {
+        0 if voters == 1 => Finding::ok(
+            "quorum",
+            format!("{found}; a single member cannot tolerate a failure"),
+        ),
+        0 => Finding::warn(
+            "quorum",
+            format!("{found}; one more failure loses quorum"),
+            "bring the others back, or add members, to an odd number of at least three",
+        ),
+        spare => Finding::ok(
+            "quorum",
+            format!("{found}, reads are served; fault tolerance: {spare}"),
+        ),
+    }
+}
+
+fn reach(cluster: &ClusterView) -> Option<Finding> {
+    let unreachable: Vec<&MemberView> = cluster
+        .members
+        .iter()
+        .filter(|member| member.status.is_err())
+        .collect();
+    if unreachable.is_empty() {
+        return Some(Finding::ok(
+            "reach",
+            format!("all {} members are reachable", cluster.members.len()),
+        ));
+    }
+    let error = |member: &&MemberView| {
+        let error = member.status.as_ref().err().cloned().unwrap_or_default();
+        format!("{} ({}): {error}", member.name, member.urls.join(","))
+    };
+    Some(Finding::warn(
+        "reach",
+        unreachable.iter().map(error).collect::<Vec<_>>().join("; "),
+        "start them, or check their logs; if they run, their --advertise-client-urls do not lead there from here; to \
+         give up a lost member: pontoon member remove",
+    ))
+}
+
+fn leader(cluster: &ClusterView) -> Option<Finding> {
+    let leaders: BTreeSet<u64> = answering(cluster).map(|(_, status)| status.leader).collect();
+    let name = |id: u64| {
+        if id == 0 {
+            return "none".to_string();
+        }
+        let is_it = |status: &StatusResponse| {
+            status
+                .header
+                .as_ref()
+                .is_some_and(|header| header.member_id == id)
+        };
+        let found = answering(cluster).find(|(_, status)| is_it(status));
+        found.map_or(format!("{id:x}"), |(member, _)| member.name.clone())
+    };
+    let leaders_seen =
+        || per_member(answering(cluster).map(|(member, status)| (member, name(status.leader))));
+    match leaders.first() {
+        Some(0) => Some(Finding::fail(
+            "leader",
+            format!("some members have no leader: {}", leaders_seen()),
+            "see whether a majority runs, and whether they reach each other's peer URLs (pontoon member list)",
+        )),
+        Some(only) if leaders.len() == 1 => {
+            let term = answering(cluster)
+                .map(|(_, status)| status.raft_term)
+                .max()
+                .unwrap_or(0);
+            Some(Finding::ok(
+                "leader",
+                format!("{} is the leader in term {term}", name(*only)),
+            ))
+        }
+        _ => Some(Finding::warn(
+            "leader",
+            format!("members name different leaders: {}", leaders_seen()),
+            "ask again in some seconds; if it stays so, there is a partition: check the network between them",
+        )),
+    }
+}
+
+fn lag(cluster: &ClusterView) -> Option<Finding> {
+    let applied = |status: &StatusResponse| status.raft_applied_index;
+    let most = answering(cluster).map(|(_, status)| applied(status)).max()?;
+    let behind: Vec<(&MemberView, String)> = answering(cluster)
+        .map(|(member, status)| (member, most - applied(status)))
+        .filter(|(_, behind)| *behind > MAX_LAG_ENTRIES)
+        .map(|(member, behind)| (member, format!("{behind} entries behind")))
+        .collect();
+    Some(match behind.is_empty() {
+        true => Finding::ok(
+            "lag",
+            format!("no member is more than {MAX_LAG_ENTRIES} entries behind"),
+        ),
+        false => Finding::warn(
+            "lag",
+            per_member(behind.into_iter()),
+            "it may be catching up: run this again; if it stays behind, its disk or its network is too slow",
+        ),
+    })
+}
+
+fn alarms(cluster: &ClusterView) -> Option<Finding> {
+    // Another check reports members without a leader.
+    let errors: BTreeSet<&String> = answering(cluster)
+        .flat_map(|(_, status)| &status.errors)
+        .filter(|error| error.as_str() != Error::NoLeader.text())
+        .collect();
+    if errors.is_empty() {
+        return Some(Finding::ok("alarms", "none"));
+    }
+    let found = errors
+        .iter()
+        .map(|error| error.as_str())
+        .collect::<Vec<_>>()
+        .join("; ");
+    let next = if found.contains("NOSPACE") {
+        "writes are refused: compact, pontoon defrag, then pontoon alarm disarm; see pontoon explain no-space"
+    } else if found.contains("CORRUPT") {
+        "members differ: see pontoon endpoint hashkv --cluster, and pontoon explain corrupt"
+    } else {
+        "see the members' logs"
+    };
+    Some(Finding::fail("alarms", found, next))
+}
+
+fn repairs(cluster: &ClusterView) -> Option<Finding> {
+    let members = cluster.state.as_ref()?["members"].as_array()?;
+    let repair = |member: &Value| {
+        let repair = member["figures"]["repair"].as_str()?;
+        Some(format!("{}: {repair}", member["name"].as_str()?))
+    };
+    let found: Vec<String> = members.iter().filter_map(repair).collect();
+    let next = "no data was lost, but check that member's disk and replace it if it is failing; a restart clears this warning";
+    (!found.is_empty()).then(|| Finding::warn("repair", found.join("; "), next))
+}
+
+/// Space and certificates. The member says what is too little.
+fn resources(cluster: &ClusterView) -> Option<Finding> {
+    let state = cluster.state.as_ref()?;
+    let warnings: Vec<&str> = state["warnings"]
+        .as_array()?
+        .iter()
+        .filter_map(Value::as_str)
+        .collect();
+    if !warnings.is_empty() {
+        return Some(Finding::warn(
+            "space",
+            warnings.join("; "),
+            "before it is used up, compact and defragment, raise --quota-backend-bytes, or make room on the disk; a \
+             certificate is read again when its file is replaced",
+        ));
+    }
+    let members = state["members"].as_array()?.iter().filter_map(|member| {
+        let figures = member["figures"].as_object()?;
+        let size = |name: &str| {
+            figures
+                .get(name)?
+                .as_u64()
+                .map(|bytes| ByteSize(bytes).to_string())
+        };
+        Some(format!(
+            "{}: {} of data, {} of the disk free",
+            member["name"].as_str()?,
+            size("bytes")?,
+            size("free_disk")?
+        ))
+    });
+    let found: Vec<String> = members.collect();
+    (!found.is_empty()).then(|| Finding::ok("space", found.join(", ")))
+}
+
+fn versions(cluster: &ClusterView) -> Option<Finding> {
+    let version = |member: &MemberView, status: &StatusResponse| match &member.metrics.version {
+        Some(version) => format!("pontoon {version}"),
+        None => format!("etcd {}", status.version),
+    };
+    let all: BTreeMap<String, usize> =
+        answering(cluster).fold(BTreeMap::new(), |mut all, (member, status)| {
+            *all.entry(version(member, status)).or_default() += 1;
+            all
+        });
+    let only = all.keys().next()?;
+    let level = match answering(cluster).map(|(_, status)| status.feature_level).min()? {
+        0 => String::new(),
+        level => format!(", feature level {level}"),
+    };
+    Some(match all.len() {
+        1 => Finding::ok("versions", format!("all run {only}{level}")),
+        _ => Finding::warn(
+            "versions",
+            per_member(answering(cluster).map(|(member, status)| (member, version(member, status)))),
+            "finish the upgrade, one member at a time: mixed versions are meant for upgrades only",
+        ),
+    })
+}
+
+fn clocks(cluster: &ClusterView) -> Option<Finding> {
+    let ahead = || answering(cluster).filter_map(|(member, _)| Some((member, member.metrics.clock_ahead_s?)));
+    let (most, least) = (
+        ahead().map(|(_, ahead)| ahead).max()?,
+        ahead().map(|(_, ahead)| ahead).min()?,
+    );
+    Some(
+        match most - least > MAX_CLOCK_DIFFERENCE_S
+            || most > MAX_CLOCK_DIFFERENCE_S
+            || least < -MAX_CLOCK_DIFFERENCE_S
+        {
+            false => Finding::ok(
+                "clocks",
+                format!("within {MAX_CLOCK_DIFFERENCE_S} seconds of each other and of this machine's"),
+            ),
+            true => Finding::warn(
+                "clocks",
+                per_member(ahead().map(|(member, ahead)| (member, format!("{ahead:+} s from here")))),
+                "run chrony or ntpd on each: data is not in danger, but certificates and tokens go by the clock",
+            ),
+        },
+    )
+}
+
+fn disks(cluster: &ClusterView) -> Option<Finding> {
+    let syncs = || answering(cluster).filter_map(|(member, _)| Some((member, member.metrics.fsync_p99_s?)));
+    let slowest = syncs()
+        .map(|(_, fsync_p99_s)| fsync_p99_s)
+        .fold(None, |most: Option<f64>, fsync_p99_s| {
+            Some(most.map_or(fsync_p99_s, |most| most.max(fsync_p99_s)))
+        })?;
+    let times =
+        per_member(syncs().map(|(member, fsync_p99_s)| (member, format!("up to {} ms", fsync_p99_s * 1e3))));
+    let found = format!("WAL fsync p99, {times}");
+    Some(match slowest > SYNC_FAILS_ABOVE.as_secs_f64() {
+        false => Finding::ok("syncs", found),
+        true => Finding::warn(
+            "syncs",
+            found,
+            "every write waits for them: run pontoon doctor --data-dir DIR there to see the disk alone",
+        ),
+    })
+}
+
+fn files(cluster: &ClusterView) -> Option<Finding> {
+    let files = || answering(cluster).filter_map(|(member, _)| Some((member, member.metrics.open_files?)));
+    files().next()?;
+    let near: Vec<(&MemberView, String)> = files()
+        .filter(|(_, (used, most))| used * 100 > most * MAX_OPEN_FILES_PERCENT)
+        .map(|(member, (used, most))| (member, format!("{used} of {most}")))
+        .collect();
+    Some(match near.is_empty() {
+        true => Finding::ok(
+            "open",
+            format!("no member uses more than {MAX_OPEN_FILES_PERCENT} % of the files that it may open"),
+        ),
+        false => Finding::warn(
+            "open",
+            format!(
+                "nearly all files that may be open are: {}",
+                per_member(near.into_iter())
+            ),
+            "raise the limit where they are started (LimitNOFILE=65536), or find the clients that keep connections open",
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_proto::pb::etcdserverpb::ResponseHeader;
+
+    use super::super::cluster_view::MemberMetrics;
+    use super::super::finding::Verdict;
+    use super::*;
+
+    fn member(name: &str, id: u64) -> MemberView {
+        MemberView {
+            name: name.to_string(),
+            is_voter: true,
+            urls: vec![format!("http://{name}:2379")],
+            status: Ok(StatusResponse {
+                header: Some(ResponseHeader {
+                    member_id: id,
+                    ..ResponseHeader::default()
+                }),
+                version: "3.5.24".to_string(),
+                leader: 1,
+                raft_term: 4,
+                raft_applied_index: 9000,
+                ..StatusResponse::default()
+            }),
+            metrics: MemberMetrics {
+                clock_ahead_s: Some(0),
+                version: Some("0.1.0".to_string()),
+                open_files: Some((100, 1000)),
+                fsync_p99_s: Some(0.002),
+            },
+            read: Some(Ok(())),
+            state: None,
+            journal: None,
+        }
+    }
+
+    fn healthy_cluster() -> ClusterView {
+        ClusterView {
+            members: vec![member("a", 1), member("b", 2), member("c", 3)],
+            is_listed: true,
+            last_election: None,
+            state: None,
+        }
+    }
+
+    fn problems(cluster: &ClusterView) -> Vec<(&'static str, Verdict, String)> {
+        let findings = run_all(cluster);
+        let problems = findings
+            .into_iter()
+            .filter(|finding| finding.verdict != Verdict::Ok);
+        problems
+            .map(|finding| {
+                assert!(!finding.next.is_empty(), "{finding:?}");
+                (finding.check, finding.verdict, finding.found)
+            })
+            .collect()
+    }
+
+    fn status(cluster: &mut ClusterView, member: usize) -> &mut StatusResponse {
+        cluster.members[member].status.as_mut().expect("it answers")
+    }
+
+    #[test]
+    fn a_healthy_cluster_has_no_problems() {
+        assert_eq!(problems(&healthy_cluster()), []);
+    }
+
+    #[test]
+    fn each_problem_is_found_by_one_check() {
+        type InjectProblem = fn(&mut ClusterView);
+        let cases: [(&str, Verdict, &str, InjectProblem); 7] = [
+            ("space", Verdict::Warn, "a: 90 % of the quota", |cluster| {
+                cluster.state = Some(serde_json::json!({"warnings": ["a: 90 % of the quota is used"]}));
+            }),
+            ("lag", Verdict::Warn, "c: 8999 entries behind", |cluster| {
+                status(cluster, 2).raft_applied_index = 1
+            }),
+            ("alarms", Verdict::Fail, "NOSPACE", |cluster| {
+                status(cluster, 0).errors = vec!["memberID:1 alarm:NOSPACE ".to_string()];
+            }),
+            ("versions", Verdict::Warn, "b: pontoon 0.2.0", |cluster| {
+                cluster.members[1].metrics.version = Some("0.2.0".to_string());
+            }),
+            ("clocks", Verdict::Warn, "c: -9 s from here", |cluster| {
+                cluster.members[2].metrics.clock_ahead_s = Some(-9)
+            }),
+            ("syncs", Verdict::Warn, "a: up to 512 ms", |cluster| {
+                cluster.members[0].metrics.fsync_p99_s = Some(0.512)
+            }),
+            ("open", Verdict::Warn, "a: 990 of 1000", |cluster| {
+                cluster.members[0].metrics.open_files = Some((990, 1000))
+            }),
+        ];
+        for (check, verdict, expected, inject_problem) in cases {
+            let mut cluster = healthy_cluster();
+            inject_problem(&mut cluster);
+            let found = problems(&cluster);
+            assert_eq!(found.len(), 1, "{check}: {found:?}");
+            assert_eq!((found[0].0, found[0].1), (check, verdict), "{found:?}");
+            assert!(found[0].2.contains(expected), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn a_partitioned_member_does_not_count_for_the_quorum() {
+        for (leader, said) in [(0, "c: none"), (2, "c: b")] {
+            let mut cluster = healthy_cluster();
+            status(&mut cluster, 2).leader = leader;
+            status(&mut cluster, 2).raft_term = 3;
+            let found = problems(&cluster);
+            assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Warn), "{found:?}");
+            assert!(found[0].2.contains("follow the leader, not c"), "{found:?}");
+            assert!(found[0].2.ends_with("one more failure loses quorum"), "{found:?}");
+            assert!(found[1].0 == "leader" && found[1].2.contains(said), "{found:?}");
+        }
+    }
+
+    fn set_figures(cluster: &mut ClusterView, member: usize, figures: Value) {
+        let state = serde_json::json!({"members": [{"here": true, "figures": figures}]});
+        cluster.members[member].state = Some(state);
+    }
+
+    #[test]
+    fn a_voter_that_cannot_serve_fails_with_the_reason() {
+        let mut cluster = healthy_cluster();
+        set_figures(
+            &mut cluster,
+            0,
+            serde_json::json!({"unavailable": "its log is stalled"}),
+        );
+        // An older member reports no reason.
+        cluster.members[1].read = Some(Err("timed out".to_string()));
+        let expected = "a cannot serve: its log is stalled; b cannot serve: timed out";
+        assert_eq!(
+            problems(&cluster),
+            [("serving", Verdict::Fail, expected.to_string())]
+        );
+    }
+
+    #[test]
+    fn a_problem_that_several_members_report_is_one_finding() {
+        let mut cluster = healthy_cluster();
+        let problem = |kind: &str| serde_json::json!({"member": "1", "problem": kind, "says": kind});
+        let (blocked, slow) = (problem("inbound-blocked"), problem("slow-log"));
+        set_figures(&mut cluster, 1, serde_json::json!({"problems": [blocked, slow]}));
+        set_figures(&mut cluster, 2, serde_json::json!({"problems": [blocked]}));
+        let expected =
+            ["inbound-blocked", "slow-log"].map(|says| ("health", Verdict::Warn, says.to_string()));
+        assert_eq!(problems(&cluster), expected);
+    }
+
+    #[test]
+    fn unreachable_members_are_named_and_counted() {
+        let mut cluster = healthy_cluster();
+        cluster.members[2].status = Err("refused".to_string());
+        let found = problems(&cluster);
+        assert_eq!(
+            found[0],
+            (
+                "quorum",
+                Verdict::Warn,
+                "2 of 3 voters are reachable; one more failure loses quorum".to_string()
+            )
+        );
+        assert_eq!(
+            found[1],
+            ("reach", Verdict::Warn, "c (http://c:2379): refused".to_string())
+        );
+        cluster.members[1].status = Err("refused".to_string());
+        cluster.members[0].read = Some(Err("no leader".to_string()));
+        (cluster.members[1].read, cluster.members[2].read) = (None, None);
+        let found = problems(&cluster);
+        assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Fail));
+        // A learner does not count for the quorum.
+        let mut cluster = healthy_cluster();
+        cluster.members[2].is_voter = false;
+        cluster.members[2].status = Err("refused".to_string());
+        assert!(problems(&cluster).iter().any(|(check, ..)| *check == "reach"));
+    }
+}

@@ -1,0 +1,284 @@
+//! The state of all members as seen from here: the member list, then each member's status, metrics and
+//! journal. Every member is queried directly, because its peers may be unable to reach it.
+
+use std::time::{Duration, SystemTime};
+
+use http::Request;
+use http_body_util::BodyExt;
+use pontoon_client::ClientError;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{Member, MemberListRequest, StatusResponse};
+use serde_json::Value;
+use tonic::transport::Channel;
+use tower::ServiceExt;
+
+use crate::terminal::context::Context;
+use crate::terminal::health::check_read;
+use crate::tools::events::headline::headline;
+use crate::tools::events::journal::Journal;
+use crate::tools::top::member_table::is_alive;
+
+const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_METRICS_BYTES: usize = 16 << 20;
+
+pub struct ClusterView {
+    /// All members of the list; the given endpoints if there is no list.
+    pub members: Vec<MemberView>,
+    /// Whether `members` comes from the cluster's member list.
+    pub is_listed: bool,
+    /// The `/ui/state` of the member that reaches the most others. None for etcd.
+    pub state: Option<Value>,
+    /// The last change of leader and its cause.
+    pub last_election: Option<String>,
+}
+
+pub struct MemberView {
+    /// The name; the id before the first start; the endpoint if there is no member list.
+    pub name: String,
+    pub is_voter: bool,
+    /// Advertised client URLs; empty before the first start.
+    pub urls: Vec<String>,
+    /// The status, or the error of the request.
+    pub status: Result<StatusResponse, String>,
+    pub metrics: MemberMetrics,
+    /// The outcome of a linearizable read. None for learners and unreachable members.
+    pub read: Option<Result<(), String>>,
+    /// Its `/ui/state`.
+    pub state: Option<Value>,
+    /// Its `/ui/journal`.
+    pub journal: Option<Value>,
+}
+
+impl MemberView {
+    /// The member's own status from its `/ui/state`.
+    pub fn figures(&self) -> Option<&Value> {
+        let mut members = self.state.as_ref()?["members"].as_array()?.iter();
+        Some(&members.find(|member| member["here"] == true)?["figures"])
+    }
+}
+
+/// Values from `/metrics`, as far as the member exports them.
+#[derive(Default)]
+pub struct MemberMetrics {
+    /// How far its clock is ahead of the local one. The error is up to a second.
+    pub clock_ahead_s: Option<i64>,
+    /// Pontoon's version; None for etcd.
+    pub version: Option<String>,
+    /// Open file descriptors, and their limit.
+    pub open_files: Option<(u64, u64)>,
+    /// The 99th percentile of fsync times of the log.
+    pub fsync_p99_s: Option<f64>,
+}
+
+impl ClusterView {
+    /// Whether members refuse the status request because no user was given.
+    pub fn needs_login(&self) -> bool {
+        let refused = |member: &MemberView| match &member.status {
+            Ok(_) => false,
+            Err(error) => error.ends_with(Error::UserEmpty.text()),
+        };
+        self.members.iter().any(refused)
+    }
+
+    /// The errors of members that have not joined a cluster yet.
+    pub fn starting(&self) -> Vec<&str> {
+        let errors = self
+            .members
+            .iter()
+            .filter_map(|member| member.status.as_ref().err());
+        errors
+            .map(String::as_str)
+            .filter(|error| error.contains(Error::NotInCluster.text()))
+            .collect()
+    }
+
+    /// Whether no member answers.
+    pub fn is_unreachable(&self) -> bool {
+        self.members.iter().all(|member| member.status.is_err())
+    }
+}
+
+pub async fn collect(context: &Context) -> ClusterView {
+    // Without a majority, or asked of a member that is cut off, there is still the list that this member has.
+    let list = MemberListRequest { linearizable: false };
+    let list = context.client.member_list_as(list).await;
+    let is_listed = list.is_ok();
+    let members = match list {
+        Ok(list) => list.members.into_iter().map(from_list).collect(),
+        Err(_) => context
+            .client
+            .endpoints()
+            .iter()
+            .map(|endpoint| from_endpoint(endpoint))
+            .collect::<Vec<_>>(),
+    };
+    let probes = members.into_iter().map(|member| probe(context, member));
+    let members = futures::future::join_all(probes).await;
+    let reached = |state: &&Value| {
+        let members = state["members"].as_array().into_iter().flatten();
+        members.filter(|member| is_alive(member)).count()
+    };
+    let states = members.iter().filter_map(|member| member.state.as_ref());
+    ClusterView {
+        state: states.max_by_key(reached).cloned(),
+        last_election: last_election(&members),
+        members,
+        is_listed,
+    }
+}
+
+fn last_election(members: &[MemberView]) -> Option<String> {
+    let mut journal = Journal::default();
+    for state in members.iter().filter_map(|member| member.state.as_ref()) {
+        journal.set_member_names(state);
+    }
+    let journals = members.iter().filter_map(|member| member.journal.as_ref());
+    let mut events: Vec<_> = journals.flat_map(|records| journal.new_events(records)).collect();
+    events.sort_by_key(|event| event.at);
+    headline(&events, journal.names())
+}
+
+async fn fetch_json(context: &Context, url: &str, path: &str) -> Option<Value> {
+    let channel = context.options.connect(url, Some(METRICS_TIMEOUT)).await.ok()?;
+    let (_, text) = fetch(channel, path).await?;
+    serde_json::from_str(&text).ok()
+}
+
+fn from_list(member: Member) -> MemberView {
+    let name = match member.name.is_empty() {
+        true => format!("{:x}", member.id),
+        false => member.name,
+    };
+    unprobed(name, !member.is_learner, member.client_ur_ls)
+}
+
+fn from_endpoint(endpoint: &str) -> MemberView {
+    unprobed(endpoint.to_string(), true, vec![endpoint.to_string()])
+}
+
+fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
+    MemberView {
+        name,
+        is_voter,
+        urls,
+        status: Err("it has not started yet".to_string()),
+        metrics: MemberMetrics::default(),
+        read: None,
+        state: None,
+        journal: None,
+    }
+}
+
+/// Uses the first URL that answers.
+async fn probe(context: &Context, mut member: MemberView) -> MemberView {
+    for url in member.urls.clone() {
+        let status = async {
+            let client = context.client.of(&url)?;
+            let status = client.status().await?;
+            Ok::<_, ClientError>((client, status))
+        };
+        let (client, mut status) = match status.await {
+            Ok(found) => found,
+            Err(error) => {
+                member.status = Err(error.to_string());
+                continue;
+            }
+        };
+        if member.is_voter && !status.is_learner {
+            member.read = Some(check_read(&client).await);
+            // The read waits for an election that is under way, which leaves the first status out of date.
+            status = client.status().await.unwrap_or(status);
+        }
+        member.status = Ok(status);
+        let (metrics, state, journal) = tokio::join!(
+            fetch_metrics(context, &url),
+            fetch_json(context, &url, "/ui/state"),
+            fetch_json(context, &url, "/ui/journal"),
+        );
+        (member.metrics, member.state, member.journal) = (metrics.unwrap_or_default(), state, journal);
+        break;
+    }
+    member
+}
+
+/// Without TLS, etcd serves `/metrics` by HTTP/1 only. Then there are none.
+async fn fetch_metrics(context: &Context, url: &str) -> Option<MemberMetrics> {
+    let channel = context.options.connect(url, Some(METRICS_TIMEOUT)).await.ok()?;
+    let (date, text) = fetch(channel, "/metrics").await?;
+    Some(MemberMetrics {
+        clock_ahead_s: date.map(clock_difference_s),
+        version: label_value(&text, "pontoon_version{version=\""),
+        open_files: metric_value(&text, "process_open_fds").zip(metric_value(&text, "process_max_fds")),
+        fsync_p99_s: quantile(&text, "etcd_disk_wal_fsync_duration_seconds", 0.99),
+    })
+}
+
+async fn fetch(channel: Channel, path: &str) -> Option<(Option<SystemTime>, String)> {
+    let request = Request::get(path).body(tonic::body::Body::empty()).ok()?;
+    let response = channel.oneshot(request).await.ok()?;
+    if !response.status().is_success() {
+        return None;
+    }
+    let date = response.headers().get(http::header::DATE);
+    let date = date.and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+    let body = http_body_util::Limited::new(response.into_body(), MAX_METRICS_BYTES);
+    let bytes = body.collect().await.ok()?.to_bytes();
+    Some((date, String::from_utf8(bytes.to_vec()).ok()?))
+}
+
+/// In whole seconds, the resolution of the `Date` header.
+fn clock_difference_s(date: SystemTime) -> i64 {
+    let seconds = |time: SystemTime| {
+        let since = time.duration_since(SystemTime::UNIX_EPOCH);
+        since.map_or(0, |since| since.as_secs() as i64)
+    };
+    seconds(date) - seconds(SystemTime::now())
+}
+
+fn label_value(metrics: &str, prefix: &str) -> Option<String> {
+    let rest = metrics.lines().find_map(|line| line.strip_prefix(prefix))?;
+    Some(rest.split('"').next()?.to_string())
+}
+
+fn metric_value(metrics: &str, name: &str) -> Option<u64> {
+    let value = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
+    Some(value.parse::<f64>().ok()? as u64)
+}
+
+/// The upper bound of the histogram's bucket that contains this quantile. None if the histogram is empty.
+fn quantile(metrics: &str, name: &str, quantile: f64) -> Option<f64> {
+    let bucket = |line: &str| {
+        let rest = line.strip_prefix(name)?.strip_prefix("_bucket{le=\"")?;
+        let (bound, count) = rest.split_once("\"} ")?;
+        Some((bound.parse::<f64>().ok()?, count.parse::<f64>().ok()?))
+    };
+    let buckets: Vec<(f64, f64)> = metrics.lines().filter_map(bucket).collect();
+    let (_, all) = *buckets.last()?;
+    let (bound, _) = buckets.iter().find(|(_, count)| *count >= quantile * all)?;
+    (all > 0.0).then_some(*bound)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const METRICS: &str = "# TYPE a histogram\na_bucket{le=\"0.001\"} 50\na_bucket{le=\"0.016\"} 99\n\
+                        a_bucket{le=\"+Inf\"} 100\nprocess_open_fds 12\nprocess_max_fds 1024\n\
+                        pontoon_version{version=\"0.1.0\"} 1\nb_bucket{le=\"+Inf\"} 0\n";
+
+    #[test]
+    fn metrics_are_parsed() {
+        assert_eq!(quantile(METRICS, "a", 0.99), Some(0.016));
+        assert_eq!(quantile(METRICS, "a", 0.5), Some(0.001));
+        assert_eq!(quantile(METRICS, "a", 0.999), Some(f64::INFINITY));
+        assert_eq!(quantile(METRICS, "b", 0.99), None);
+        assert_eq!(quantile(METRICS, "c", 0.99), None);
+        assert_eq!(metric_value(METRICS, "process_max_fds"), Some(1024));
+        assert_eq!(
+            label_value(METRICS, "pontoon_version{version=\"").as_deref(),
+            Some("0.1.0")
+        );
+    }
+}

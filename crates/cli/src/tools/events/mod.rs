@@ -1,0 +1,181 @@
+//! `pontoon events`: prints the members' journals of elections, links, disks and so on, live or from a saved file.
+//!
+//! A member streams the journals of all members that it reaches. [`journal`] turns the stream into new events,
+//! [`headline`](mod@headline) summarizes the last change of leaders, and [`incident_file`] saves and reads them.
+
+pub mod headline;
+pub mod incident_file;
+pub mod journal;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::{ArgMatches, Command};
+use pontoon_client::Messages;
+use serde_json::Value;
+
+use self::headline::headline;
+use self::incident_file::IncidentWriter;
+use self::journal::{Journal, JournalEvent};
+use crate::terminal::args::{flag, text, value};
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+use crate::terminal::format::OutputFormat;
+use crate::terminal::output;
+use crate::terminal::shown::shown;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+const HELP: &str = "\
+Prints elections, leaders, members, links, health problems, snapshots, slow disks, starts and stops, of all members \
+that the endpoint can reach, with the times of their own clocks. The first line summarizes the last change of \
+leader and its cause. It shows no keys and no values.
+
+  pontoon events                     what happened so far
+  pontoon events --follow --explain  and what happens, with a sentence about each kind of event
+  pontoon events -w json             a line of JSON for each event
+  pontoon events --save incident     the same, into a file
+  pontoon events --from incident     what is in such a file, without asking a member
+
+The page of any member, also of another cluster, opens such a file too, to be looked at moment by moment. \
+With --follow, another endpoint takes over when one is lost.";
+
+pub fn command() -> Command {
+    Command::new("events")
+        .about("Print what happened to the members: elections, leaders, links, disks")
+        .arg(flag("follow", "Keep printing new events").short('f'))
+        .arg(flag("explain", "Explain each kind of event in a sentence"))
+        .arg(value("save", "Write the events to this file, a line of JSON for each").value_name("FILE"))
+        .arg(
+            value("from", "Print a file that --save wrote, without asking a member")
+                .value_name("FILE")
+                .conflicts_with_all(["follow", "save"]),
+        )
+        .after_help(HELP)
+}
+
+pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+    if !matches!(context.format, OutputFormat::Simple | OutputFormat::Json) {
+        return Err(context.unsupported_format());
+    }
+    let mut printer = EventPrinter {
+        json: context.format == OutputFormat::Json,
+        explain: matches.get_flag("explain"),
+        file: None,
+        journal: Journal::default(),
+        explained: BTreeSet::new(),
+        has_begun: false,
+    };
+    match text(matches, "from") {
+        "" => print_from_members(context, matches, &mut printer).await?,
+        path => {
+            let incident = incident_file::read(path)?;
+            printer.begin(&incident.events, &incident.names)?;
+            for event in incident.events {
+                printer.print(&event)?;
+            }
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn print_from_members(
+    context: &Context,
+    matches: &ArgMatches,
+    printer: &mut EventPrinter,
+) -> Result<(), CommandError> {
+    // The first connection must succeed. Later ones are retried until they do.
+    let mut messages = Messages::of(context.client.look("/ui/events?all").await?);
+    printer.file = match text(matches, "save") {
+        "" => None,
+        path => Some(IncidentWriter::create(path)?),
+    };
+    if !matches.get_flag("follow") {
+        // All past events arrive in the first `journal` message.
+        while printer.journal.is_empty() {
+            match messages.next().await? {
+                Some((kind, data)) => printer.handle_message(&kind, &data)?,
+                None => {
+                    return Err(CommandError::other(
+                        "the member closed the stream before it sent any event",
+                    ));
+                }
+            }
+        }
+        return Ok(());
+    }
+    loop {
+        while let Ok(Some((kind, data))) = messages.next().await {
+            printer.handle_message(&kind, &data)?;
+        }
+        context.client.leave_endpoint();
+        messages = loop {
+            match context.client.look("/ui/events?all").await {
+                Ok(pages) => break Messages::of(pages),
+                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+            }
+        };
+    }
+}
+
+struct EventPrinter {
+    json: bool,
+    explain: bool,
+    file: Option<IncidentWriter>,
+    journal: Journal,
+    /// Sentences that were printed: each comes once.
+    explained: BTreeSet<String>,
+    has_begun: bool,
+}
+
+impl EventPrinter {
+    fn handle_message(&mut self, kind: &str, data: &[u8]) -> Result<(), CommandError> {
+        let message: Value = serde_json::from_slice(data)
+            .map_err(|error| CommandError::other(format!("the member's answer: {error}")))?;
+        match (kind, &mut self.file) {
+            ("hello", Some(file)) => file.set_source(message),
+            ("members", file) => {
+                self.journal.set_member_names(&message);
+                if let Some(file) = file {
+                    file.write_members(&message)?;
+                }
+            }
+            ("journal", _) => {
+                let events = self.journal.new_events(&message);
+                if !std::mem::replace(&mut self.has_begun, true) {
+                    self.begin(&events, self.journal.names())?;
+                }
+                for event in events {
+                    if let Some(file) = &mut self.file {
+                        file.write_event(&event)?;
+                    }
+                    self.print(&event)?;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Prints the summary of past events.
+    fn begin(&self, events: &[JournalEvent], names: &BTreeMap<String, String>) -> Result<(), CommandError> {
+        match headline(events, names).filter(|_| !self.json) {
+            Some(summary) => output::line(format!("{}\n", shown(&summary))),
+            None => Ok(()),
+        }
+    }
+
+    fn print(&mut self, event: &JournalEvent) -> Result<(), CommandError> {
+        if self.json {
+            return output::line(event.json());
+        }
+        output::line(shown(&event.line()))?;
+        match event.record["explain"].as_str().filter(|_| self.explain) {
+            Some(explain) if self.explained.insert(explain.to_string()) => {
+                output::line(format!("{:24}{explain}", ""))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! Copies the source's key-value pairs at one revision. Source and target are read side by side in key order,
+//! and only the differences are written. For an empty target, that is every key.
+//!
+//! Leased keys are written last, in the order of their create revisions, so that the queues of locks and elections keep
+//! their order. Only their names are held in memory; the values are read again.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use pontoon_client::{Client, ClientError};
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
+use pontoon_proto::pb::mvccpb::KeyValue;
+use tokio::time::Instant;
+
+use super::batch::Change;
+use super::migration::{Migration, REPORT_INTERVAL, all_keys};
+use super::writer::Writer;
+use crate::terminal::error::CommandError;
+use crate::terminal::output;
+
+/// The size of the first page. Later ones depend on the size of the pairs.
+const FIRST_PAGE: i64 = 100;
+const LARGEST_PAGE: usize = 5000;
+/// The approximate size of a page.
+const PAGE_BYTES: usize = 4 << 20;
+const MAX_CONCURRENT_READS: usize = 32;
+
+/// What to do with keys that only the target has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExtraKeys {
+    /// The target is empty and need not be read.
+    None,
+    Keep,
+    Delete,
+}
+
+impl Migration {
+    /// Makes the target equal to the source, and returns the source's revision that was copied.
+    pub async fn copy(&self, mut extra: ExtraKeys) -> Result<i64, CommandError> {
+        self.leases.set_applied(0);
+        loop {
+            match self.copy_once(extra).await {
+                Err(CopyError::Compacted) => {
+                    output::error_line(
+                        "the source compacted the revision being copied: restarting from a newer revision",
+                    );
+                    extra = match extra {
+                        ExtraKeys::Keep => ExtraKeys::Keep,
+                        ExtraKeys::None | ExtraKeys::Delete => ExtraKeys::Delete,
+                    };
+                }
+                Err(CopyError::Failed(failed)) => return Err(failed),
+                Ok(revision) => return Ok(revision),
+            }
+        }
+    }
+
+    async fn copy_once(&self, extra: ExtraKeys) -> Result<i64, CopyError> {
+        let mut source = KeyPages::new(&self.source);
+        let mut target = KeyPages::new(&self.target);
+        target.at_end = extra == ExtraKeys::None;
+        let mut writer = Writer::new(self);
+        let mut leased = Vec::new();
+        let mut progress = Progress {
+            copied: 0,
+            reported: Instant::now(),
+        };
+        loop {
+            source.fill().await?;
+            target.fill().await?;
+            let next_keys = source.pairs.front().into_iter().chain(target.pairs.front());
+            let Some(key) = next_keys.map(|kv| &kv.key).min().cloned() else {
+                break;
+            };
+            match (source.take(&key), target.take(&key)) {
+                (Some(kv), existing) if kv.lease != 0 => leased.push(LeasedKey::new(&kv, existing.as_ref())),
+                (Some(kv), existing) => {
+                    if !existing.is_some_and(|existing| is_same(&kv, &existing)) {
+                        writer.push(vec![Change::Put(kv)]).await?;
+                    }
+                    progress.advance(source.count);
+                }
+                (None, _) if extra == ExtraKeys::Delete => writer.push(vec![Change::Delete(key)]).await?,
+                (None, _) => {}
+            }
+        }
+        self.copy_leased(leased, &source, &mut writer, &mut progress)
+            .await?;
+        writer.flush().await?;
+        output::error_line(format!(
+            "copied the source as of revision {}: {} keys, {} writes",
+            source.revision,
+            source.count,
+            self.written.load(Ordering::Relaxed)
+        ));
+        Ok(source.revision)
+    }
+
+    /// Keeps the oldest keys that the target already has in the right order, and recreates all later ones.
+    async fn copy_leased(
+        &self,
+        mut keys: Vec<LeasedKey>,
+        source: &KeyPages<'_>,
+        writer: &mut Writer<'_>,
+        progress: &mut Progress,
+    ) -> Result<(), CopyError> {
+        keys.sort_by_key(|key| key.source_create_revision);
+        let (in_order, later) = keys.split_at(ordered_prefix(&keys));
+        for key in later.iter().filter(|key| key.target_create_revision.is_some()) {
+            writer.push(vec![Change::Delete(key.key.clone())]).await?;
+        }
+        progress.copied += in_order.iter().filter(|key| key.is_same).count();
+        let updates = in_order.iter().filter(|key| !key.is_same).map(|key| (key, false));
+        let read = async |(key, is_new): (&LeasedKey, bool)| {
+            let request = RangeRequest {
+                key: key.key.clone(),
+                revision: source.revision,
+                ..RangeRequest::default()
+            };
+            let pairs = self.source.range(request).await?.kvs.into_iter();
+            let change = if is_new { Change::Create } else { Change::Put };
+            Ok::<_, ClientError>(pairs.map(change).collect::<Vec<_>>())
+        };
+        let all: Vec<_> = updates.chain(later.iter().map(|key| (key, true))).collect();
+        // No read stays in flight during a write, which can take longer than the read's timeout.
+        for keys in all.chunks(MAX_CONCURRENT_READS) {
+            for changes in try_join_all(keys.iter().map(|key| read(*key))).await? {
+                writer.push(changes).await?;
+                progress.advance(source.count);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_same(source: &KeyValue, target: &KeyValue) -> bool {
+    source.value == target.value && source.lease == target.lease
+}
+
+/// A leased key of the source, and its state at the target.
+struct LeasedKey {
+    key: Bytes,
+    source_create_revision: i64,
+    target_create_revision: Option<i64>,
+    /// Whether the target has the same value and lease.
+    is_same: bool,
+}
+
+impl LeasedKey {
+    fn new(source: &KeyValue, target: Option<&KeyValue>) -> LeasedKey {
+        LeasedKey {
+            // A slice would keep the whole page in memory.
+            key: Bytes::copy_from_slice(&source.key),
+            source_create_revision: source.create_revision,
+            target_create_revision: target.map(|kv| kv.create_revision),
+            is_same: target.is_some_and(|target| is_same(source, target)),
+        }
+    }
+}
+
+/// The number of leading keys that exist at the target and were created there in the same order.
+fn ordered_prefix(keys: &[LeasedKey]) -> usize {
+    let mut count = 0;
+    let mut newest = Some(0);
+    for group in keys.chunk_by(|a, b| a.source_create_revision == b.source_create_revision) {
+        let created = group.iter().map(|key| key.target_create_revision);
+        // `None`, a missing key, is less than any revision.
+        if created.clone().any(|revision| revision <= newest) {
+            break;
+        }
+        newest = created.max().flatten();
+        count += group.len();
+    }
+    count
+}
+
+struct Progress {
+    copied: usize,
+    reported: Instant,
+}
+
+impl Progress {
+    fn advance(&mut self, total: i64) {
+        self.copied += 1;
+        if self.reported.elapsed() >= REPORT_INTERVAL {
+            self.reported = Instant::now();
+            output::error_line(format!("copied {} of {total} keys", self.copied));
+        }
+    }
+}
+
+enum CopyError {
+    Compacted,
+    Failed(CommandError),
+}
+
+impl From<CommandError> for CopyError {
+    fn from(failed: CommandError) -> Self {
+        CopyError::Failed(failed)
+    }
+}
+
+impl From<ClientError> for CopyError {
+    fn from(error: ClientError) -> Self {
+        match error.code() {
+            Some(tonic::Code::OutOfRange) => CopyError::Compacted,
+            _ => CopyError::Failed(error.into()),
+        }
+    }
+}
+
+/// Reads all pairs of a cluster as of one revision, in key order, page by page.
+struct KeyPages<'a> {
+    client: &'a Client,
+    next: Bytes,
+    limit: i64,
+    /// The revision of the first page; 0 before that.
+    revision: i64,
+    /// The number of all keys, from the first page.
+    count: i64,
+    pairs: VecDeque<KeyValue>,
+    at_end: bool,
+}
+
+impl<'a> KeyPages<'a> {
+    fn new(client: &'a Client) -> Self {
+        KeyPages {
+            client,
+            next: all_keys().key,
+            limit: FIRST_PAGE,
+            revision: 0,
+            count: 0,
+            pairs: VecDeque::new(),
+            at_end: false,
+        }
+    }
+
+    /// Removes the next pair if it has this key.
+    fn take(&mut self, key: &Bytes) -> Option<KeyValue> {
+        let is_next = self.pairs.front().is_some_and(|kv| kv.key == key);
+        if is_next { self.pairs.pop_front() } else { None }
+    }
+
+    /// Reads the next page once the last one is used up.
+    async fn fill(&mut self) -> Result<(), ClientError> {
+        if self.at_end || !self.pairs.is_empty() {
+            return Ok(());
+        }
+        let request = RangeRequest {
+            key: self.next.clone(),
+            limit: self.limit,
+            revision: self.revision,
+            ..all_keys()
+        };
+        let page = self.client.range(request).await?;
+        if self.revision == 0 {
+            self.revision = page.header.map_or(0, |header| header.revision);
+            self.count = page.count;
+        }
+        self.at_end = !page.more;
+        let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+        if let Some(last) = page.kvs.last() {
+            self.next = [&last.key[..], b"\0"].concat().into();
+            let each = (bytes / page.kvs.len()).max(1);
+            self.limit = (PAGE_BYTES / each).clamp(1, LARGEST_PAGE) as i64;
+        }
+        self.pairs = page.kvs.into();
+        Ok(())
+    }
+}

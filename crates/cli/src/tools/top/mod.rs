@@ -1,0 +1,245 @@
+//! `pontoon top`: the state of the cluster in the terminal, like the status page: who leads, how long each log is, and
+//! what happens. If `pontoon cluster` runs the cluster, keys inject faults as the page's buttons do.
+//!
+//! It reads the event stream of one member, and switches to another one if that closes or stays silent.
+
+pub mod keys;
+pub mod member_table;
+pub mod screen;
+pub mod text;
+
+use std::io::{IsTerminal, Write};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use clap::{ArgMatches, Command};
+use pontoon_client::Messages;
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+
+use self::keys::{Key, RawTerminal};
+use self::screen::View;
+use super::cluster::control_client::ControlClient;
+use super::events::headline::headline;
+use super::events::journal::{Journal, JournalEvent};
+use crate::terminal::args::{text, value};
+use crate::terminal::context::Context;
+use crate::terminal::error::{CommandError, exit};
+
+/// Switches to another member if the stream is silent for this long.
+const STREAM_TIMEOUT: Duration = Duration::from_millis(2500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_EVENTS: usize = 1000;
+
+const HELP: &str = "\
+Keys: up and down select a member, e explains events, q quits. With --cluster, the directory of a running \
+`pontoon cluster`, these act on the selected member: k kill, p pause or resume, s stop or start, w wipe its \
+disk, l make it the leader, c partition it, i block its inbound peer connections, o block its outbound ones, \
+d slow down its disk, h hang its disk. Press c, i, o, d or h again to heal the fault.
+
+  pontoon top
+  pontoon top --cluster pontoon-cluster
+
+Where there is no terminal: pontoon events --follow";
+
+pub fn command() -> Command {
+    Command::new("top")
+        .about("Watch the members in the terminal: roles, log positions, problems and events")
+        .arg(
+            value(
+                "cluster",
+                "Directory of a running `pontoon cluster`: adds keys that inject faults",
+            )
+            .value_name("DIR"),
+        )
+        .after_help(HELP)
+}
+
+pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+    if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
+        return Err(CommandError::bad_arguments(
+            "top needs a terminal; without one, use: pontoon events --follow",
+        ));
+    }
+    let control = match text(matches, "cluster") {
+        "" => None,
+        dir => Some(
+            ControlClient::open(dir.as_ref())
+                .map_err(|error| CommandError::bad_arguments(format!("--cluster: {error:#}")))?,
+        ),
+    };
+    // The first connection must succeed. Later ones are retried until they do.
+    let stream = context.client.look("/ui/events").await?;
+    let (_raw_terminal, mut typed) =
+        RawTerminal::start().map_err(|error| CommandError::new(exit::IO, error.to_string()))?;
+    let mut top = Top {
+        context,
+        control,
+        journal: Journal::default(),
+        view: View::default(),
+        events: Vec::new(),
+    };
+    top.run(Messages::of(stream), &mut typed).await?;
+    Ok(ExitCode::SUCCESS)
+}
+
+struct Top<'a> {
+    context: &'a Context,
+    control: Option<ControlClient>,
+    journal: Journal,
+    view: View,
+    events: Vec<JournalEvent>,
+}
+
+impl Top<'_> {
+    /// Handles messages and keys until q is pressed.
+    async fn run(
+        &mut self,
+        mut messages: Messages,
+        typed: &mut mpsc::Receiver<Key>,
+    ) -> Result<(), CommandError> {
+        loop {
+            tokio::select! {
+                message = tokio::time::timeout(STREAM_TIMEOUT, messages.next()) => match message {
+                    Ok(Ok(Some((kind, data)))) => self.handle_message(&kind, &data),
+                    _ => {
+                        self.view.notice = "lost the connection to that member: trying another one".to_string();
+                        self.draw()?;
+                        let Some(next) = self.next_member(typed).await else { return Ok(()) };
+                        messages = next;
+                    }
+                },
+                key = typed.recv() => {
+                    let Some(key) = key.filter(|key| *key != Key::Quit) else { return Ok(()) };
+                    self.handle_key(key).await;
+                }
+            }
+            self.draw()?;
+        }
+    }
+
+    /// Connects to the next member that answers. None if q is pressed before that.
+    async fn next_member(&mut self, typed: &mut mpsc::Receiver<Key>) -> Option<Messages> {
+        let mut last_attempt = Instant::now();
+        loop {
+            self.context.client.leave_endpoint();
+            tokio::select! {
+                pages = self.context.client.look("/ui/events") => match pages {
+                    Ok(pages) => {
+                        self.view.notice.clear();
+                        return Some(Messages::of(pages));
+                    }
+                    Err(error) => {
+                        self.view.mark_unreachable(last_attempt.elapsed());
+                        self.view.notice = format!("trying again: {error}");
+                        last_attempt = Instant::now();
+                        self.draw().ok()?;
+                    }
+                },
+                key = typed.recv() => if matches!(key, None | Some(Key::Quit)) {
+                    return None;
+                },
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn handle_message(&mut self, kind: &str, data: &[u8]) {
+        let Ok(value) = serde_json::from_slice::<Value>(data) else {
+            return;
+        };
+        match kind {
+            "members" => {
+                self.journal.set_member_names(&value);
+                self.view.update_members(&value);
+            }
+            "journal" => {
+                self.events.extend(self.journal.new_events(&value));
+                // The journals of different members arrive with different delays.
+                self.events.sort_by_key(|event| event.at);
+                self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
+                if let Some(summary) = headline(&self.events, self.journal.names()) {
+                    self.view.last_election = summary;
+                }
+            }
+            _ => {}
+        }
+    }
+
+    async fn handle_key(&mut self, key: Key) {
+        let selected = self.view.selected();
+        match key {
+            Key::Up => self.view.select(-1),
+            Key::Down => self.view.select(1),
+            Key::Explain => self.view.explain = !self.view.explain,
+            Key::Action(letter) => {
+                let (Some(control), Some(name)) = (&self.control, selected) else {
+                    self.view.notice = "to inject faults: pontoon top --cluster DIR".to_string();
+                    return;
+                };
+                self.view.notice = match perform_action(control, letter, &name).await {
+                    Ok(done) => done,
+                    Err(error) => format!("{error:#}"),
+                };
+            }
+            Key::Quit => {}
+        }
+    }
+
+    fn draw(&self) -> Result<(), CommandError> {
+        let (width, height) = keys::size();
+        let screen = self
+            .view
+            .draw(&self.events, self.control.is_some(), width, height);
+        let mut out = std::io::stdout().lock();
+        let drawn = out.write_all(screen.as_bytes()).and_then(|()| out.flush());
+        drawn.map_err(|error| CommandError::new(exit::IO, format!("cannot write: {error}")))
+    }
+}
+
+/// Some keys toggle: p pauses or resumes, s stops or starts.
+async fn perform_action(control: &ControlClient, letter: char, name: &str) -> anyhow::Result<String> {
+    let action = match letter {
+        'k' => "kill",
+        'w' => "wipe",
+        'l' => "lead",
+        'p' if control.process_state(name).await? == "paused" => "resume",
+        'p' => "pause",
+        's' if control.process_state(name).await? == "stopped" => "start",
+        's' => "stop",
+        'i' => return toggle_mode(control, name, "firewall", ["inbound", "open"]).await,
+        'o' => return toggle_mode(control, name, "firewall", ["outbound", "open"]).await,
+        'd' => return toggle_mode(control, name, "disk", ["slow", "ok"]).await,
+        'h' => return toggle_mode(control, name, "disk", ["hung", "ok"]).await,
+        _ => return toggle_partition(control, name).await,
+    };
+    control.send(&json!({"act": action, "member": name})).await
+}
+
+/// Injects a fault into a member's firewall or disk, or heals it if it is already in effect.
+async fn toggle_mode(
+    control: &ControlClient,
+    name: &str,
+    device: &str,
+    [fault, healthy]: [&str; 2],
+) -> anyhow::Result<String> {
+    let is_injected = control.member_field(name, device).await? == fault;
+    control
+        .set_mode(name, device, if is_injected { healthy } else { fault })
+        .await
+}
+
+/// Cuts the links between a member and all others, or restores them if any is cut.
+async fn toggle_partition(control: &ControlClient, name: &str) -> anyhow::Result<String> {
+    let state = control.state().await?;
+    let mut links = state["links"].as_array().into_iter().flatten();
+    let is_own = |link: &Value| link["from"] == name || link["to"] == name;
+    match links.any(|link| is_own(link) && link["mode"] != "up") {
+        true => control.set_links(name, "up").await?,
+        false => {
+            control.set_links(name, "cut").await?;
+            return Ok(format!("{name} is partitioned"));
+        }
+    }
+    Ok(format!("the partition of {name} is healed"))
+}

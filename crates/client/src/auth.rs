@@ -1,0 +1,136 @@
+//! Authentication: exchanges a password or a signature for a token, which is sent with every request.
+//!
+//! A token expires when it is idle for too long, when the member that issued it restarts, or when the
+//! password changes. The client then requests a new token, at most once per call. Errors are matched by their
+//! text, because the lock service drops their codes and a cancelled watch carries only the text as its
+//! reason.
+
+use std::time::{Duration, Instant};
+
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::AuthenticateRequest;
+use pontoon_proto::pb::etcdserverpb::auth_client::AuthClient;
+use pontoon_proto::pb::pontoon::client::IdentifyRequest;
+use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::error::is_from_learner;
+use super::{Client, ClientError, lock};
+
+/// Errors that require a new token. The last one occurs if authentication was enabled after the first
+/// request.
+const TOKEN_ERRORS: [Error; 3] = [Error::InvalidAuthToken, Error::AuthOldRevision, Error::UserEmpty];
+/// Delay before signing a login again, after a concurrent login with the same key was accepted first.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The client's authentication state.
+#[derive(Debug, Clone, Default)]
+pub(super) enum Login {
+    /// The client has not authenticated yet.
+    #[default]
+    Unknown,
+    /// Authentication is disabled.
+    NotNeeded,
+    Token(String),
+    /// A token supplied by the caller, which cannot be renewed.
+    Given(String),
+}
+
+impl Client {
+    /// Sends this token with every request, instead of logging in.
+    pub fn use_token(&self, token: String) {
+        *lock(&self.login) = Login::Given(token);
+    }
+
+    /// Returns the token, for requests made outside this client. `None` without credentials.
+    pub async fn token_to_lend(&self) -> Result<Option<String>, ClientError> {
+        if !self.options.has_login() {
+            return Ok(None);
+        }
+        let (_, channel) = self.connect().await?;
+        self.token(&channel).await
+    }
+
+    /// Signs a login with the configured key. The result is a bearer credential that replaces the password.
+    /// It is valid once, within a minute.
+    pub async fn login_proof(&self) -> Result<String, ClientError> {
+        let (_, channel) = self.connect().await?;
+        let (_, proof) = self.name_and_password(&channel).await?;
+        Ok(proof)
+    }
+
+    /// Returns the current token, requesting one if necessary. `None` without credentials, or if the server
+    /// requires none.
+    pub(super) async fn token(&self, channel: &Channel) -> Result<Option<String>, ClientError> {
+        let held = lock(&self.login).clone();
+        match held {
+            Login::Given(token) => return Ok(Some(token)),
+            _ if !self.options.has_login() => return Ok(None),
+            Login::Token(token) => return Ok(Some(token)),
+            Login::NotNeeded => return Ok(None),
+            Login::Unknown => {}
+        }
+        let login = match self.authenticate(channel).await {
+            Ok(token) => Login::Token(token),
+            Err(status) if status.message() == Error::AuthNotEnabled.text() => Login::NotNeeded,
+            // The endpoint could not check the password.
+            Err(status) if is_temporary(&status) || is_from_learner(&status) => {
+                return Err(ClientError::Server(status));
+            }
+            Err(status) => return Err(ClientError::Login(status)),
+        };
+        *lock(&self.login) = login.clone();
+        Ok(match login {
+            Login::Token(token) => Some(token),
+            Login::Unknown | Login::NotNeeded | Login::Given(_) => None,
+        })
+    }
+
+    async fn authenticate(&self, channel: &Channel) -> Result<String, Status> {
+        let deadline = Instant::now() + self.options.timeout;
+        loop {
+            let (name, password) = self.name_and_password(channel).await?;
+            let mut request = tonic::Request::new(AuthenticateRequest { name, password });
+            request.set_timeout(self.options.timeout);
+            match AuthClient::new(channel.clone()).authenticate(request).await {
+                Err(status)
+                    if status.message() == Error::LoginProofUsed.text() && Instant::now() < deadline =>
+                {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                answer => return Ok(answer?.into_inner().token),
+            }
+        }
+    }
+
+    /// With a key, the password is a fresh signature.
+    async fn name_and_password(&self, channel: &Channel) -> Result<(String, String), Status> {
+        let Some(identity) = &self.options.identity else {
+            return Ok(self.options.login.clone().unwrap_or_default());
+        };
+        let mut request = tonic::Request::new(IdentifyRequest {});
+        request.set_timeout(self.options.timeout);
+        let cluster = DiscoveryClient::new(channel.clone()).identify(request).await?;
+        let proof = identity.prove(cluster.into_inner().cluster_id).await?;
+        Ok((identity.user.clone(), proof))
+    }
+
+    /// Discards the token if this error text means that it is stale. Returns whether it is stale.
+    pub(super) fn forget_stale_token(&self, text: &str) -> bool {
+        let is_stale =
+            self.options.has_login() && TOKEN_ERRORS.iter().any(|error| text.ends_with(error.text()));
+        if is_stale {
+            *lock(&self.login) = Login::Unknown;
+        }
+        is_stale
+    }
+}
+
+/// Whether the request may succeed at another endpoint.
+fn is_temporary(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded
+    )
+}

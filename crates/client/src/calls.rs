@@ -1,0 +1,274 @@
+//! The unary calls, one method each. See [`super`] for which calls are retried.
+
+use pontoon_proto::pb::etcdserverpb::auth_client::AuthClient;
+use pontoon_proto::pb::etcdserverpb::cluster_client::ClusterClient;
+use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
+use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
+use pontoon_proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
+use pontoon_proto::pb::etcdserverpb::*;
+use pontoon_proto::pb::pontoon::client::user_keys_client::UserKeysClient;
+use pontoon_proto::pb::pontoon::client::{
+    AddKeyRequest, AddKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
+};
+use pontoon_proto::pb::v3electionpb::election_client::ElectionClient;
+use pontoon_proto::pb::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+use pontoon_proto::pb::v3lockpb::lock_client::LockClient;
+use pontoon_proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use tonic::transport::Channel;
+
+use super::Retry::{Idempotent, Never};
+use super::{Client, ClientError};
+
+/// Each row defines a method of [`Client`]: its name, the gRPC service and method, the request and response
+/// types, and the retry policy.
+macro_rules! calls {
+    ($($(#[$doc:meta])* $name:ident($stub:expr, $method:ident, $request:ty) -> $response:ty, $retry:expr;)*) => {
+        impl Client {
+            $(
+                $(#[$doc])*
+                pub async fn $name(&self, request: $request) -> Result<$response, ClientError> {
+                    let call = |channel, request| async move { $stub(channel).$method(request).await };
+                    self.call($retry, request, call).await
+                }
+            )*
+        }
+    };
+}
+
+fn kv(channel: Channel) -> KvClient<Channel> {
+    KvClient::new(channel)
+        .max_decoding_message_size(usize::MAX)
+        .max_encoding_message_size(usize::MAX)
+}
+
+calls! {
+    /// Reads a range.
+    range(kv, range, RangeRequest) -> RangeResponse, Idempotent;
+    /// Sets a key.
+    put(kv, put, PutRequest) -> PutResponse, Never;
+    /// Deletes a range.
+    delete_range(kv, delete_range, DeleteRangeRequest) -> DeleteRangeResponse, Never;
+    /// Compacts the history up to a revision.
+    compact(kv, compact, CompactionRequest) -> CompactionResponse, Never;
+
+    /// Revokes a lease.
+    lease_revoke(LeaseClient::new, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;
+    /// Reads the remaining TTL of a lease.
+    lease_time_to_live(LeaseClient::new, lease_time_to_live, LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
+        Idempotent;
+    /// Lists all leases.
+    lease_leases(LeaseClient::new, lease_leases, LeaseLeasesRequest) -> LeaseLeasesResponse, Idempotent;
+
+    /// Adds a member.
+    member_add(ClusterClient::new, member_add, MemberAddRequest) -> MemberAddResponse, Never;
+    /// Removes a member.
+    member_remove(ClusterClient::new, member_remove, MemberRemoveRequest) -> MemberRemoveResponse, Never;
+    /// Changes a member's peer URLs.
+    member_update(ClusterClient::new, member_update, MemberUpdateRequest) -> MemberUpdateResponse, Never;
+    /// Promotes a learner to a voter.
+    member_promote(ClusterClient::new, member_promote, MemberPromoteRequest) -> MemberPromoteResponse,
+        Never;
+    /// Lists the members.
+    member_list_as(ClusterClient::new, member_list, MemberListRequest) -> MemberListResponse, Idempotent;
+
+    /// Computes a checksum of this endpoint's key-value store.
+    hash_kv(MaintenanceClient::new, hash_kv, HashKvRequest) -> HashKvResponse, Idempotent;
+    /// Defragments this endpoint.
+    defragment(MaintenanceClient::new, defragment, DefragmentRequest) -> DefragmentResponse, Never;
+    /// Transfers leadership. The endpoint must be the leader.
+    move_leader(MaintenanceClient::new, move_leader, MoveLeaderRequest) -> MoveLeaderResponse, Never;
+    /// Validates, enables or cancels a downgrade.
+    downgrade(MaintenanceClient::new, downgrade, DowngradeRequest) -> DowngradeResponse, Never;
+
+    /// Enables authentication.
+    auth_enable(AuthClient::new, auth_enable, AuthEnableRequest) -> AuthEnableResponse, Never;
+    /// Disables authentication.
+    auth_disable(AuthClient::new, auth_disable, AuthDisableRequest) -> AuthDisableResponse, Never;
+    /// Returns whether authentication is enabled.
+    auth_status(AuthClient::new, auth_status, AuthStatusRequest) -> AuthStatusResponse, Idempotent;
+    /// Adds a user.
+    user_add(AuthClient::new, user_add, AuthUserAddRequest) -> AuthUserAddResponse, Never;
+    /// Returns a user's roles.
+    user_get(AuthClient::new, user_get, AuthUserGetRequest) -> AuthUserGetResponse, Idempotent;
+    /// Lists all users.
+    user_list(AuthClient::new, user_list, AuthUserListRequest) -> AuthUserListResponse, Idempotent;
+    /// Deletes a user.
+    user_delete(AuthClient::new, user_delete, AuthUserDeleteRequest) -> AuthUserDeleteResponse, Never;
+    /// Sets a password.
+    user_change_password(AuthClient::new, user_change_password, AuthUserChangePasswordRequest)
+        -> AuthUserChangePasswordResponse, Never;
+    /// Grants a role to a user.
+    user_grant_role(AuthClient::new, user_grant_role, AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse,
+        Never;
+    /// Revokes a role from a user.
+    user_revoke_role(AuthClient::new, user_revoke_role, AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse,
+        Never;
+    /// Adds a role.
+    role_add(AuthClient::new, role_add, AuthRoleAddRequest) -> AuthRoleAddResponse, Never;
+    /// Returns a role's permissions.
+    role_get(AuthClient::new, role_get, AuthRoleGetRequest) -> AuthRoleGetResponse, Idempotent;
+    /// Lists all roles.
+    role_list(AuthClient::new, role_list, AuthRoleListRequest) -> AuthRoleListResponse, Idempotent;
+    /// Deletes a role.
+    role_delete(AuthClient::new, role_delete, AuthRoleDeleteRequest) -> AuthRoleDeleteResponse, Never;
+    /// Grants a permission to a role.
+    role_grant_permission(AuthClient::new, role_grant_permission, AuthRoleGrantPermissionRequest)
+        -> AuthRoleGrantPermissionResponse, Never;
+    /// Revokes a permission from a role.
+    role_revoke_permission(AuthClient::new, role_revoke_permission, AuthRoleRevokePermissionRequest)
+        -> AuthRoleRevokePermissionResponse, Never;
+
+    /// Adds a public key to a user.
+    user_add_key(UserKeysClient::new, add, AddKeyRequest) -> AddKeyResponse, Never;
+    /// Revokes a user's public key.
+    user_revoke_key(UserKeysClient::new, revoke, RevokeKeyRequest) -> RevokeKeyResponse, Never;
+    /// Lists a user's public keys.
+    user_list_keys(UserKeysClient::new, list, ListKeysRequest) -> ListKeysResponse, Idempotent;
+
+    /// Releases a lock.
+    unlock(LockClient::new, unlock, UnlockRequest) -> UnlockResponse, Never;
+    /// Returns the leader of an election.
+    leader(ElectionClient::new, leader, LeaderRequest) -> LeaderResponse, Idempotent;
+    /// Updates the value of an election's leader.
+    proclaim(ElectionClient::new, proclaim, ProclaimRequest) -> ProclaimResponse, Never;
+    /// Resigns as the leader of an election.
+    resign_as(ElectionClient::new, resign, ResignRequest) -> ResignResponse, Never;
+}
+
+impl Client {
+    /// Executes a transaction.
+    pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
+        let retry = if reads_only(&request) { Idempotent } else { Never };
+        let call = |channel, request| async move { kv(channel).txn(request).await };
+        self.call(retry, request, call).await
+    }
+
+    /// Grants a lease.
+    pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, ClientError> {
+        let retry = if request.id == 0 { Idempotent } else { Never };
+        let call = |channel, request| async move { LeaseClient::new(channel).lease_grant(request).await };
+        self.call(retry, request, call).await
+    }
+
+    /// Lists, raises or clears alarms.
+    pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, ClientError> {
+        let lists = request.action == alarm_request::AlarmAction::Get as i32;
+        let retry = if lists { Idempotent } else { Never };
+        let call = |channel, request| async move { MaintenanceClient::new(channel).alarm(request).await };
+        self.call(retry, request, call).await
+    }
+
+    /// Lists the members with a linearizable read.
+    pub async fn member_list(&self) -> Result<MemberListResponse, ClientError> {
+        self.members(true).await
+    }
+
+    /// Lists the members with a linearizable read, or else from the endpoint's local state.
+    pub async fn members(&self, linearizable: bool) -> Result<MemberListResponse, ClientError> {
+        self.member_list_as(MemberListRequest { linearizable }).await
+    }
+
+    /// The endpoint's own status.
+    pub async fn status(&self) -> Result<StatusResponse, ClientError> {
+        let call = |channel, request| async move { MaintenanceClient::new(channel).status(request).await };
+        self.call(Idempotent, StatusRequest {}, call).await
+    }
+
+    /// Streams a range of any size in chunks, without a timeout. The last chunk carries the header and the
+    /// count.
+    pub async fn range_stream(
+        &self,
+        request: RangeRequest,
+    ) -> Result<tonic::Streaming<RangeStreamResponse>, ClientError> {
+        let (at, channel) = self.connect().await?;
+        let message = self.request((at, &channel), request).await?;
+        let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
+        Ok(client.range_stream(message).await?.into_inner())
+    }
+
+    /// Streams a backup of the endpoint, without a timeout.
+    pub async fn snapshot(&self) -> Result<tonic::Streaming<SnapshotResponse>, ClientError> {
+        let (at, channel) = self.connect().await?;
+        let message = self.request((at, &channel), SnapshotRequest {}).await?;
+        let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
+        Ok(client.snapshot(message).await?.into_inner())
+    }
+
+    /// Waits until the lock is acquired, without a timeout.
+    pub async fn lock(&self, request: LockRequest) -> Result<LockResponse, ClientError> {
+        let call = |channel, request| async move { LockClient::new(channel).lock(request).await };
+        self.call_without_timeout(request, call).await
+    }
+
+    /// Waits until the election is won, without a timeout.
+    pub async fn campaign(&self, request: CampaignRequest) -> Result<CampaignResponse, ClientError> {
+        let call = |channel, request| async move { ElectionClient::new(channel).campaign(request).await };
+        self.call_without_timeout(request, call).await
+    }
+
+    /// Resigns as the leader of an election.
+    pub async fn resign(&self, leader: LeaderKey) -> Result<ResignResponse, ClientError> {
+        self.resign_as(ResignRequest { leader: Some(leader) }).await
+    }
+
+    /// Streams the current leader of an election and each later one. The stream ends with an error if the endpoint fails; a new call starts
+    /// with the leader at that time.
+    pub async fn observe(
+        &self,
+        request: LeaderRequest,
+    ) -> Result<tonic::Streaming<LeaderResponse>, ClientError> {
+        let mut has_new_token = false;
+        loop {
+            let (at, channel) = self.connect().await?;
+            let message = self.request((at, &channel), request.clone()).await?;
+            match ElectionClient::new(channel).observe(message).await {
+                Ok(observed) => return Ok(observed.into_inner()),
+                Err(status) if !has_new_token && self.forget_stale_token(status.message()) => {
+                    has_new_token = true;
+                }
+                Err(status) => {
+                    self.skip_endpoint(at);
+                    return Err(status.into());
+                }
+            }
+        }
+    }
+}
+
+/// Whether a transaction writes nothing, whichever branch is taken.
+fn reads_only(txn: &TxnRequest) -> bool {
+    txn.success
+        .iter()
+        .chain(&txn.failure)
+        .all(|op| match &op.request {
+            Some(Op::RequestRange(_)) | None => true,
+            Some(Op::RequestTxn(txn)) => reads_only(txn),
+            Some(Op::RequestPut(_) | Op::RequestDeleteRange(_)) => false,
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn txn(ops: Vec<Op>) -> TxnRequest {
+        let ops = ops.into_iter().map(|op| RequestOp { request: Some(op) });
+        TxnRequest {
+            failure: ops.collect(),
+            ..TxnRequest::default()
+        }
+    }
+
+    #[test]
+    fn read_only_transaction_is_retryable() {
+        let read = || Op::RequestRange(RangeRequest::default());
+        assert!(reads_only(&txn(vec![])));
+        assert!(reads_only(&txn(vec![read(), Op::RequestTxn(txn(vec![read()]))])));
+        let write = Op::RequestTxn(txn(vec![read(), Op::RequestPut(PutRequest::default())]));
+        assert!(!reads_only(&txn(vec![read(), write])));
+    }
+}

@@ -1,0 +1,124 @@
+//! Connection options and connection setup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pontoon_transport::address::Address;
+use pontoon_transport::root_cause::root_cause;
+use pontoon_transport::tls::{ClientStream, ClientTls};
+use pontoon_transport::{CoalescingWriter, tls};
+use tonic::transport::{Channel, Endpoint};
+
+use super::Identity;
+use super::error::ClientError;
+
+/// An etcd server closes the connection if it is pinged more often than this.
+const SHORTEST_KEEPALIVE: Duration = Duration::from_secs(10);
+
+/// Timeouts, credentials and certificates of a client.
+#[derive(Debug, Clone)]
+pub struct Options {
+    /// Timeout for establishing a connection.
+    pub dial_timeout: Duration,
+    /// Timeout for a call.
+    pub timeout: Duration,
+    /// Idle time before a keepalive ping is sent. At least ten seconds.
+    pub keepalive_time: Duration,
+    /// Timeout for the response to a keepalive ping.
+    pub keepalive_timeout: Duration,
+    /// Name and password.
+    pub login: Option<(String, String)>,
+    /// A user and its key, instead of a password.
+    pub identity: Option<Identity>,
+    /// Certificates for `https://` endpoints. If set, an address without a scheme means `https://`.
+    pub tls: Option<Arc<ClientTls>>,
+}
+
+impl Options {
+    /// Whether credentials are configured.
+    pub(super) fn has_login(&self) -> bool {
+        self.login.is_some() || self.identity.is_some()
+    }
+
+    /// The URL of an endpoint that may be given without a scheme.
+    pub fn url(&self, endpoint: &str) -> String {
+        // gRPC also accepts this form without slashes.
+        if let Some(path) = endpoint
+            .strip_prefix("unix:")
+            .filter(|path| !path.starts_with("//"))
+        {
+            return format!("unix://{path}");
+        }
+        let (scheme, address) = match (endpoint.split_once("://"), &self.tls) {
+            (Some((scheme, address)), _) => (scheme, address),
+            (None, Some(_)) => ("https", endpoint),
+            (None, None) => ("http", endpoint),
+        };
+        // A bare port refers to localhost.
+        let host = if address.starts_with(':') { "127.0.0.1" } else { "" };
+        format!("{scheme}://{host}{address}")
+    }
+
+    /// Parses an endpoint into an address.
+    pub fn address(&self, endpoint: &str) -> Result<Address, ClientError> {
+        Address::parse(&self.url(endpoint)).map_err(|_| ClientError::Address(endpoint.to_string()))
+    }
+
+    /// Opens a gRPC channel to an endpoint. `limit` is a timeout for each call, enforced only by the client.
+    pub async fn connect(&self, address: &str, limit: Option<Duration>) -> Result<Channel, ClientError> {
+        let target = self.address(address)?;
+        let mut endpoint = Endpoint::from(target.origin())
+            .connect_timeout(self.dial_timeout)
+            .http2_keep_alive_interval(self.probe_interval())
+            .keep_alive_timeout(self.keepalive_timeout);
+        if let Some(limit) = limit {
+            endpoint = endpoint.timeout(limit);
+        }
+        self.in_time(address, tls::connected_to(target, &endpoint, self.tls.clone()))
+            .await
+    }
+
+    /// Opens a connection without HTTP/2, for callers that bring their own implementation.
+    pub async fn dial(&self, address: &str) -> Result<CoalescingWriter<ClientStream>, ClientError> {
+        let target = self.address(address)?;
+        let dialed = tls::dial_address(&target, self.tls.clone());
+        let stream = self.in_time(address, dialed).await?;
+        Ok(CoalescingWriter::new(stream))
+    }
+
+    /// The keepalive interval for idle connections.
+    pub fn probe_interval(&self) -> Duration {
+        self.keepalive_time.max(SHORTEST_KEEPALIVE)
+    }
+
+    /// Applies the dial timeout to the whole attempt, including name resolution and handshake.
+    async fn in_time<T, E: std::error::Error + 'static>(
+        &self,
+        address: &str,
+        connected: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, ClientError> {
+        let unreachable = |cause: String| ClientError::unreachable(address, cause);
+        match tokio::time::timeout(self.dial_timeout, connected).await {
+            Ok(Ok(connected)) => Ok(connected),
+            Ok(Err(error)) => Err(unreachable(root_cause(&error))),
+            Err(_) => Err(unreachable(format!(
+                "no connection within {:?}",
+                self.dial_timeout
+            ))),
+        }
+    }
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            dial_timeout: Duration::from_millis(800),
+            timeout: Duration::from_secs(10),
+            keepalive_time: SHORTEST_KEEPALIVE,
+            keepalive_timeout: Duration::from_secs(6),
+            login: None,
+            identity: None,
+            tls: None,
+        }
+    }
+}

@@ -1,0 +1,286 @@
+//! Runs a connection and its requests in a single task, on both the client and the server side.
+//!
+//! By default, hyper spawns a task for each request of an HTTP/2 connection. Each response then wakes the
+//! connection's task, possibly on another core, and is often sent alone in its own system call. Here one task
+//! polls all ready requests and then the connection, which sends their output at once. The trade-off is that
+//! the requests of a connection share a core, so a handler must move long-running work to a separate task or
+//! thread and await it.
+//!
+//! On the client side, the futures that hyper would spawn are request bodies and pending responses.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use futures::task::AtomicWaker;
+use tokio::io::AsyncWrite;
+use tokio::task::unconstrained;
+
+use super::deferred_flush::FlushHandle;
+
+/// After this many rounds the task yields, even if there is more to do.
+const MAX_ROUNDS: usize = 4;
+
+type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+/// The executor for hyper: it collects the futures of new requests, and the connection task polls them.
+#[derive(Clone, Default)]
+pub struct InlineExecutor(Arc<Mutex<Vec<Request>>>);
+
+impl InlineExecutor {
+    fn lock(&self) -> MutexGuard<'_, Vec<Request>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for InlineExecutor {
+    fn execute(&self, request: F) {
+        self.lock().push(Box::pin(request));
+    }
+}
+
+/// The waker shared by a connection and all its requests. They usually wake each other while the task is
+/// running, in which case the task just polls another round.
+#[derive(Default)]
+struct TaskWaker {
+    /// Something is ready to be polled.
+    is_ready: AtomicBool,
+    is_asleep: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.is_ready.store(true, Ordering::SeqCst);
+        if self.is_asleep.swap(false, Ordering::SeqCst) {
+            self.task.wake();
+        }
+    }
+}
+
+/// Polls a connection and its requests until the connection ends. Unfinished requests are then dropped.
+pub struct ConnectionTask<C, S> {
+    connection: Pin<Box<C>>,
+    flush_handle: FlushHandle<S>,
+    new_requests: InlineExecutor,
+    running: FuturesUnordered<Request>,
+    task_waker: Arc<TaskWaker>,
+}
+
+impl<C: Future, S: AsyncWrite + Unpin> ConnectionTask<C, S> {
+    /// `new_requests` must be the executor of `connection`, and `flush_handle` that of its stream.
+    pub fn new(connection: C, new_requests: InlineExecutor, flush_handle: FlushHandle<S>) -> Self {
+        ConnectionTask {
+            connection: Box::pin(connection),
+            flush_handle,
+            new_requests,
+            running: FuturesUnordered::new(),
+            task_waker: Arc::default(),
+        }
+    }
+
+    /// Returns the connection, and schedules it to be polled afterwards.
+    pub fn connection(&mut self) -> Pin<&mut C> {
+        self.task_waker.wake_by_ref();
+        self.connection.as_mut()
+    }
+
+    /// Polls all requests that are ready. Their number is bounded, so tokio's cooperative budget is not
+    /// needed.
+    fn poll_running(&mut self, cx: &mut Context<'_>) {
+        for _ in 0..=self.running.len() {
+            self.task_waker.is_ready.store(false, Ordering::SeqCst);
+            let ended = std::future::poll_fn(|cx| self.running.poll_next_unpin(cx));
+            let mut ended = std::pin::pin!(unconstrained(ended));
+            while let Poll::Ready(Some(())) = ended.as_mut().poll(cx) {}
+            // `FuturesUnordered` stops after two futures that woke themselves.
+            if !self.task_waker.is_ready.load(Ordering::SeqCst) {
+                break;
+            }
+        }
+    }
+
+    fn take_new_requests(&mut self) {
+        let new_requests = std::mem::take(&mut *self.new_requests.lock());
+        if !new_requests.is_empty() {
+            self.running.extend(new_requests);
+            self.task_waker.is_ready.store(true, Ordering::SeqCst);
+        }
+    }
+
+    fn poll_rounds(&mut self, task: &Waker) -> Poll<C::Output> {
+        self.task_waker.task.register(task);
+        let waker = Waker::from(self.task_waker.clone());
+        let cx = &mut Context::from_waker(&waker);
+        for _ in 0..MAX_ROUNDS {
+            self.task_waker.is_asleep.store(false, Ordering::SeqCst);
+            self.poll_running(cx);
+            if let Poll::Ready(outcome) = self.connection.as_mut().poll(cx) {
+                return Poll::Ready(outcome);
+            }
+            self.take_new_requests();
+            // A concurrent waker either is seen by the load below, or sees that the task is asleep.
+            self.task_waker.is_asleep.store(true, Ordering::SeqCst);
+            if !self.task_waker.is_ready.load(Ordering::SeqCst) {
+                return Poll::Pending;
+            }
+            if self.flush_handle.is_turn_over() {
+                yield_to_io(task);
+                return Poll::Pending;
+            }
+        }
+        task.wake_by_ref();
+        Poll::Pending
+    }
+}
+
+/// Schedules the task to be polled again after the runtime has polled for I/O on other connections. A task
+/// that simply wakes itself is polled about sixty times before that happens.
+fn yield_to_io(task: &Waker) {
+    let yielded = std::pin::pin!(tokio::task::yield_now());
+    if yielded.poll(&mut Context::from_waker(task)).is_ready() {
+        task.wake_by_ref();
+    }
+}
+
+impl<C: Future, S: AsyncWrite + Unpin> Future for ConnectionTask<C, S> {
+    type Output = C::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<C::Output> {
+        let polled = self.poll_rounds(cx.waker());
+        // If data can't be written now, or the write fails, the connection is polled again.
+        let waker = Waker::from(self.task_waker.clone());
+        self.flush_handle.flush(&mut Context::from_waker(&waker));
+        polled
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+
+    use hyper::rt::Executor;
+
+    use super::*;
+
+    const REQUESTS: usize = 100;
+
+    fn turn() -> FlushHandle<tokio::io::Sink> {
+        crate::defer_flushes(tokio::io::sink()).1
+    }
+
+    /// A mock connection. Its first poll starts all requests and wakes the task; its second poll returns the
+    /// number of completed requests.
+    fn connection(new_requests: InlineExecutor, answered: Arc<AtomicUsize>) -> impl Future<Output = usize> {
+        let mut has_started = false;
+        std::future::poll_fn(move |cx| {
+            if std::mem::replace(&mut has_started, true) {
+                return Poll::Ready(answered.load(Ordering::Relaxed));
+            }
+            cx.waker().wake_by_ref();
+            for _ in 0..REQUESTS {
+                let answered = answered.clone();
+                new_requests.execute(async move {
+                    // Wakes itself, as a watch stream does, and completes on the next poll.
+                    let mut has_run = false;
+                    std::future::poll_fn(|cx| match std::mem::replace(&mut has_run, true) {
+                        true => Poll::Ready(()),
+                        false => {
+                            cx.waker().wake_by_ref();
+                            Poll::Pending
+                        }
+                    })
+                    .await;
+                    answered.fetch_add(1, Ordering::Relaxed);
+                });
+            }
+            Poll::Pending
+        })
+    }
+
+    #[test]
+    fn all_ready_requests_are_polled_before_the_connection() {
+        let (new_requests, answered) = (InlineExecutor::default(), Arc::default());
+        let mut task = ConnectionTask::new(connection(new_requests.clone(), answered), new_requests, turn());
+        let mut cx = Context::from_waker(Waker::noop());
+        assert_eq!(Pin::new(&mut task).poll(&mut cx), Poll::Ready(REQUESTS));
+    }
+
+    /// Counts how often a task is woken.
+    #[derive(Default)]
+    struct Woken(AtomicUsize);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn wake_during_poll_adds_round_without_rescheduling() {
+        let (new_requests, turns, connection_waker) = (
+            InlineExecutor::default(),
+            AtomicUsize::new(0),
+            Mutex::new(None::<Waker>),
+        );
+        let (turns, connection_waker) = (Arc::new(turns), Arc::new(connection_waker));
+        let (polls, saved_waker) = (turns.clone(), connection_waker.clone());
+        let connection = std::future::poll_fn(move |cx| {
+            polls.fetch_add(1, Ordering::Relaxed);
+            *saved_waker.lock().expect("no panic") = Some(cx.waker().clone());
+            Poll::<()>::Pending
+        });
+        let (ask, asked) = tokio::sync::oneshot::channel::<()>();
+        new_requests.execute(async move {
+            asked.await.expect("asked");
+            // Wakes the connection, as passing a response to h2 does.
+            let connection = connection_waker.lock().expect("no panic").take();
+            connection.expect("it was polled").wake();
+        });
+        let mut task = ConnectionTask::new(connection, new_requests, turn());
+        let woken = Arc::new(Woken::default());
+        let waker = Waker::from(woken.clone());
+        let mut poll = || {
+            assert!(
+                Pin::new(&mut task)
+                    .poll(&mut Context::from_waker(&waker))
+                    .is_pending()
+            );
+            (turns.load(Ordering::Relaxed), woken.0.load(Ordering::Relaxed))
+        };
+        // Two polls, because a new request is pending after the first.
+        assert_eq!(poll(), (2, 0));
+        ask.send(()).expect("the request waits");
+        assert_eq!(
+            poll(),
+            (3, 1),
+            "the request woke the connection, not the task again"
+        );
+    }
+
+    #[tokio::test]
+    async fn waking_pending_request_wakes_connection_task() {
+        let (new_requests, (send, receive)) = (
+            InlineExecutor::default(),
+            tokio::sync::oneshot::channel::<usize>(),
+        );
+        let (tell, told) = tokio::sync::oneshot::channel::<usize>();
+        new_requests.execute(async move {
+            let number = receive.await.expect("sent");
+            tell.send(number + 1).expect("the connection waits");
+        });
+        let task = ConnectionTask::new(told, new_requests, turn());
+        let driven = tokio::spawn(task);
+        tokio::task::yield_now().await;
+        send.send(1).expect("the request waits");
+        assert_eq!(driven.await.expect("it ran"), Ok(2));
+    }
+}

@@ -1,0 +1,446 @@
+//! Looks up SRV records, which list the hosts and ports of a service.
+//!
+//! The system resolver has no API for SRV records, so this module queries name servers directly: either those
+//! in `/etc/resolv.conf` or configured ones, such as a local agent. Search domains are not applied. The
+//! system resolver resolves the host names in the records as usual.
+//!
+//! etcd uses these names for a cluster in `example.com`. If several clusters share a domain, `-NAME` follows
+//! the service:
+//!
+//! ```text
+//! _etcd-server-ssl._tcp.example.com   _etcd-server._tcp.example.com   members, with and without TLS
+//! _etcd-client-ssl._tcp.example.com   _etcd-client._tcp.example.com   the same for clients
+//! ```
+//!
+//! Results are not cached, as they are needed only at startup.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use anyhow::Context;
+use simple_dns::rdata::RData;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UdpSocket};
+
+/// The DNS port.
+const PORT: u16 = 53;
+/// How long a name server may take to respond.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of attempts per name server, as datagrams can be lost.
+const ROUNDS: usize = 2;
+/// The file with the system's name servers.
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+
+/// Why a lookup failed.
+#[derive(Debug, thiserror::Error)]
+pub enum DnsError {
+    /// The name is not valid.
+    #[error("{0:?} is not a valid domain name")]
+    Name(String),
+    /// No name server gave a valid response.
+    #[error("cannot look up {name}: {server}: {cause}")]
+    NoAnswer {
+        /// The name that was looked up.
+        name: String,
+        /// The last name server that was tried.
+        server: SocketAddr,
+        /// The error from that server.
+        cause: String,
+    },
+}
+
+/// One SRV record.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SrvTarget {
+    /// Lower priorities are tried first.
+    pub priority: u16,
+    /// Among equal priorities, a higher weight is preferred.
+    pub weight: u16,
+    /// The host name.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+}
+
+/// Queries name servers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Resolver {
+    servers: Vec<SocketAddr>,
+}
+
+impl Resolver {
+    /// Uses the given name servers, or those of the system if there are none.
+    pub fn new(servers: &[SocketAddr]) -> Resolver {
+        let servers = match servers {
+            [] => system_name_servers(&std::fs::read_to_string(RESOLV_CONF).unwrap_or_default()),
+            given => given.to_vec(),
+        };
+        Resolver { servers }
+    }
+
+    /// Returns the URLs of one of etcd's services in the order in which to try them, TLS URLs first. Any
+    /// failed lookup is an error, as an incomplete result could be mistaken for the whole cluster.
+    pub async fn urls(&self, service: &str, name: &str, domain: &str) -> Result<Vec<String>, DnsError> {
+        let suffix = match name {
+            "" => String::new(),
+            name => format!("-{name}"),
+        };
+        let mut urls = Vec::new();
+        for (scheme, service) in [("https", format!("{service}-ssl")), ("http", service.to_string())] {
+            let records = self
+                .lookup_srv(&format!("_{service}{suffix}._tcp.{domain}"))
+                .await?;
+            urls.extend(records.iter().map(|record| record.url(scheme)));
+        }
+        Ok(urls)
+    }
+
+    /// The records of a name. Empty if the name does not exist.
+    pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvTarget>, DnsError> {
+        let id = rand::random();
+        let question = build_query(id, name)?;
+        let mut failed = None;
+        for _ in 0..ROUNDS {
+            for server in &self.servers {
+                match query(*server, &question, id).await {
+                    Ok(records) => return Ok(records),
+                    Err(cause) => failed = Some((*server, cause)),
+                }
+            }
+        }
+        let (server, cause) = failed.unwrap_or_else(|| (unspecified(), io::Error::other("there is none")));
+        Err(DnsError::NoAnswer {
+            name: name.to_string(),
+            server,
+            cause: cause.to_string(),
+        })
+    }
+}
+
+impl SrvTarget {
+    fn url(&self, scheme: &str) -> String {
+        format!("{scheme}://{}:{}", self.host, self.port)
+    }
+}
+
+fn unspecified() -> SocketAddr {
+    (Ipv4Addr::UNSPECIFIED, PORT).into()
+}
+
+/// Parses the name servers in a `resolv.conf`. Defaults to localhost, like the system resolver.
+fn system_name_servers(resolv_conf: &str) -> Vec<SocketAddr> {
+    let address = |line: &str| -> Option<SocketAddr> {
+        let mut words = line.split_whitespace();
+        let address = words
+            .next()
+            .filter(|word| *word == "nameserver")
+            .and(words.next())?;
+        let address: IpAddr = address.split('%').next()?.parse().ok()?;
+        Some((address, PORT).into())
+    };
+    let named: Vec<SocketAddr> = resolv_conf.lines().filter_map(address).collect();
+    match named.is_empty() {
+        true => vec![(Ipv4Addr::LOCALHOST, PORT).into()],
+        false => named,
+    }
+}
+
+fn build_query(id: u16, name: &str) -> Result<Vec<u8>, DnsError> {
+    let wrong = |_| DnsError::Name(name.to_string());
+    let mut packet = Packet::new_query(id);
+    packet.set_flags(PacketFlag::RECURSION_DESIRED);
+    packet.questions.push(Question::new(
+        Name::new(name.trim_end_matches('.')).map_err(wrong)?,
+        TYPE::SRV.into(),
+        CLASS::IN.into(),
+        false,
+    ));
+    packet.build_bytes_vec().map_err(wrong)
+}
+
+/// Queries over UDP, and retries over TCP if the response is truncated.
+async fn query(server: SocketAddr, question: &[u8], id: u16) -> io::Result<Vec<SrvTarget>> {
+    let silent = |_| {
+        io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("no response within {RESPONSE_TIMEOUT:?}"),
+        )
+    };
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, query_udp(server, question, id)).await;
+    if let DnsAnswer::Records(records) = response.map_err(silent)?? {
+        return Ok(records);
+    }
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, query_tcp(server, question, id)).await;
+    match response.map_err(silent)?? {
+        DnsAnswer::Records(records) => Ok(records),
+        DnsAnswer::Truncated => Err(io::Error::other("the response is truncated")),
+    }
+}
+
+/// The content of a response.
+enum DnsAnswer {
+    Records(Vec<SrvTarget>),
+    /// The records did not fit into a datagram.
+    Truncated,
+}
+
+async fn query_udp(server: SocketAddr, question: &[u8], id: u16) -> io::Result<DnsAnswer> {
+    let own: IpAddr = match server {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((own, 0)).await?;
+    // Connecting filters out datagrams from other senders.
+    socket.connect(server).await?;
+    socket.send(question).await?;
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        // Ignore responses to other queries: they are late or forged.
+        if let Some(response) = parse_response(&buffer[..length], id)? {
+            return Ok(response);
+        }
+    }
+}
+
+async fn query_tcp(server: SocketAddr, question: &[u8], id: u16) -> io::Result<DnsAnswer> {
+    let mut stream = TcpStream::connect(server).await?;
+    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
+    stream
+        .write_all(&[&length.to_be_bytes()[..], question].concat())
+        .await?;
+    let length = stream.read_u16().await?;
+    let mut answer = vec![0; usize::from(length)];
+    stream.read_exact(&mut answer).await?;
+    parse_response(&answer, id)?.ok_or_else(|| io::Error::other("its response does not match the query"))
+}
+
+/// Parses a message. Returns None if it is not the response to the query with this id.
+fn parse_response(message: &[u8], id: u16) -> io::Result<Option<DnsAnswer>> {
+    let Ok(packet) = Packet::parse(message) else {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "its response is not a DNS message",
+        ));
+    };
+    if packet.id() != id || !packet.has_flags(PacketFlag::RESPONSE) {
+        return Ok(None);
+    }
+    if packet.has_flags(PacketFlag::TRUNCATION) {
+        return Ok(Some(DnsAnswer::Truncated));
+    }
+    match packet.rcode() {
+        RCODE::NoError | RCODE::NameError => Ok(Some(DnsAnswer::Records(srv_records(&packet)))),
+        refusal => Err(io::Error::other(format!("it returned {refusal:?}"))),
+    }
+}
+
+/// The records, sorted by priority and weight. A record with the root as its host means that the service is
+/// not available.
+fn srv_records(packet: &Packet<'_>) -> Vec<SrvTarget> {
+    let record = |record: &simple_dns::ResourceRecord<'_>| match &record.rdata {
+        RData::SRV(srv) => Some(SrvTarget {
+            priority: srv.priority,
+            weight: srv.weight,
+            host: srv.target.to_string(),
+            port: srv.port,
+        }),
+        _ => None,
+    };
+    let mut records: Vec<SrvTarget> = packet.answers.iter().filter_map(record).collect();
+    records.retain(|record| !record.host.is_empty());
+    records.sort_by(|a, b| {
+        let order = |record: &SrvTarget| {
+            (
+                record.priority,
+                u16::MAX - record.weight,
+                record.host.clone(),
+                record.port,
+            )
+        };
+        order(a).cmp(&order(b))
+    });
+    records.dedup();
+    records
+}
+
+/// Reads a list of name servers, comma-separated, with or without ports.
+pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
+    let server = |server: &str| {
+        let with_port = server.parse::<SocketAddr>();
+        with_port
+            .or_else(|_| server.parse::<IpAddr>().map(|address| (address, 53).into()))
+            .with_context(|| {
+                format!("{server:?} is not a valid address; expected one such as 10.0.0.2 or 127.0.0.1:8600")
+            })
+    };
+    let servers = text.split(',').map(str::trim).filter(|item| !item.is_empty());
+    servers.map(server).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use simple_dns::ResourceRecord;
+    use simple_dns::rdata::SRV;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Records of one name, each with priority, weight, port and host.
+    type Records = &'static [(u16, u16, u16, &'static str)];
+
+    fn answer(question: &[u8], records: Records, is_cut: bool) -> Vec<u8> {
+        let mut packet = Packet::parse(question).expect("a question").into_reply();
+        let name = packet.questions[0].qname.clone();
+        match (name.to_string().as_str(), is_cut) {
+            (_, true) => packet.set_flags(PacketFlag::TRUNCATION),
+            ("_etcd-server._tcp.example.com", _) => {
+                for (priority, weight, port, host) in records {
+                    let srv = SRV {
+                        priority: *priority,
+                        weight: *weight,
+                        port: *port,
+                        target: Name::new_unchecked(host),
+                    };
+                    let record = ResourceRecord::new(name.clone(), CLASS::IN, 60, RData::SRV(srv));
+                    packet.answers.push(record);
+                }
+            }
+            ("_etcd-server-sick._tcp.example.com", _) => *packet.rcode_mut() = RCODE::ServerFailure,
+            _ => *packet.rcode_mut() = RCODE::NameError,
+        }
+        packet.build_bytes_vec_compressed().expect("a message")
+    }
+
+    /// Starts a name server on loopback. If `is_cut` is set, it truncates every UDP response.
+    async fn name_server(records: Records, is_cut: bool) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let socket = UdpSocket::bind(address).await.expect("the same port");
+        tokio::spawn(async move {
+            let mut buffer = [0; 512];
+            while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
+                // Send a response with the wrong id first.
+                let mut other = answer(&buffer[..length], &[(0, 0, 1, "wrong")], false);
+                other[0] ^= 0xff;
+                socket.send_to(&other, from).await.expect("sent");
+                let answer = answer(&buffer[..length], records, is_cut);
+                socket.send_to(&answer, from).await.expect("sent");
+            }
+        });
+        tokio::spawn(async move {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                let length = stream.read_u16().await.expect("a length");
+                let mut question = vec![0; usize::from(length)];
+                stream.read_exact(&mut question).await.expect("a question");
+                let answer = answer(&question, records, false);
+                let length = u16::try_from(answer.len()).expect("short");
+                let message = [&length.to_be_bytes()[..], &answer].concat();
+                stream.write_all(&message).await.expect("sent");
+            }
+        });
+        address
+    }
+
+    const RECORDS: Records = &[
+        (20, 0, 1, "c.example.com"),
+        (10, 1, 2, "b.example.com"),
+        (10, 9, 3, "a.example.com"),
+    ];
+    const URLS: [&str; 3] = [
+        "http://a.example.com:3",
+        "http://b.example.com:2",
+        "http://c.example.com:1",
+    ];
+
+    #[tokio::test]
+    async fn urls_are_sorted_even_if_the_response_is_truncated() {
+        for is_cut in [false, true] {
+            let resolver = Resolver::new(&[name_server(RECORDS, is_cut).await]);
+            let urls = resolver
+                .urls("etcd-server", "", "example.com")
+                .await
+                .expect("found");
+            assert_eq!(urls, URLS, "cut: {is_cut}");
+            let none = resolver
+                .urls("etcd-server", "blue", "example.com")
+                .await
+                .expect("an answer");
+            assert_eq!(none, Vec::<String>::new());
+        }
+    }
+
+    #[tokio::test]
+    async fn lookup_tries_next_server_and_reports_failures() {
+        let nobody = {
+            let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+            socket.local_addr().expect("an address")
+        };
+        let resolver = Resolver::new(&[nobody, name_server(RECORDS, false).await]);
+        let urls = resolver
+            .urls("etcd-server", "", "example.com.")
+            .await
+            .expect("found");
+        assert_eq!(urls, URLS);
+        let sick = resolver
+            .urls("etcd-server", "sick", "example.com")
+            .await
+            .expect_err("it failed");
+        let said = sick.to_string();
+        assert!(
+            said.contains("_etcd-server") && said.contains("127.0.0.1:"),
+            "{said}"
+        );
+        let long = "x".repeat(64) + ".com";
+        let wrong = resolver.lookup_srv(&long).await.expect_err("a label is too long");
+        assert!(matches!(wrong, DnsError::Name(_)), "{wrong}");
+    }
+
+    #[test]
+    fn responses_to_other_queries_are_ignored() {
+        let sent = build_query(7, "_etcd-server._tcp.example.com").expect("a question");
+        assert!(
+            matches!(parse_response(&sent, 7), Ok(None)),
+            "a question is no answer"
+        );
+        let good = answer(&sent, RECORDS, false);
+        assert!(
+            matches!(parse_response(&good, 8), Ok(None)),
+            "of another question"
+        );
+        let Ok(Some(DnsAnswer::Records(records))) = parse_response(&good, 7) else {
+            panic!("it is the answer");
+        };
+        assert_eq!(records.len(), 3);
+        // No prefix of the response yields records.
+        for length in 0..good.len() {
+            assert!(
+                !matches!(
+                    parse_response(&good[..length], 7),
+                    Ok(Some(DnsAnswer::Records(_)))
+                ),
+                "{length}"
+            );
+        }
+        let nowhere = answer(&sent, &[(0, 0, 0, "")], false);
+        assert!(
+            matches!(parse_response(&nowhere, 7), Ok(Some(DnsAnswer::Records(records))) if records.is_empty())
+        );
+    }
+
+    #[test]
+    fn name_servers_are_parsed_from_resolv_conf() {
+        let text = "# nameserver 1.1.1.1\nsearch a b\nnameserver 10.0.0.1\nnameserver\tfe80::1%eth0 \noptions ndots:5\n";
+        let servers: Vec<String> = system_name_servers(text)
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        assert_eq!(servers, ["10.0.0.1:53", "[fe80::1]:53"]);
+        assert_eq!(
+            system_name_servers("search a\n"),
+            ["127.0.0.1:53".parse().expect("an address")]
+        );
+    }
+}

@@ -1,0 +1,262 @@
+//! A gRPC channel to another member. It has one connection, which is opened on the first request and reopened
+//! after it closes.
+//!
+//! tonic's channel passes each request through several tasks: one that waits for the connection, hyper's
+//! task, and one each for the request body and the response. Replicating a batch of entries takes about ten
+//! messages, and each hop costs a wake-up. Here a single task drives the connection with all its bodies and
+//! responses ([`ConnectionTask`]).
+//!
+//! Requests that arrive during a connection attempt wait for that attempt and share its result. The attempt
+//! continues even if all of them time out, so requests with short timeouts still reach a slow peer
+//! eventually.
+
+use std::future::Future;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use http::{Request, Response, Uri};
+use hyper::body::Incoming;
+use hyper::client::conn::http2;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::{ConnectError, Status};
+use tower::Service;
+
+use super::address::Address;
+use super::tls::ClientTls;
+use super::{ConnectionTask, InlineExecutor, defer_flushes, tls};
+
+/// How long a connection attempt may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// An idle connection is pinged at this interval, and closed if no response arrives within another interval.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+/// The flow-control window of a stream, in bytes. The connection's window is twice as large.
+const WINDOW: u32 = 8 << 20;
+
+type Requests = http2::SendRequest<Body>;
+/// The result of a connection attempt, shared by all requests.
+type SharedConnect = Shared<BoxFuture<'static, Result<Requests, Arc<io::Error>>>>;
+
+/// A channel to one URL. Cheap to clone.
+#[derive(Clone)]
+pub struct PeerChannel(Arc<Inner>);
+
+struct Inner {
+    address: Address,
+    tls: Option<Arc<ClientTls>>,
+    /// The runtime that drives the connection, regardless of where requests are sent from.
+    runtime: Handle,
+    newest: Mutex<Option<SharedConnect>>,
+}
+
+impl PeerChannel {
+    /// Creates a channel without connecting it. `tls` is required for `https://`.
+    pub fn new(url: &str, tls: Option<Arc<ClientTls>>, runtime: Handle) -> io::Result<PeerChannel> {
+        Ok(PeerChannel(Arc::new(Inner {
+            address: Address::parse(url)?,
+            tls,
+            runtime,
+            newest: Mutex::default(),
+        })))
+    }
+
+    /// The scheme and authority that requests on this channel must have.
+    pub fn origin(&self) -> Uri {
+        self.0.address.origin()
+    }
+
+    /// Returns the current connection or connection attempt, or starts a new attempt.
+    fn connection(&self) -> SharedConnect {
+        let mut newest = self.0.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(attempt) = newest.as_ref().filter(|attempt| is_usable(attempt)) {
+            return attempt.clone();
+        }
+        let attempt = self
+            .0
+            .runtime
+            .spawn(connect(self.0.address.clone(), self.0.tls.clone()));
+        let attempt =
+            attempt.map(|made| made.unwrap_or_else(|_| Err(Arc::new(io::ErrorKind::Interrupted.into()))));
+        newest.insert(attempt.boxed().shared()).clone()
+    }
+}
+
+/// Whether an attempt is still running, or its connection is open.
+fn is_usable(attempt: &SharedConnect) -> bool {
+    match attempt.peek() {
+        Some(Ok(requests)) => !requests.is_closed(),
+        Some(Err(_)) => false,
+        None => true,
+    }
+}
+
+impl Service<Request<Body>> for PeerChannel {
+    type Response = Response<Incoming>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Self::Response, Status>>;
+
+    /// Always ready: requests wait for the connection in `call`, within their own timeouts.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let attempt = self.connection();
+        Box::pin(async move {
+            let mut requests = attempt.await.map_err(connect_error)?;
+            let answer = requests.send_request(request).await;
+            answer.map_err(|error| Status::from_error(Box::new(error)))
+        })
+    }
+}
+
+/// An error with a [`ConnectError`] as its source, which shows that the request was not sent.
+fn connect_error(error: Arc<io::Error>) -> Status {
+    Status::from_error(Box::new(ConnectError(Box::new(error))))
+}
+
+/// Connects, and spawns the task that drives the connection.
+async fn connect(address: Address, tls: Option<Arc<ClientTls>>) -> Result<Requests, Arc<io::Error>> {
+    let made = timeout(CONNECT_TIMEOUT, dial(address.clone(), tls)).await;
+    let (requests, connection) = made.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.await {
+            tracing::debug!(peer = %address, %error, "a peer connection failed");
+        }
+    });
+    Ok(requests)
+}
+
+async fn dial(
+    address: Address,
+    tls: Option<Arc<ClientTls>>,
+) -> io::Result<(Requests, impl Future<Output = hyper::Result<()>>)> {
+    let stream = tls::dial_address(&address, tls).await?;
+    let new_requests = InlineExecutor::default();
+    let (stream, flush_handle) = defer_flushes(stream);
+    let (requests, connection) = http2::Builder::new(new_requests.clone())
+        .timer(TokioTimer::new())
+        .initial_stream_window_size(WINDOW)
+        .initial_connection_window_size(2 * WINDOW)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_INTERVAL)
+        .keep_alive_while_idle(true)
+        .handshake(TokioIo::new(stream))
+        .await
+        .map_err(io::Error::other)?;
+    Ok((
+        requests,
+        ConnectionTask::new(connection, new_requests, flush_handle),
+    ))
+}
+
+/// Whether the connection failed, in which case the request was definitely not sent.
+pub fn is_connect_error(status: &Status) -> bool {
+    let mut source = std::error::Error::source(status);
+    while let Some(error) = source {
+        if error.is::<tonic::ConnectError>() {
+            return true;
+        }
+        source = error.source();
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// A generous timeout for events that normally happen immediately.
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    fn channel_at(listener: &TcpListener) -> PeerChannel {
+        let address = listener.local_addr().expect("its address");
+        PeerChannel::new(&format!("http://{address}"), None, Handle::current()).expect("a URL")
+    }
+
+    async fn listener() -> TcpListener {
+        TcpListener::bind("127.0.0.1:0").await.expect("a port")
+    }
+
+    /// Serves `requests` requests on the next connection, then closes it.
+    async fn answer(listener: &TcpListener, requests: usize) {
+        let (stream, _) = listener.accept().await.expect("a connection");
+        let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
+        for _ in 0..requests {
+            let (_, mut respond) = connection
+                .accept()
+                .await
+                .expect("a request")
+                .expect("well formed");
+            respond
+                .send_response(Response::new(()), true)
+                .expect("it is open");
+        }
+        connection.graceful_shutdown();
+        while connection.accept().await.is_some() {}
+    }
+
+    async fn send(mut channel: PeerChannel) -> Result<(), Status> {
+        let request = Request::builder().uri(channel.origin()).body(Body::empty());
+        channel.call(request.expect("a request")).await.map(drop)
+    }
+
+    #[tokio::test]
+    async fn one_connection_serves_all_requests_until_it_ends() {
+        let listener = listener().await;
+        let channel = channel_at(&listener);
+        let served = tokio::spawn(async move {
+            answer(&listener, 3).await;
+            answer(&listener, 1).await;
+        });
+        let three = [
+            send(channel.clone()),
+            send(channel.clone()),
+            send(channel.clone()),
+        ];
+        assert!(futures::future::try_join_all(three).await.is_ok());
+        // A request that races with the close fails, and the channel does not retry it.
+        let retry = async { while send(channel.clone()).await.is_err() {} };
+        timeout(PATIENCE, retry).await.expect("a new connection is made");
+        drop(channel);
+        served.await.expect("two connections, and no more");
+    }
+
+    #[tokio::test]
+    async fn failed_connection_reports_request_as_not_sent() {
+        let listener = listener().await;
+        let channel = channel_at(&listener);
+        let address = listener.local_addr().expect("its address");
+        drop(listener);
+        for _ in 0..2 {
+            let status = send(channel.clone()).await.expect_err("nobody listens");
+            assert!(is_connect_error(&status), "{status:?}");
+            assert_eq!(status.code(), tonic::Code::Unavailable);
+        }
+        let listener = TcpListener::bind(address).await.expect("the same port");
+        let served = tokio::spawn(async move { answer(&listener, 1).await });
+        assert!(send(channel).await.is_ok(), "a new attempt is made");
+        served.await.expect("a connection");
+    }
+
+    #[tokio::test]
+    async fn connection_attempt_survives_cancelled_requests() {
+        let listener = listener().await;
+        let channel = channel_at(&listener);
+        assert!(send(channel.clone()).now_or_never().is_none());
+        let (sender, handshake) = tokio::sync::oneshot::channel();
+        tokio::spawn(async move {
+            let (stream, _) = listener.accept().await.expect("a connection");
+            sender.send(h2::server::handshake(stream).await).ok();
+        });
+        assert!(handshake.await.expect("accepted").is_ok());
+    }
+}

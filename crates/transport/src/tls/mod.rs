@@ -1,0 +1,299 @@
+//! TLS for the client port, the peer port and outgoing connections.
+//!
+//! The URL scheme selects TLS: `https://` uses it, `http://` does not. Certificates are reloaded when their
+//! [`files`] change, so they can be rotated without a restart. If the new files are invalid, the old
+//! certificates stay in use, and a warning is logged.
+//!
+//! With a CA configured, the peer must present a certificate that is well-formed (`certificate`), has a valid
+//! chain to the CA (`chain`), is not revoked (`revocation`), and has an allowed name ([`admission`]). The
+//! goal is to accept no certificate that etcd rejects, and to derive the same user name from it. [`protocol`]
+//! selects the TLS versions and cipher suites.
+
+pub mod admission;
+mod certificate;
+mod chain;
+mod ecdsa;
+pub mod files;
+mod name_constraints;
+pub mod protocol;
+mod refusal;
+mod revocation;
+mod verifier;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use anyhow::{Context, bail};
+use hyper_util::rt::TokioIo;
+use rustls::client::Resumption;
+use rustls::client::danger::ServerCertVerifier;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::ServerName;
+use rustls::server::NoServerSessionStorage;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ServerConfig};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
+use tokio_util::either::Either;
+use tonic::transport::{Channel, Endpoint, Uri};
+
+pub use self::admission::Admission;
+use self::admission::common_name;
+pub use self::files::Files;
+use self::files::{Reloading, is_unset};
+pub use self::protocol::Protocol;
+use self::refusal::with_plain_reason;
+use self::verifier::{AnyCertificate, Verifier};
+use super::CoalescingWriter;
+use super::address::{Address, Stream};
+
+/// The TLS options of one side of a connection.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Options {
+    /// The certificate to present, and the CAs to trust.
+    pub files: Files,
+    /// TLS versions and cipher suites.
+    pub protocol: Protocol,
+    /// Restrictions on the peer's certificate.
+    pub admission: Admission,
+}
+
+impl From<Files> for Options {
+    fn from(files: Files) -> Self {
+        Options {
+            files,
+            ..Options::default()
+        }
+    }
+}
+
+/// The server side of TLS.
+pub struct ServerTls {
+    certificate: Reloading<LoadedCertificate>,
+    admission: Admission,
+}
+
+/// A configuration and the expiry of its certificate.
+#[derive(Clone)]
+struct LoadedCertificate {
+    config: Arc<ServerConfig>,
+    /// The expiry, in seconds since the Unix epoch.
+    not_after: i64,
+}
+
+/// An accepted connection, with or without TLS.
+pub type ServerStream = Either<TcpStream, server::TlsStream<TcpStream>>;
+
+/// A request extension that marks requests received over TLS.
+#[derive(Debug, Clone, Copy)]
+pub struct Encrypted;
+
+/// The common name in a client's certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CommonName(pub String);
+
+impl ServerTls {
+    /// Loads the files, and fails if they are not valid.
+    pub fn new(options: Options) -> anyhow::Result<Self> {
+        let protocol = options.protocol;
+        Ok(ServerTls {
+            certificate: Reloading::new(options.files, move |files| {
+                Ok(LoadedCertificate {
+                    config: server_config(files, &protocol)?,
+                    not_after: files.not_after()?,
+                })
+            })?,
+            admission: options.admission,
+        })
+    }
+
+    /// The expiry of the current certificate, in seconds since the Unix epoch.
+    pub fn not_after(&self) -> i64 {
+        self.certificate.get().not_after
+    }
+
+    /// Performs the handshake. Returns the client's common name, if it presented a certificate.
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<(ServerStream, Option<CommonName>)> {
+        let remote = stream.peer_addr()?;
+        let (stream, name) = self.handshake(stream, remote).await?;
+        Ok((Either::Right(stream), name))
+    }
+
+    /// Performs the handshake on any kind of stream from `remote`.
+    pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        remote: SocketAddr,
+    ) -> io::Result<(server::TlsStream<S>, Option<CommonName>)> {
+        let stream = TlsAcceptor::from(self.certificate.get().config)
+            .accept(stream)
+            .await
+            .map_err(with_plain_reason)?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        self.admission.check_name(certificate)?;
+        self.admission.check_address(certificate, remote).await?;
+        let name = certificate.and_then(common_name).map(CommonName);
+        Ok((stream, name))
+    }
+}
+
+fn server_config(files: &Files, protocol: &Protocol) -> anyhow::Result<Arc<ServerConfig>> {
+    let provider = protocol.provider();
+    let builder = ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(protocol.versions())
+        .context("TLS")?;
+    let verifies_clients = !is_unset(&files.ca);
+    let builder = if verifies_clients {
+        builder.with_client_cert_verifier(Arc::new(Verifier::new(files)?))
+    } else {
+        builder.with_no_client_auth()
+    };
+    let mut config = builder.with_cert_resolver(Arc::new(certified_key(files, &provider)?));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    if verifies_clients {
+        // A resumed session skips the verifier, so it would outlive the certificate's expiry or revocation.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+    }
+    Ok(Arc::new(config))
+}
+
+/// Loads the certificate chain to present and its key. Any X.509 version is accepted.
+fn certified_key(files: &Files, provider: &CryptoProvider) -> anyhow::Result<SingleCertAndKey> {
+    let chain = files.chain()?;
+    let key = provider.key_provider.load_private_key(files.private_key()?);
+    let key = key.with_context(|| format!("{}: no usable private key", files.key.display()))?;
+    let public_key = verifier::public_key(&chain[0])?;
+    if key.public_key().is_some_and(|own| own != public_key) {
+        bail!(
+            "{} and {} do not match",
+            files.cert.display(),
+            files.key.display()
+        );
+    }
+    Ok(SingleCertAndKey::from(CertifiedKey::new(chain, key)))
+}
+
+/// The client side of TLS.
+pub struct ClientTls {
+    config: Reloading<Arc<ClientConfig>>,
+    admission: Admission,
+}
+
+impl fmt::Debug for ClientTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClientTls").field(self.config.files()).finish()
+    }
+}
+
+impl ClientTls {
+    /// Verifies servers against the configured CAs, or the system's by default. Presents a client certificate
+    /// if one is configured.
+    pub fn new(options: impl Into<Options>) -> anyhow::Result<Self> {
+        ClientTls::verified_by(|files| Ok(Arc::new(Verifier::new(files)?)), options.into())
+    }
+
+    /// Accepts any certificate: the connection is encrypted, but the server is not authenticated.
+    pub fn trusting_anybody(options: impl Into<Options>) -> anyhow::Result<Self> {
+        ClientTls::verified_by(|_| Ok(Arc::new(AnyCertificate)), options.into())
+    }
+
+    fn verified_by(verifier: MakeVerifier, options: Options) -> anyhow::Result<Self> {
+        let protocol = options.protocol;
+        Ok(ClientTls {
+            config: Reloading::new(options.files, move |files| {
+                client_config(files, &protocol, verifier(files)?)
+            })?,
+            admission: options.admission,
+        })
+    }
+
+    async fn connect(&self, host: &str, stream: Stream) -> io::Result<client::TlsStream<Stream>> {
+        let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
+        let stream = TlsConnector::from(self.config.get())
+            .connect(name, stream)
+            .await
+            .map_err(with_plain_reason)?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        self.admission.check_name(certificate)?;
+        Ok(stream)
+    }
+}
+
+type MakeVerifier = fn(&Files) -> anyhow::Result<Arc<dyn ServerCertVerifier>>;
+
+fn client_config(
+    files: &Files,
+    protocol: &Protocol,
+    verifier: Arc<dyn ServerCertVerifier>,
+) -> anyhow::Result<Arc<ClientConfig>> {
+    let builder = ClientConfig::builder_with_provider(protocol.provider())
+        .with_protocol_versions(protocol.versions())
+        .context("TLS")?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    let mut config = match is_unset(&files.cert) {
+        true => builder.with_no_client_auth(),
+        false => builder.with_client_cert_resolver(Arc::new(certified_key(files, &protocol.provider())?)),
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    // A resumed session skips the verifier.
+    config.resumption = Resumption::disabled();
+    Ok(Arc::new(config))
+}
+
+/// Creates a gRPC channel, with TLS if the URL requires it. The channel connects on first use, and resolves
+/// the host name again for each connection.
+pub fn channel(endpoint: &Endpoint, tls: Option<Arc<ClientTls>>) -> Channel {
+    endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| {
+        connect(uri.try_into(), tls.clone())
+    }))
+}
+
+/// Like [`channel`], but connects immediately.
+pub async fn connected(
+    endpoint: &Endpoint,
+    tls: Option<Arc<ClientTls>>,
+) -> Result<Channel, tonic::transport::Error> {
+    let connector = tower::service_fn(move |uri: Uri| connect(uri.try_into(), tls.clone()));
+    endpoint.connect_with_connector(connector).await
+}
+
+/// Like [`connected`], but `address` may be a Unix socket. Only the options of `endpoint` are used, not its
+/// URL.
+pub async fn connected_to(
+    address: Address,
+    endpoint: &Endpoint,
+    tls: Option<Arc<ClientTls>>,
+) -> Result<Channel, tonic::transport::Error> {
+    let connector = tower::service_fn(move |_: Uri| connect(Ok(address.clone()), tls.clone()));
+    endpoint.connect_with_connector(connector).await
+}
+
+/// An outgoing connection, with or without TLS.
+pub type ClientStream = Either<Stream, client::TlsStream<Stream>>;
+
+async fn connect(
+    address: io::Result<Address>,
+    tls: Option<Arc<ClientTls>>,
+) -> io::Result<TokioIo<CoalescingWriter<ClientStream>>> {
+    let stream = dial_address(&address?, tls).await?;
+    Ok(TokioIo::new(CoalescingWriter::new(stream)))
+}
+
+/// Opens a connection, with TLS for `https://`.
+pub async fn dial(uri: &Uri, tls: Option<Arc<ClientTls>>) -> io::Result<ClientStream> {
+    dial_address(&uri.clone().try_into()?, tls).await
+}
+
+/// Opens a connection to an address that may be a Unix socket.
+pub async fn dial_address(address: &Address, tls: Option<Arc<ClientTls>>) -> io::Result<ClientStream> {
+    let stream = address.connect().await?;
+    match (address.is_encrypted, tls) {
+        (false, _) => Ok(Either::Left(stream)),
+        (true, Some(tls)) => tls.connect(address.host(), stream).await.map(Either::Right),
+        (true, None) => Err(io::Error::other("https:// needs certificates to be configured")),
+    }
+}

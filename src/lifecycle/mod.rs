@@ -1,0 +1,361 @@
+//! The lifecycle of a member: open, bootstrap, serve, drain, close. Start reading at [`run`].
+//!
+//! This module connects a [`Server`] to the services of [`crate::http`], so that `server` depends on neither
+//! `http` nor `api`. [`ports`] owns the client and metrics ports, and [`triggers`] detects when to shut down.
+
+mod ports;
+mod triggers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use futures::FutureExt;
+use hyper_util::service::TowerToHyperService;
+use pontoon_proto::pb::pontoon::command::MemberRecord;
+use pontoon_proto::pb::pontoon::peer::peer_server::PeerServer;
+use pontoon_transport::tls::ClientTls;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::ports::Ports;
+pub use self::triggers::Removed;
+use self::triggers::{ShutdownReason, ShutdownSignal, Signals};
+use crate::config::Config;
+use crate::journal::Event;
+use crate::journal::event::TransferReason;
+use crate::raft::network::peer_metrics::MeteredService;
+use crate::raft::peer_service::PeerService;
+use crate::raft::replica::Replica;
+use crate::server::auth::jwt::Jwt;
+use crate::server::bootstrap::{self, BootstrapConfig, StartupStatus, TakeoverService, dns_discovery};
+use crate::server::data_dir::{DataDir, etcd_takeover, force_new_cluster};
+use crate::server::environment::Environment;
+use crate::server::listen::bind::{BoundListener, Socket, bind};
+use crate::server::listen::certificates::Certificates;
+use crate::server::maintenance::corruption;
+use crate::server::members::addresses::{AdvertisedPeers, track_peers};
+use crate::server::resources::fd_limit;
+use crate::server::wiring::Member;
+use crate::server::{Restart, Server, background, listen, service_manager, wiring};
+
+/// Interval for polling for a leader before serving clients.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Runs a member until it is stopped. Returns an error if the member fails.
+pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    fd_limit::raise_fd_limit();
+    let Opened {
+        data_dir,
+        jwt,
+        certificates,
+        ports,
+        peers,
+        status,
+        mut signals,
+    } = open(&config, &environment).await?;
+
+    let bootstrap = tokio::select! {
+        bootstrap = find_cluster(&mut config, &data_dir, environment.feature_level, status, certificates.to_peers.clone()) => bootstrap?,
+        () = signals.wait() => return Ok(()),
+    };
+
+    let Member {
+        server,
+        primary_lessor,
+        lease_expiry,
+        membership_requests,
+    } = tokio::select! {
+        member = Member::start(&config, &data_dir, &bootstrap, jwt, &certificates, &environment) => member?,
+        // Rebuilding the state can be slow. An interrupted rebuild is repeated at the next start.
+        () = signals.wait() => return Ok(()),
+    };
+    let replica = server.replica().clone();
+    // This cannot fail, because each run has its own cell.
+    let _ = environment.replica.set(replica.clone());
+    let (stop, stopping) = watch::channel(false);
+    let peer_service = PeerService::server(
+        replica.clone(),
+        bootstrap.peer_info.clone(),
+        membership_requests,
+        primary_lessor,
+    );
+    serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
+    let shutdown = ShutdownSignal {
+        signals: signals.clone(),
+        removed: track_removal(replica.clone(), &bootstrap),
+        replica: replica.clone(),
+    };
+
+    let outcome = tokio::select! {
+        outcome = serve(&config, &data_dir, server, &bootstrap, ports, shutdown) => outcome,
+        reason = replica.failure().wait() => {
+            replica.metrics().journal.record(Event::Failed { why: reason.clone() });
+            data_dir.invalidate_state();
+            Err(anyhow::anyhow!(reason))
+        }
+    };
+    if let Some(rollback) = replica.rollback().detected() {
+        data_dir
+            .mark_rolled_back()
+            .context("cannot mark --data-dir as an older copy")?;
+        return Err(rolled_back(&config).context(rollback.to_string()));
+    }
+    let (ended, damage) = match outcome {
+        Ok(reason) => {
+            stop.send_replace(true);
+            lease_expiry.abort();
+            let closed = close(&config, &data_dir, &replica, &reason).await;
+            match reason {
+                ShutdownReason::Damaged(damage) => (closed, Some(damage)),
+                ShutdownReason::Signal | ShutdownReason::Removed => (closed, None),
+            }
+        }
+        // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the state.
+        Err(failure) => (Err(failure), replica.damage()),
+    };
+    let Some(damage) = damage else { return ended };
+    if damage.is_in_state {
+        data_dir.invalidate_state();
+    }
+    if signals.is_set() {
+        return ended;
+    }
+    let previous = environment.restart.as_ref();
+    Err(Restart::after(
+        damage.what,
+        &replica,
+        previous,
+        started_at.elapsed(),
+    ))
+}
+
+/// The resources that a member opens before it finds its cluster.
+struct Opened {
+    data_dir: DataDir,
+    jwt: Option<Arc<Jwt>>,
+    certificates: Certificates,
+    ports: Ports,
+    peers: Vec<Socket>,
+    /// The startup status that the ports report.
+    status: StartupStatus,
+    signals: Signals,
+}
+
+/// Binds the sockets, then opens the data directory, so that a port conflict is detected before anything is
+/// written.
+async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Opened> {
+    let clients = bind(&config.listen_client_urls, "--listen-client-urls").await?;
+    let metrics = bind(&config.listen_metrics_urls, "--listen-metrics-urls").await?;
+    let peers = bind(&config.listen_peer_urls, "--listen-peer-urls").await?;
+    let jwt = wiring::jwt(config)?;
+    let data_dir = DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref())?;
+    if data_dir.is_removed() {
+        return Err(removed(config, data_dir.member_id()?).into());
+    }
+    force_new_cluster::run_at_start(&data_dir, config.force_new_cluster)?;
+    if data_dir.is_rolled_back() {
+        return Err(rolled_back(config));
+    }
+    let certificates = Certificates::open(config, &config.data_dir)?;
+    let status = StartupStatus::default();
+    let encrypt = |sockets| BoundListener::encrypt(sockets, certificates.clients.as_ref());
+    let ports = Ports::open(encrypt(clients)?, encrypt(metrics)?, config, status.clone());
+    Ok(Opened {
+        data_dir,
+        jwt,
+        ports,
+        peers: BoundListener::encrypt(peers, certificates.peers.as_ref())?,
+        certificates,
+        status,
+        signals: match &environment.stop {
+            Some(stop) => stop.clone().into(),
+            None => Signals::of_process()?,
+        },
+    })
+}
+
+/// Looks up the members in DNS and joins an existing cluster, if configured. A new cluster is created later,
+/// by the replica.
+async fn find_cluster(
+    config: &mut Config,
+    data_dir: &DataDir,
+    feature_level: u32,
+    status: StartupStatus,
+    tls: Option<Arc<ClientTls>>,
+) -> anyhow::Result<BootstrapConfig> {
+    etcd_takeover::override_settings(config, data_dir)?;
+    if let Some(discovery) = &config.discovery {
+        let is_member = data_dir.cluster_id()? != 0;
+        config.initial_cluster = dns_discovery::members(discovery, is_member, &status).await;
+    }
+    wiring::take_restored_cluster(config, data_dir)?;
+    let bootstrap = wiring::bootstrap_config(config, data_dir, feature_level, status)?;
+    bootstrap::join_existing(data_dir, &bootstrap, wiring::timing(config), tls).await?;
+    Ok(bootstrap)
+}
+
+/// Serves peer requests, which must work before this member can serve clients. The tasks exit after
+/// `stopping`.
+fn serve_peers(
+    replica: &Replica,
+    service: PeerServer<PeerService>,
+    bootstrap: &BootstrapConfig,
+    sockets: Vec<Socket>,
+    stopping: &watch::Receiver<bool>,
+    environment: &Environment,
+) -> anyhow::Result<()> {
+    let routes = tonic::service::Routes::new(service)
+        .add_service(TakeoverService::server(replica.identity().clone(), bootstrap))
+        .prepare()
+        .into_axum_router();
+    let service = MeteredService::new(routes, replica.metrics().clone());
+    let _on_its_runtime = environment.consensus.handle().enter();
+    let sockets = sockets.into_iter().map(Socket::on_current_runtime);
+    listen::serve(
+        sockets.collect::<std::io::Result<_>>()?,
+        usize::MAX,
+        listen::PEER_CONNECTIONS,
+        TowerToHyperService::new(service),
+        stopping,
+    );
+    Ok(())
+}
+
+/// Tracks the other members' addresses while the process runs. The channel signals this member's removal.
+fn track_removal(replica: Replica, bootstrap: &BootstrapConfig) -> watch::Receiver<bool> {
+    let own_addresses = AdvertisedPeers {
+        peer_info: bootstrap.peer_info.clone(),
+        peer_urls: bootstrap.peer_urls.clone(),
+        known_peer_urls: bootstrap.known_peer_urls(),
+    };
+    let (removed_tx, removed) = watch::channel(false);
+    tokio::spawn(async move {
+        track_peers(&replica, &own_addresses).await;
+        removed_tx.send_replace(true);
+    });
+    removed
+}
+
+/// Serves clients once the member belongs to a cluster, until it is stopped and has finished their requests.
+async fn serve(
+    config: &Config,
+    data_dir: &DataDir,
+    server: Server,
+    bootstrap: &BootstrapConfig,
+    ports: Ports,
+    mut shutdown: ShutdownSignal,
+) -> anyhow::Result<ShutdownReason> {
+    tokio::select! {
+        ready = enter_cluster(config, data_dir, &server, bootstrap) => ready?,
+        // A member that is catching up must not fill its disk.
+        () = server.quota_guard().clone().measure() => unreachable!("it runs until it is aborted"),
+        reason = shutdown.wait() => return Ok(reason),
+    }
+    let mut background = background::start(config, &server, &bootstrap.peer_info);
+    ports.serve(&server, config)?;
+    server.metrics().journal.record(Event::Serving {});
+    background.extend(service_manager::ready());
+
+    let reason = shutdown.wait().await;
+    match &reason {
+        ShutdownReason::Signal => service_manager::stopping(),
+        ShutdownReason::Removed => {
+            tracing::warn!("this member was removed from the cluster");
+            service_manager::stopping();
+        }
+        // The process keeps running, so systemd must not wait for it to exit.
+        ShutdownReason::Damaged(damage) => {
+            let what = damage.what.clone();
+            server.metrics().journal.record(Event::Damaged { what });
+        }
+    }
+    server.metrics().journal.record(Event::Stopping {});
+    background.iter().for_each(tokio::task::JoinHandle::abort);
+    drain(&server, ports).await;
+    Ok(reason)
+}
+
+/// Joins or bootstraps the cluster, and verifies that this member may serve.
+async fn enter_cluster(
+    config: &Config,
+    data_dir: &DataDir,
+    server: &Server,
+    bootstrap: &BootstrapConfig,
+) -> anyhow::Result<()> {
+    bootstrap::join_or_bootstrap(server.replica(), bootstrap).await?;
+    data_dir
+        .discard_pending_restore()
+        .context("cannot remove the restored state, which is not needed any more")?;
+    let own = wiring::member_record(config, server.member_id());
+    let is_published = |record: &MemberRecord| record.id == own.id && !record.told_peer_urls.is_empty();
+    if !server.reader().members().iter().any(is_published) {
+        // On the first start, publish before serving, so that clients that reach this member find it in the
+        // member list.
+        background::publish(server.clone(), own).await;
+    }
+    if config.initial_corrupt_check {
+        corruption::check_own(server).await?;
+    }
+    // Clients do not resume a watch that ends with "no leader", so wait for a leader. Without a quorum, local
+    // reads are still served.
+    let leader = async {
+        while !server.replica().has_quorum_contact() {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(2 * config.election_timeout, leader).await;
+    Ok(())
+}
+
+/// Transfers leadership and finishes in-flight client requests.
+async fn drain(server: &Server, ports: Ports) {
+    server.replica().step_down(TransferReason::Shutdown).await;
+    server.close_streams();
+    ports.drain().await;
+}
+
+/// Persists the state and marks the data directory as cleanly shut down.
+async fn close(
+    config: &Config,
+    data_dir: &DataDir,
+    replica: &Replica,
+    reason: &ShutdownReason,
+) -> anyhow::Result<()> {
+    replica.close().await.context("cannot close the log")?;
+    if let Some(failure) = replica.failure().wait().now_or_never() {
+        data_dir.invalidate_state();
+        bail!(failure);
+    }
+    if matches!(reason, ShutdownReason::Removed) {
+        data_dir
+            .mark_removed()
+            .context("cannot mark --data-dir as removed")?;
+    }
+    data_dir
+        .mark_clean()
+        .context("cannot mark --data-dir as closed")?;
+    tracing::info!("stopped");
+    match reason {
+        ShutdownReason::Signal | ShutdownReason::Damaged(_) => Ok(()),
+        ShutdownReason::Removed => Err(removed(config, replica.identity().member_id()).into()),
+    }
+}
+
+fn removed(config: &Config, id: u64) -> Removed {
+    Removed {
+        name: config.name.clone(),
+        id,
+        data_dir: config.data_dir.clone(),
+    }
+}
+
+fn rolled_back(config: &Config) -> anyhow::Error {
+    anyhow::anyhow!(
+        "--data-dir {} is an older copy of this member's data, such as a VM snapshot. The member may have forgotten votes \
+         and acknowledged writes, so it must not resume. Empty the directory and start it again: it rejoins under a new id. \
+         If no majority is left, see `pontoon recover --help`",
+        config.data_dir.display()
+    )
+}

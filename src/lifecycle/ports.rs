@@ -1,0 +1,115 @@
+//! The client and metrics ports, from startup to shutdown.
+//!
+//! The metrics ports respond from the start, so that a health check can report why a member is not serving.
+//! The client ports wait until the member is ready, so that clients with other endpoints use those. The
+//! exception is a member that has no cluster yet: there may be no other endpoint, so it responds with what it
+//! is waiting for.
+
+use std::future::Future;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::config::Config;
+use crate::http::{PortService, StartupResponder};
+use crate::server::Server;
+use crate::server::bootstrap::StartupStatus;
+use crate::server::listen;
+use crate::server::listen::bind::Socket;
+use crate::server::resources::fd_limit;
+
+/// Time allowed for in-flight requests to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum concurrent connections to the metrics ports.
+pub const MAX_METRICS_CONNECTIONS: usize = 64;
+
+/// All ports except the peer ports.
+pub struct Ports {
+    clients: Port,
+    metrics: Port,
+    /// The client addresses, for logging.
+    addresses: String,
+}
+
+/// The sockets of one service.
+struct Port {
+    responder: StartupResponder,
+    task: JoinHandle<()>,
+    stop: watch::Sender<bool>,
+}
+
+impl Port {
+    /// Accepts connections after `begin`.
+    fn open(
+        sockets: Vec<Socket>,
+        max_connections: usize,
+        config: &Config,
+        responder: StartupResponder,
+        begin: impl Future<Output = ()> + Send + 'static,
+    ) -> Port {
+        let (stop, stopping) = watch::channel(false);
+        let (connections, service) = (config.connections, responder.clone());
+        let task = tokio::spawn(async move {
+            begin.await;
+            let accepting = listen::serve(sockets, max_connections, connections, service, &stopping);
+            join_all(accepting).await;
+        });
+        Port {
+            responder,
+            task,
+            stop,
+        }
+    }
+}
+
+impl Ports {
+    /// Opens the ports at startup.
+    pub fn open(clients: Vec<Socket>, metrics: Vec<Socket>, config: &Config, status: StartupStatus) -> Ports {
+        let addresses: Vec<String> = clients.iter().map(|socket| socket.listener.address()).collect();
+        let for_clients = StartupResponder::for_clients(config.http.clone(), status.clone());
+        let for_metrics = StartupResponder::for_metrics(config.http.clone(), status.clone());
+        let serving = for_clients.clone();
+        let begin = async move {
+            tokio::select! {
+                () = status.has_no_cluster() => {}
+                () = serving.has_started() => {}
+            }
+        };
+        let max_connections = fd_limit::max_client_connections();
+        Ports {
+            clients: Port::open(clients, max_connections, config, for_clients, begin),
+            metrics: Port::open(
+                metrics,
+                MAX_METRICS_CONNECTIONS,
+                config,
+                for_metrics,
+                std::future::ready(()),
+            ),
+            addresses: addresses.join(","),
+        }
+    }
+
+    /// Starts routing requests to `server`.
+    pub fn serve(&self, server: &Server, config: &Config) -> anyhow::Result<()> {
+        let service = PortService::for_clients(server, config.http.clone())?;
+        self.clients.responder.switch_to(service);
+        let service = PortService::for_metrics(server, config.http.clone());
+        self.metrics.responder.switch_to(service);
+        tracing::info!(name = %config.name, addresses = self.addresses, "ready to serve client requests");
+        Ok(())
+    }
+
+    /// Refuses new connections, and finishes the requests in flight.
+    pub async fn drain(self) {
+        let ports = [self.clients, self.metrics];
+        for port in &ports {
+            port.stop.send_replace(true);
+        }
+        let finished = join_all(ports.map(|port| port.task));
+        if tokio::time::timeout(DRAIN_TIMEOUT, finished).await.is_err() {
+            tracing::warn!("aborted the requests still in flight");
+        }
+    }
+}

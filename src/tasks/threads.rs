@@ -1,0 +1,289 @@
+//! Threads outside the async runtimes, for blocking work such as disk writes and long computations.
+//!
+//! A [`Thread`] runs one future, which may block indefinitely between await points. [`spawn_blocking`] and
+//! [`block_in_place`] run a single blocking closure.
+//!
+//! Simulated members (`crate::simulation`) share one thread, so that runs are deterministic. In a simulation,
+//! a [`Thread`] is a task, and blocking work is interleaved with everything else. Only this file
+//! distinguishes the two modes.
+
+use std::future::Future;
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use tokio::runtime::Builder;
+use tokio::sync::Notify;
+pub use tokio::sync::mpsc::{
+    UnboundedReceiver as Receiver, UnboundedSender as Sender, unbounded_channel as channel,
+};
+pub use tokio::time::timeout;
+
+/// A future running on a dedicated thread. Dropping the handle detaches the thread.
+pub struct Thread<T = ()>(Kind<T>);
+
+enum Kind<T> {
+    Own {
+        thread: JoinHandle<Option<T>>,
+        stop: Arc<Notify>,
+    },
+    #[cfg(test)]
+    Simulated(simulated::Task<T>),
+}
+
+impl<T: Send + 'static> Thread<T> {
+    /// Spawns a thread that runs `work`.
+    pub fn start(name: &str, work: impl Future<Output = T> + Send + 'static) -> io::Result<Thread<T>> {
+        #[cfg(test)]
+        if simulated::is_on() {
+            return Ok(Thread(Kind::Simulated(simulated::Task::spawn(name, work))));
+        }
+        let stop = Arc::new(Notify::new());
+        let stopped = stop.clone();
+        let run = move || {
+            let runtime = Builder::new_current_thread().enable_time().build().ok()?;
+            runtime.block_on(async move {
+                tokio::select! {
+                    biased;
+                    done = work => Some(done),
+                    () = stopped.notified() => None,
+                }
+            })
+        };
+        let thread = std::thread::Builder::new().name(name.to_string()).spawn(run)?;
+        Ok(Thread(Kind::Own { thread, stop }))
+    }
+
+    /// Whether the future has finished.
+    pub fn has_ended(&self) -> bool {
+        match &self.0 {
+            Kind::Own { thread, .. } => thread.is_finished(),
+            #[cfg(test)]
+            Kind::Simulated(task) => task.has_ended(),
+        }
+    }
+
+    /// Waits for the future to finish. Returns `None` if it panicked.
+    pub fn join(self) -> Option<T> {
+        match self.0 {
+            Kind::Own { thread, .. } => thread.join().ok().flatten(),
+            #[cfg(test)]
+            Kind::Simulated(task) => task.join(),
+        }
+    }
+
+    /// Cancels the future at its next await point, and waits for the thread to exit.
+    pub fn stop(self) {
+        match self.0 {
+            Kind::Own { thread, stop } => {
+                stop.notify_one();
+                // A panic on that thread would already have aborted the process.
+                let _ = thread.join();
+            }
+            #[cfg(test)]
+            Kind::Simulated(task) => task.stop(),
+        }
+    }
+
+    /// Cancels the future at its next await point, without waiting.
+    pub fn abandon(self) {
+        match self.0 {
+            Kind::Own { stop, .. } => stop.notify_one(),
+            #[cfg(test)]
+            Kind::Simulated(task) => task.stop(),
+        }
+    }
+}
+
+/// Runs blocking work concurrently with the current task.
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    #[cfg(test)]
+    if simulated::is_on() {
+        return tokio::spawn(async move {
+            simulated::take_disk_time().await;
+            work()
+        });
+    }
+    tokio::task::spawn_blocking(work)
+}
+
+/// Runs blocking work in the current task without blocking other tasks.
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    #[cfg(test)]
+    if simulated::is_on() {
+        return work();
+    }
+    tokio::task::block_in_place(work)
+}
+
+/// Whether everything must run on the current thread, in which case no runtime may start its own threads.
+pub fn is_only_one() -> bool {
+    #[cfg(test)]
+    return simulated::is_on();
+    #[cfg(not(test))]
+    false
+}
+
+#[cfg(test)]
+pub mod simulated {
+    //! Simulates threads as tasks of the current runtime.
+
+    use std::cell::Cell;
+    use std::future::{Future, poll_fn};
+    use std::pin::Pin;
+    use std::sync::{Arc, Mutex, MutexGuard};
+    use std::task::{Context, Poll, Waker};
+    use std::time::Duration;
+
+    use tokio::time::{Instant, Sleep, sleep};
+
+    thread_local! {
+        static IS_ON: Cell<bool> = const { Cell::new(false) };
+        static DISK_DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    }
+
+    /// The name of the thread that is subject to the disk delay.
+    const LOG_THREAD: &str = "wal";
+
+    /// Enables simulation: from now on, members on this thread start no other threads.
+    pub fn switch_on() {
+        IS_ON.set(true);
+    }
+
+    pub fn is_on() -> bool {
+        IS_ON.get()
+    }
+
+    /// Sets the disk latency of the member that is currently running. Its WAL thread and its blocking work
+    /// are delayed by this much.
+    pub fn set_disk_delay(delay: Duration) {
+        DISK_DELAY.set(delay);
+    }
+
+    pub async fn take_disk_time() {
+        let mut due = None;
+        poll_fn(|cx| wait_for_disk(&mut due, cx)).await;
+    }
+
+    /// When a wait for the disk began, and its timer.
+    type DiskWait = Option<(Instant, Pin<Box<Sleep>>)>;
+
+    fn wait_for_disk(wait: &mut DiskWait, cx: &mut Context<'_>) -> Poll<()> {
+        let delay = DISK_DELAY.get();
+        if !delay.is_zero() {
+            let (began, timer) =
+                wait.get_or_insert_with(|| (Instant::now(), Box::pin(sleep(Duration::ZERO))));
+            while began.elapsed() < delay {
+                // A hung disk may heal, so the delay is read again from time to time.
+                timer
+                    .as_mut()
+                    .reset((*began + delay).min(Instant::now() + Duration::from_millis(500)));
+                std::task::ready!(timer.as_mut().poll(cx));
+            }
+        }
+        *wait = None;
+        Poll::Ready(())
+    }
+
+    enum State<T> {
+        Running(Pin<Box<dyn Future<Output = T> + Send>>),
+        Ended(Option<T>),
+    }
+
+    pub struct Task<T>(Arc<Mutex<State<T>>>);
+
+    impl<T: Send + 'static> Task<T> {
+        pub fn spawn(name: &str, work: impl Future<Output = T> + Send + 'static) -> Task<T> {
+            let task = Task(Arc::new(Mutex::new(State::Running(Box::pin(work)))));
+            let polled = Task(task.0.clone());
+            let (waits, mut due) = (name == LOG_THREAD, None);
+            tokio::spawn(poll_fn(move |cx| {
+                if waits {
+                    std::task::ready!(wait_for_disk(&mut due, cx));
+                }
+                polled.poll(cx)
+            }));
+            task
+        }
+
+        fn lock(&self) -> MutexGuard<'_, State<T>> {
+            self.0.lock().expect("no panic")
+        }
+
+        fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
+            let mut state = self.lock();
+            if let State::Running(work) = &mut *state {
+                let Poll::Ready(done) = work.as_mut().poll(cx) else {
+                    return Poll::Pending;
+                };
+                *state = State::Ended(Some(done));
+            }
+            Poll::Ready(())
+        }
+
+        pub fn has_ended(&self) -> bool {
+            matches!(*self.lock(), State::Ended(_))
+        }
+
+        /// Polls the future to completion inline, as no other task can run in the meantime.
+        pub fn join(self) -> Option<T> {
+            let polled = std::pin::pin!(tokio::task::unconstrained(poll_fn(|cx| self.poll(cx))));
+            let ended = polled.poll(&mut Context::from_waker(Waker::noop()));
+            assert!(ended.is_ready(), "a thread that is waited for waits itself");
+            match &mut *self.lock() {
+                State::Ended(done) => done.take(),
+                State::Running(_) => None,
+            }
+        }
+
+        pub fn stop(self) {
+            // Drop the future outside the lock, as dropping it may stop other tasks.
+            let stopped = std::mem::replace(&mut *self.lock(), State::Ended(None));
+            drop(stopped);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn thread_exits_on_completion_or_stop() {
+        let thread = Thread::start("adds", async { 1 + 1 }).expect("started");
+        assert_eq!(thread.join(), Some(2));
+        let (queue, mut queued) = channel();
+        let work = async move { while queued.recv().await.is_some() {} };
+        let thread = Thread::start("waits", work).expect("started");
+        queue.send(()).expect("it waits");
+        assert!(!thread.has_ended());
+        thread.stop();
+        assert!(queue.is_closed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn simulated_thread_runs_as_task() {
+        simulated::switch_on();
+        let (queue, mut queued) = channel();
+        let sum = async move {
+            let mut sum = 0;
+            while let Ok(Some(number)) = timeout(Duration::from_secs(1), queued.recv()).await {
+                sum += number;
+            }
+            sum
+        };
+        let thread = Thread::start("adds", sum).expect("started");
+        queue.send(2).expect("it waits");
+        tokio::task::yield_now().await;
+        queue.send(3).expect("it waits");
+        assert!(!thread.has_ended());
+        drop(queue);
+        assert_eq!(thread.join(), Some(5));
+        assert_eq!(spawn_blocking(|| 7).await.expect("no panic"), 7);
+        assert_eq!(block_in_place(|| 7), 7);
+    }
+}

@@ -1,0 +1,124 @@
+//! Injected bugs: bugs that this project, openraft, etcd or sled once had, or that are easy to introduce.
+//! Tests inject one at a time and require the simulator (`crate::simulation`) to find it, which shows that a
+//! passing run is meaningful.
+//!
+//! Outside tests no bug is ever injected, and the compiler removes the branches.
+
+/// A bug that tests can inject.
+#[cfg_attr(
+    not(test),
+    allow(dead_code, reason = "some variants are used only by the simulator")
+)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum InjectedBug {
+    /// openraft's default: a leader that lost entries in a power failure resumes its term and reuses their
+    /// log ids.
+    LeaderRestore,
+    /// A leader serves reads without confirming its leadership.
+    ReadWithoutQuorum,
+    /// A follower serves linearizable reads from its local state.
+    ReadFromFollower,
+    /// A read does not wait for its read index to be applied.
+    ReadBeforeApply,
+    /// A vote is not persisted.
+    VoteNotSaved,
+    /// Entries are reported as durable before they are synced.
+    AppendBeforeDisk,
+    /// A write with an unknown outcome is retried.
+    WriteRepeated,
+    /// A new leader does not load the leases, so they never expire.
+    LeaseForgotten,
+    /// A new leader does not give leases their full TTL.
+    LeaseCutShort,
+    /// Watchers miss the events that a snapshot skipped.
+    WatchSkipsSnapshot,
+    /// Lagging watchers are treated as up to date.
+    WatchSkipsGap,
+    /// Every lock request is granted immediately.
+    LockForAll,
+    /// Writes skip the permission check.
+    WriteForAll,
+    /// Corruption in the log is treated as the end of the log.
+    DamageIsEnd,
+    /// The directory entries of new log files are not synced.
+    DirNotSynced,
+    /// The disk loses syncs of the log.
+    LogNotSynced,
+    /// A failed sync is treated as successful.
+    SyncErrorIgnored,
+    /// Snapshots are not synced.
+    SnapshotNotSynced,
+    /// The applied index is stored separately from its data.
+    IndexAfterData,
+    /// The applied state is trusted after a power failure.
+    StateTrusted,
+    /// A member with an empty disk votes under its old id.
+    IdReused,
+    /// Garbage collection looks values up by the keys in their records.
+    GcTrustsRecordKeys,
+    /// Garbage collection scans all records of a value file, so a corrupt dead record hides those after it.
+    GcReadsDeadRecords,
+    /// The engine of a snapshot that was loaded but not installed is left on disk.
+    UnusedStateLeaks,
+    /// The log after a snapshot is purged while that snapshot is in transit.
+    LogPurgedInTransit,
+    /// A leader stays in office although another voter is better placed.
+    SickLeaderStays,
+}
+
+#[cfg(not(test))]
+pub const fn is_injected(_: InjectedBug) -> bool {
+    false
+}
+
+#[cfg(test)]
+pub use self::inject::{inject, is_injected};
+
+#[cfg(test)]
+mod inject {
+    use std::sync::OnceLock;
+
+    use super::InjectedBug;
+
+    static BACK: OnceLock<InjectedBug> = OnceLock::new();
+
+    /// Injects the bug for the rest of this process's lifetime.
+    pub fn inject(fault: InjectedBug) {
+        assert!(BACK.set(fault).is_ok(), "one at a time");
+    }
+
+    pub fn is_injected(fault: InjectedBug) -> bool {
+        BACK.get() == Some(&fault)
+    }
+
+    impl InjectedBug {
+        pub const ALL: [InjectedBug; 26] = [
+            InjectedBug::LeaderRestore,
+            InjectedBug::ReadWithoutQuorum,
+            InjectedBug::ReadFromFollower,
+            InjectedBug::ReadBeforeApply,
+            InjectedBug::VoteNotSaved,
+            InjectedBug::AppendBeforeDisk,
+            InjectedBug::WriteRepeated,
+            InjectedBug::LeaseForgotten,
+            InjectedBug::LeaseCutShort,
+            InjectedBug::WatchSkipsSnapshot,
+            InjectedBug::WatchSkipsGap,
+            InjectedBug::LockForAll,
+            InjectedBug::WriteForAll,
+            InjectedBug::DamageIsEnd,
+            InjectedBug::DirNotSynced,
+            InjectedBug::LogNotSynced,
+            InjectedBug::SyncErrorIgnored,
+            InjectedBug::SnapshotNotSynced,
+            InjectedBug::IndexAfterData,
+            InjectedBug::StateTrusted,
+            InjectedBug::IdReused,
+            InjectedBug::GcTrustsRecordKeys,
+            InjectedBug::GcReadsDeadRecords,
+            InjectedBug::UnusedStateLeaks,
+            InjectedBug::LogPurgedInTransit,
+            InjectedBug::SickLeaderStays,
+        ];
+    }
+}
