@@ -1,68 +1,20 @@
-//! The integration test binary. Each subject is a module, and shared helpers are in `tests/support`.
+//! The integration tests, which run real `pontoon` processes. They form one binary, so that it is linked
+//! only once. Shared helpers are in `tests/support`.
+//!
+//! `cargo test` runs the tests that are quick and need only the Rust toolchain. The others are marked
+//! `#[ignore]` with the reason, and run with `cargo test -- --ignored`. They fail if a program is missing.
 
-#[allow(dead_code, reason = "what the cases share; the long forms use more of it")]
 #[path = "../support/mod.rs"]
 mod support;
 
-mod architecture;
+mod api;
 mod auth;
-mod backup;
-mod bad_input;
-mod bench;
-mod catch_up;
-mod chaos;
-mod checkers;
 mod cli;
-mod clients;
-mod compaction_races;
-mod concurrency;
-mod crash;
-mod differential;
-mod differential_all;
-mod discovery;
-mod doctor;
-mod etcd_habits;
-mod etcdctl;
-mod etcdctl_parity;
-mod events;
-mod failover;
-mod gateway;
-mod grpc;
-mod hidden;
-mod http;
-mod import;
-mod isolation;
-mod jwt;
-mod learner;
-mod lease;
-mod lock_faults;
-mod maintenance;
-mod membership;
-mod metrics;
-mod page;
-mod permissions;
-mod playground;
-mod power_loss;
-mod range_stream;
-mod readme;
-mod rebuild;
-mod recovery;
-mod repair;
-mod rollback;
-mod served;
-mod settings;
-mod space;
-mod store_counts;
-mod takeover;
+mod cluster;
+mod compat;
+mod docs;
+mod faults;
+mod migration;
+mod operations;
+mod storage;
 mod tls;
-mod tls_admission;
-mod tls_as_in_go;
-mod tls_differential;
-mod tls_per_url;
-mod top;
-mod upgrade;
-mod user_keys;
-mod watch;
-mod watch_differential;
-mod watch_faults;
-mod websocket;

@@ -16,12 +16,11 @@ use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::memory::memory_dir;
+/// Timeout for a cluster to become ready or a member to restart. It is generous because machines may be busy.
+pub use super::process::PATIENCE;
 use super::process::{await_exit, free_port, freeze, kill_and_reap, signal, spawn_logged, tail, wait_for};
 use super::proxy::{Link, Proxy};
 use super::rpc::{Client, channel};
-
-/// Timeout for a cluster to become ready or a member to restart. It is generous because machines may be busy.
-pub use super::process::PATIENCE;
 
 /// The path of the binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_pontoon");

@@ -1,13 +1,14 @@
 //! The page of a member, in a real browser: a cluster is watched and broken by its buttons, and the page outlives the
 //! member that served it. Where Chromium is not installed, that is said and left out.
 
+use std::path::Path;
+use std::process::Command;
+
 use crate::support::browser::Browser;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::http::{ask, get};
 use crate::support::playground::Playground;
 use crate::support::process::{free_port, spawn_logged, tail, wait_for};
-use std::path::Path;
-use std::process::Command;
 
 /// A script: the card of a member.
 fn card(name: &str) -> String {

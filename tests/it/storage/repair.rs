@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::catch_up::fill_log;
+use crate::cluster::catch_up::fill_log;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit, flip_bit_of};
 use crate::support::process::wait_for;

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use super::server::Call;
-use crate::differential::excluded;
+use crate::compat::kv::excluded;
 use crate::support::generate::{Generator, Near};
 
 /// The lease IDs in use. There are few, so that calls interact.

@@ -6,11 +6,11 @@
 use pontoon::pb::etcdserverpb::TxnRequest;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 
+use crate::cluster::upgrade::unpack;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Request, op, put_request};
-use crate::upgrade::unpack;
 
 const FLAGS: [&str; 2] = ["--snapshot-count", "20"];
 

@@ -32,7 +32,7 @@ fn read(path: &str) -> String {
 }
 
 /// Returns each method name, such as `KV/Range`, with its gRPC path.
-pub(super) fn methods() -> BTreeMap<String, String> {
+pub fn methods() -> BTreeMap<String, String> {
     let mut methods = BTreeMap::new();
     for file in ["rpc", "v3lock", "v3election"] {
         let (mut package, mut service) = (String::new(), String::new());
@@ -96,7 +96,7 @@ fn tests_named_in_the_reference_exist() {
 /// Calls a method with an empty request. A served method may reject it, but not as unimplemented. The
 /// response is read as a stream, because some never end. Only the lock request has a name, or it would queue
 /// behind Campaign's unnamed candidate.
-pub(super) async fn ask(
+pub async fn ask(
     cluster: &Cluster,
     member: usize,
     method: &str,

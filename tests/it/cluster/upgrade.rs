@@ -17,7 +17,7 @@ use pontoon::pb::pontoon::client::ListKeysRequest;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::crash::{await_progress, judge, members_are_equal};
+use crate::faults::crash::{await_progress, judge, members_are_equal};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::history::Tally;

@@ -6,7 +6,7 @@ use pontoon::pb::etcdserverpb::{AuthDisableRequest, Member, MemberAddRequest};
 use tonic::Code;
 
 use super::{add, await_list, await_local, await_put, cluster_client, existing, id_of, join, remove, update};
-use crate::crash::{await_progress, judge};
+use crate::faults::crash::{await_progress, judge};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::history::Tally;
 use crate::support::process::wait_for;

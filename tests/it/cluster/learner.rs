@@ -10,7 +10,7 @@ use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use super::served::{ask, methods};
+use crate::docs::reference::{ask, methods};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::{get, post};
 use crate::support::process::wait_for;

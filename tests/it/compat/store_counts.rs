@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::differential::excluded;
+use crate::compat::kv::excluded;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::from_env;

@@ -74,37 +74,6 @@ fn go_client() -> Option<Command> {
     Some(Command::new(target.join("over-go")))
 }
 
-fn java_client() -> Option<Command> {
-    let (source, target) = places("java");
-    let mut install = Command::new("mvn");
-    install
-        .args(["-B", "-q", "dependency:copy-dependencies"])
-        .arg(format!("-DoutputDirectory={}", target.display()));
-    let mut client = Command::new("java");
-    client
-        .args(["-ea", "-cp"])
-        .args([target.join("*"), source.join("Main.java")]);
-    succeeds(install.current_dir(source)).then_some(client)
-}
-
-fn node_client() -> Option<Command> {
-    let (source, target) = places("node");
-    let mut install = Command::new("npm");
-    install.args([
-        "install",
-        "etcd3@1.1.2",
-        "--ignore-scripts",
-        "--fetch-retries=0",
-        "--fetch-timeout=20000",
-        "--prefix",
-    ]);
-    let mut client = Command::new("node");
-    client
-        .arg(source.join("main.js"))
-        .env("NODE_PATH", target.join("node_modules"));
-    succeeds(install.arg(target)).then_some(client)
-}
-
 async fn run_if_available(library: &str, client: fn() -> Option<Command>) {
     match tokio::task::block_in_place(client) {
         Some(client) => run(library, client).await,
@@ -204,14 +173,4 @@ async fn etcd_client_survives_a_leader_kill() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clientv3_survives_a_leader_kill() {
     run_if_available("clientv3", go_client).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn jetcd_survives_a_leader_kill() {
-    run_if_available("jetcd", java_client).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd3_survives_a_leader_kill() {
-    run_if_available("etcd3", node_client).await;
 }

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::clients::python;
+use crate::compat::clients::python;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::locks::{LockHistory, client, take_part};

@@ -10,7 +10,7 @@ use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::crash::{FAULTS, await_progress, strike};
+use crate::faults::crash::{FAULTS, await_progress, strike};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::history::{Past, Tally};

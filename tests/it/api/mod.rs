@@ -1,0 +1,12 @@
+//! The client APIs: gRPC, the JSON gateway and plain HTTP.
+
+mod bad_input;
+mod concurrency;
+mod gateway;
+mod grpc;
+mod http;
+mod lease;
+mod maintenance;
+mod range_stream;
+mod watch;
+mod websocket;

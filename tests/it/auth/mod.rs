@@ -1,0 +1,7 @@
+//! Authentication and authorization.
+
+mod jwt;
+mod noninterference;
+mod permissions;
+mod rbac;
+mod user_keys;

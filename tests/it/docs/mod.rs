@@ -1,0 +1,5 @@
+//! The documentation is checked against the code.
+
+mod architecture;
+mod manual;
+pub mod reference;

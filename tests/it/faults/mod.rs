@@ -1,0 +1,8 @@
+//! Guarantees that hold while members are killed, paused and partitioned.
+
+mod checkers;
+pub mod crash;
+mod failover;
+mod locks;
+mod power_loss;
+mod watches;

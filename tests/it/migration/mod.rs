@@ -1,0 +1,4 @@
+//! Migration from etcd.
+
+mod import;
+mod takeover;

@@ -1,0 +1,5 @@
+//! Configuration and monitoring of a member.
+
+mod metrics;
+mod page;
+mod settings;

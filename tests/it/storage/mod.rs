@@ -1,0 +1,7 @@
+//! Data on disk: backups, repair and disk space.
+
+mod backup;
+mod rebuild;
+mod repair;
+mod rollback;
+mod space;

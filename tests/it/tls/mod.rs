@@ -1,0 +1,7 @@
+//! TLS for clients and between members.
+
+mod admission;
+mod differential;
+mod legacy_certificates;
+mod mutual;
+mod per_url;
