@@ -156,9 +156,10 @@ impl Backup {
         Ok(pairs.map(move |pair| {
             let (key, value) = pair?;
             let version = version(&key, value)?;
-            match version.revision > std::mem::replace(&mut last, version.revision) {
-                true => Ok(version),
-                false => Err(corrupt("two versions have the same revision")),
+            if version.revision > std::mem::replace(&mut last, version.revision) {
+                Ok(version)
+            } else {
+                Err(corrupt("two versions have the same revision"))
             }
         }))
     }
@@ -221,9 +222,10 @@ fn verify_checksum(file: &File, size: u64) -> Result<(), OpenError> {
     }
     let mut expected = [0; CHECKSUM];
     file.read_exact_at(&mut expected, size)?;
-    match hash.finalize()[..] == expected {
-        true => Ok(()),
-        false => Err(OpenError::Checksum),
+    if hash.finalize()[..] == expected {
+        Ok(())
+    } else {
+        Err(OpenError::Checksum)
     }
 }
 
@@ -256,15 +258,16 @@ fn version(key: &Bytes, value: Bytes) -> io::Result<Version> {
         || kv.mod_revision == revision.main
             && (1..=revision.main).contains(&kv.create_revision)
             && kv.version > 0;
-    match is_consistent && !kv.key.is_empty() {
-        true => Ok(Version {
+    if is_consistent && !kv.key.is_empty() {
+        Ok(Version {
             revision,
             tombstone,
             kv,
-        }),
-        false => Err(corrupt(format_args!(
+        })
+    } else {
+        Err(corrupt(format_args!(
             "the version at revision {}.{} is inconsistent",
             revision.main, revision.sub
-        ))),
+        )))
     }
 }

@@ -69,12 +69,13 @@ fn pair(version: Version) -> Pair {
     if version.tombstone {
         key.extend_from_slice(&[TOMBSTONE]);
     }
-    let kv = match version.tombstone {
-        true => pontoon_proto::pb::mvccpb::KeyValue {
+    let kv = if version.tombstone {
+        pontoon_proto::pb::mvccpb::KeyValue {
             key: version.kv.key,
             ..Default::default()
-        },
-        false => version.kv,
+        }
+    } else {
+        version.kv
     };
     (key.freeze(), kv.encode_to_vec().into())
 }

@@ -67,9 +67,10 @@ fn fill(store: &Arc<Store>, rng: &mut StdRng) {
         let mut write = store.write();
         for _ in 0..rng.random_range(1..4) {
             let key = Bytes::from(vec![b'a' + rng.random_range(0..20), rng.random_range(b'a'..b'd')]);
-            match write.meta(&key).is_some() && rng.random_bool(0.3) {
-                true => write.delete(&key),
-                false => write.put(key, Bytes::from(vec![rng.random(); rng.random_range(0..6000)]), 0),
+            if write.meta(&key).is_some() && rng.random_bool(0.3) {
+                write.delete(&key)
+            } else {
+                write.put(key, Bytes::from(vec![rng.random(); rng.random_range(0..6000)]), 0)
             }
         }
         let revision = write.finish();

@@ -107,9 +107,10 @@ fn command() -> Command {
 
 /// Selects the commands by the name that the binary was invoked under.
 fn own_command() -> Command {
-    match commands::is_called(commands::ETCDCTL) {
-        true => etcdctl_command(),
-        false => command(),
+    if commands::is_called(commands::ETCDCTL) {
+        etcdctl_command()
+    } else {
+        command()
     }
 }
 
@@ -142,9 +143,10 @@ async fn dispatch(matches: &ArgMatches) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("pontoon: {error:#}");
-            match error.is::<crate::lifecycle::Removed>() {
-                true => ExitCode::from(exit::REMOVED),
-                false => ExitCode::from(exit::ERROR),
+            if error.is::<crate::lifecycle::Removed>() {
+                ExitCode::from(exit::REMOVED)
+            } else {
+                ExitCode::from(exit::ERROR)
             }
         }
     }

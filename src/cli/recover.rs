@@ -46,18 +46,20 @@ fn summary(report: &Report) -> String {
     let mut other_members: Vec<String> = other_members
         .map(|(id, (node, votes))| {
             // A member that was added but never started has no name.
-            let name = match node.name.is_empty() {
-                true => node.peer_urls.join(","),
-                false => node.name.clone(),
+            let name = if node.name.is_empty() {
+                node.peer_urls.join(",")
+            } else {
+                node.name.clone()
             };
             let learner = if *votes { "" } else { ", learner" };
             format!("{name} ({id:x}{learner})")
         })
         .collect();
     other_members.sort();
-    let other_members = match other_members.is_empty() {
-        true => "none".to_string(),
-        false => other_members.join(", "),
+    let other_members = if other_members.is_empty() {
+        "none".to_string()
+    } else {
+        other_members.join(", ")
     };
     let (term, index) = found.last.unwrap_or_default();
     let mut lines = vec![

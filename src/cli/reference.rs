@@ -80,9 +80,10 @@ fn prose(text: &str) -> String {
     };
     let word = |word: &str| {
         let bare = word.trim_end_matches([',', ';', ':', '.', ')']);
-        match is_flag(bare) {
-            true => code(bare) + &word[bare.len()..],
-            false => word.replace('|', "\\|").replace('<', "\\<").replace('*', "\\*"),
+        if is_flag(bare) {
+            code(bare) + &word[bare.len()..]
+        } else {
+            word.replace('|', "\\|").replace('<', "\\<").replace('*', "\\*")
         }
     };
     let words: Vec<String> = text.split(' ').map(word).collect();
@@ -297,26 +298,23 @@ fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
     let text = verb.get_long_about().map(ToString::to_string);
     let text = text.unwrap_or_else(|| about(verb) + ".");
     *page += &format!("\n{level} {name}\n\n{}", paragraphs(&text));
-    let own = match verb.has_subcommands() {
-        true => {
-            let own = shared(verb, known);
-            if !own.is_empty() {
-                *page += &format!("{}{}", head(&["shared option", "description"]), own.concat());
-            }
-            own
+    let own = if verb.has_subcommands() {
+        let own = shared(verb, known);
+        if !own.is_empty() {
+            *page += &format!("{}{}", head(&["shared option", "description"]), own.concat());
         }
-        false => {
-            let usage = verb.clone().render_usage().to_string();
-            *page += &format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage:").trim());
-            let own: Vec<String> = rows(verb)
-                .into_iter()
-                .filter(|row| !known.contains(row))
-                .collect();
-            if !own.is_empty() {
-                *page += &format!("{}{}", head(&["argument or option", "description"]), own.concat());
-            }
-            own
+        own
+    } else {
+        let usage = verb.clone().render_usage().to_string();
+        *page += &format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage:").trim());
+        let own: Vec<String> = rows(verb)
+            .into_iter()
+            .filter(|row| !known.contains(row))
+            .collect();
+        if !own.is_empty() {
+            *page += &format!("{}{}", head(&["argument or option", "description"]), own.concat());
         }
+        own
     };
     if name == "serve" {
         *page += "\nAll other options are [settings](settings.md).\n";
@@ -393,9 +391,12 @@ fn described(arg: &Arg) -> String {
         .first()
         .map(|value| code(&value.to_string_lossy()));
     let given = given.filter(|_| !arg.is_hide_default_value_set());
-    let computed = computed.map(|default| match default.contains(' ') {
-        true => prose(default),
-        false => code(default),
+    let computed = computed.map(|default| {
+        if default.contains(' ') {
+            prose(default)
+        } else {
+            code(default)
+        }
     });
     match computed.or(given) {
         Some(default) => format!("{text}. Default: {default}"),

@@ -180,11 +180,12 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
         complete = message.remaining_bytes == 0;
         file.write_all(&message.blob).map_err(cannot)?;
     }
-    match complete {
-        true => file.sync_all().map_err(cannot),
-        false => Err(CommandError::other(
+    if complete {
+        file.sync_all().map_err(cannot)
+    } else {
+        Err(CommandError::other(
             "the backup is not complete: the stream ended early",
-        )),
+        ))
     }
 }
 
@@ -349,10 +350,11 @@ fn checked_initial_cluster(name: &str, initial_cluster: &str, own: &str) -> Resu
             "--initial-cluster: does not include this member (--name {name:?})"
         )));
     };
-    match own.is_empty() || own.split(',').eq(urls.iter().map(String::as_str)) {
-        true => Ok(config::initial_cluster_text(&members)),
-        false => Err(CommandError::bad_arguments(format!(
+    if own.is_empty() || own.split(',').eq(urls.iter().map(String::as_str)) {
+        Ok(config::initial_cluster_text(&members))
+    } else {
+        Err(CommandError::bad_arguments(format!(
             "--initial-advertise-peer-urls {own} differs from --initial-cluster for {name:?}"
-        ))),
+        )))
     }
 }

@@ -50,9 +50,10 @@ pub(super) fn add_cors_headers(
     headers: &mut HeaderMap,
 ) {
     let is_listed = |origin: &HeaderValue| options.cors.iter().any(|allowed| origin == allowed.as_str());
-    let allowed = match options.cors.iter().any(|allowed| allowed == "*") {
-        true => Some(HeaderValue::from_static("*")),
-        false => origin.filter(|origin| is_ours || is_listed(origin)),
+    let allowed = if options.cors.iter().any(|allowed| allowed == "*") {
+        Some(HeaderValue::from_static("*"))
+    } else {
+        origin.filter(|origin| is_ours || is_listed(origin))
     };
     let Some(allowed) = allowed else { return };
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, allowed);

@@ -50,9 +50,10 @@ pub async fn respond(server: &Server, control: Option<&str>, path: &str, query: 
         "/ui/state" => json_response(StatusCode::OK, json!(server.cluster_monitor().snapshot())),
         "/ui/journal" => json_text(journal_json(&subscription.new_events(), usize::MAX)),
         _ => {
-            let recent = match query.is_set("all") {
-                true => usize::MAX,
-                false => INITIAL_RECORDS,
+            let recent = if query.is_set("all") {
+                usize::MAX
+            } else {
+                INITIAL_RECORDS
             };
             events(EventStream {
                 server: server.clone(),

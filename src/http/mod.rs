@@ -183,9 +183,10 @@ impl Http {
             return response;
         }
         if let (Some(gateway), Some(path)) = (&self.gateway, gateway_path(&path)) {
-            return match gateway::websocket::is_upgrade(&request) {
-                true => gateway::websocket::respond(gateway.clone(), path, request),
-                false => gateway.respond(&path, request).await,
+            return if gateway::websocket::is_upgrade(&request) {
+                gateway::websocket::respond(gateway.clone(), path, request)
+            } else {
+                gateway.respond(&path, request).await
             };
         }
         if let (Some(kv), Some(key)) = (&self.kv, path.strip_prefix("/kv/")) {

@@ -16,9 +16,10 @@ fn name(id: Id, names: &Names) -> String {
 
 fn join_names(ids: &[Id], names: &Names) -> String {
     let each: Vec<String> = ids.iter().map(|id| name(*id, names)).collect();
-    match each.is_empty() {
-        true => "none".to_string(),
-        false => each.join(", "),
+    if each.is_empty() {
+        "none".to_string()
+    } else {
+        each.join(", ")
     }
 }
 
@@ -146,14 +147,17 @@ pub fn describe(event: &Event, names: &Names) -> String {
         Event::ProblemCleared(problem) => format!("resolved: {}", describe_problem(problem, names)),
         Event::Unavailable { why } => format!("cannot serve requests: {why}"),
         Event::Available {} => "can serve requests again".to_string(),
-        Event::Membership { voters, learners } => match learners.is_empty() {
-            true => format!("voters: {}", join_names(voters, names)),
-            false => format!(
-                "voters: {}; learners: {}",
-                join_names(voters, names),
-                join_names(learners, names)
-            ),
-        },
+        Event::Membership { voters, learners } => {
+            if learners.is_empty() {
+                format!("voters: {}", join_names(voters, names))
+            } else {
+                format!(
+                    "voters: {}; learners: {}",
+                    join_names(voters, names),
+                    join_names(learners, names)
+                )
+            }
+        }
         Event::SnapshotTaken { upto, bytes, took_ms } => {
             format!(
                 "took a snapshot up to entry {upto}, {} in {}",

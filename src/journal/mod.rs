@@ -145,9 +145,10 @@ impl Journal {
 
 fn log(record: &Record) {
     let kind = record.event.kind();
-    match record.event.is_warning() {
-        true => tracing::warn!(target: "pontoon::journal", kind, "{}", record.says),
-        false => tracing::info!(target: "pontoon::journal", kind, "{}", record.says),
+    if record.event.is_warning() {
+        tracing::warn!(target: "pontoon::journal", kind, "{}", record.says)
+    } else {
+        tracing::info!(target: "pontoon::journal", kind, "{}", record.says)
     }
 }
 

@@ -24,9 +24,10 @@ impl HealthChecks {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let results = all.entry((kind, name)).or_default();
         results.is_healthy = is_healthy;
-        match is_healthy {
-            true => results.successes += 1,
-            false => results.failures += 1,
+        if is_healthy {
+            results.successes += 1
+        } else {
+            results.failures += 1
         }
     }
 

@@ -62,9 +62,12 @@ impl Histogram {
     pub fn cumulative(&self) -> Vec<(f64, u64)> {
         let mut seen = 0;
         let last = self.buckets.len() - 1;
-        let bound = |at: usize| match at == last {
-            true => f64::INFINITY,
-            false => (self.first << at) as f64 / 1e6,
+        let bound = |at: usize| {
+            if at == last {
+                f64::INFINITY
+            } else {
+                (self.first << at) as f64 / 1e6
+            }
         };
         let upto = self.buckets.iter().enumerate().map(|(at, bucket)| {
             seen += bucket.load(Relaxed);

@@ -198,9 +198,10 @@ impl Metrics {
         if let Some(counters) = known.get(version) {
             return count(counters);
         }
-        let version = match known.len() < MAX_CLIENT_VERSIONS && version.len() <= MAX_VERSION_BYTES {
-            true => version,
-            false => "other",
+        let version = if known.len() < MAX_CLIENT_VERSIONS && version.len() <= MAX_VERSION_BYTES {
+            version
+        } else {
+            "other"
         };
         self.versions.rcu(|known| {
             let mut more = BTreeMap::clone(known);

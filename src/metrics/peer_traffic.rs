@@ -60,12 +60,11 @@ impl SnapshotTransfers {
 
     /// Records one transfer.
     pub fn record(&self, arrived: bool, took: Duration) {
-        match arrived {
-            true => {
-                self.succeeded.increment();
-                self.durations.observe(took);
-            }
-            false => self.failed.increment(),
+        if arrived {
+            self.succeeded.increment();
+            self.durations.observe(took);
+        } else {
+            self.failed.increment()
         }
     }
 }

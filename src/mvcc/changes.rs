@@ -32,9 +32,10 @@ pub struct Changes {
 
 impl Version {
     fn into_event(self) -> Event {
-        let kind = match self.tombstone {
-            true => EventType::Delete,
-            false => EventType::Put,
+        let kind = if self.tombstone {
+            EventType::Delete
+        } else {
+            EventType::Put
         };
         Event {
             r#type: kind as i32,
@@ -201,32 +202,30 @@ mod tests {
             let mut write = self.store.write();
             let main = write.revision() + 1;
             let mut state = self.states.values().next_back().cloned().unwrap_or_default();
-            let changes = match rng.random_bool(0.05) {
-                true => 40,
-                false => rng.random_range(0..4),
+            let changes = if rng.random_bool(0.05) {
+                40
+            } else {
+                rng.random_range(0..4)
             };
             for _ in 0..changes {
                 let key = Bytes::from(vec![rng.random_range(b'a'..b'h')]);
-                match rng.random_bool(0.4) && write.meta(&key).is_some() {
-                    true => {
-                        write.delete(&key);
-                        state.remove(&key);
-                        self.events.push(event(EventType::Delete, deleted(key, main)));
-                    }
-                    false => {
-                        let before = state.get(&key);
-                        let kv = KeyValue {
-                            create_revision: before.map_or(main, |kv| kv.create_revision),
-                            mod_revision: main,
-                            version: before.map_or(1, |kv| kv.version + 1),
-                            value: vec![rng.random(); rng.random_range(0..300)].into(),
-                            key: key.clone(),
-                            lease: 0,
-                        };
-                        write.put(key.clone(), kv.value.clone(), 0);
-                        state.insert(key, kv.clone());
-                        self.events.push(event(EventType::Put, kv));
-                    }
+                if rng.random_bool(0.4) && write.meta(&key).is_some() {
+                    write.delete(&key);
+                    state.remove(&key);
+                    self.events.push(event(EventType::Delete, deleted(key, main)));
+                } else {
+                    let before = state.get(&key);
+                    let kv = KeyValue {
+                        create_revision: before.map_or(main, |kv| kv.create_revision),
+                        mod_revision: main,
+                        version: before.map_or(1, |kv| kv.version + 1),
+                        value: vec![rng.random(); rng.random_range(0..300)].into(),
+                        key: key.clone(),
+                        lease: 0,
+                    };
+                    write.put(key.clone(), kv.value.clone(), 0);
+                    state.insert(key, kv.clone());
+                    self.events.push(event(EventType::Put, kv));
                 }
             }
             self.states.insert(write.finish(), state);
@@ -284,9 +283,10 @@ mod tests {
                 let kv = event.kv.as_ref().expect("an event has a pair");
                 let prev_kv = view.prev_kv(&kv.key, kv.mod_revision).expect("read");
                 let state = self.states.get(&(kv.mod_revision - 1));
-                match kv.mod_revision > view.compacted() {
-                    true => assert_eq!(prev_kv.as_ref(), state.and_then(|state| state.get(&kv.key))),
-                    false => assert_eq!(prev_kv, None),
+                if kv.mod_revision > view.compacted() {
+                    assert_eq!(prev_kv.as_ref(), state.and_then(|state| state.get(&kv.key)))
+                } else {
+                    assert_eq!(prev_kv, None)
                 }
             }
         }

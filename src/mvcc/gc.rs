@@ -96,9 +96,10 @@ impl Persister {
         };
         let is_next_waiting =
             collecting.is_some_and(|compacted| compacted < self.store.read().published.compacted);
-        match is_next_waiting || self.store.engine().garbage_bytes() > MAX_GARBAGE_BYTES {
-            true => GcPace::Full,
-            false => requested,
+        if is_next_waiting || self.store.engine().garbage_bytes() > MAX_GARBAGE_BYTES {
+            GcPace::Full
+        } else {
+            requested
         }
     }
 
@@ -190,9 +191,10 @@ impl Persister {
             };
             let (retained, last, bytes) = split_block(&Block::parse(bytes)?, &removed)?;
             freed += bytes;
-            match retained.is_empty() {
-                true => batch.delete(key),
-                false => batch.put(key, block::encode(&retained)),
+            if retained.is_empty() {
+                batch.delete(key)
+            } else {
+                batch.put(key, block::encode(&retained))
             }
             // Skip all versions up to the end of this block, and always advance by at least one.
             next = removed

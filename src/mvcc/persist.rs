@@ -182,11 +182,12 @@ pub(super) fn decode_store_meta(mut bytes: Bytes) -> Result<(i64, i64)> {
         ));
     }
     let (revision, compacted) = (bytes.get_i64_le(), bytes.get_i64_le());
-    match revision >= 1 && (NEVER_COMPACTED..=revision).contains(&compacted) {
-        true => Ok((revision, compacted)),
-        false => Err(Error::Corrupt(format!(
+    if revision >= 1 && (NEVER_COMPACTED..=revision).contains(&compacted) {
+        Ok((revision, compacted))
+    } else {
+        Err(Error::Corrupt(format!(
             "the store's metadata has revision {revision}, compacted {compacted}"
-        ))),
+        )))
     }
 }
 

@@ -45,9 +45,10 @@ impl Store {
         records: impl Iterator<Item = std::io::Result<(Bytes, Option<ValuePointer>)>>,
     ) -> Result<(Arc<Store>, Bytes)> {
         let paths: Vec<PathBuf> = files.values().cloned().collect();
-        let adopted = match paths.is_empty() {
-            true => None,
-            false => engine.adopt_files(&paths)?,
+        let adopted = if paths.is_empty() {
+            None
+        } else {
+            engine.adopt_files(&paths)?
         };
         let mut loader = SnapshotLoader {
             batch: Batch::default(),

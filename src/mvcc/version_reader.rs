@@ -47,9 +47,10 @@ pub(super) enum Caching {
 
 impl Caching {
     pub(super) fn of(revisions: &[Revision]) -> Caching {
-        match revisions.len() > MAX_CACHED_READ {
-            true => Caching::Bypass,
-            false => Caching::Fill,
+        if revisions.len() > MAX_CACHED_READ {
+            Caching::Bypass
+        } else {
+            Caching::Fill
         }
     }
 }

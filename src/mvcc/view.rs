@@ -138,9 +138,10 @@ impl Versions for View {
     }
 
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
-        let caching = match self.is_bulk() {
-            true => Caching::Bypass,
-            false => Caching::of(revisions),
+        let caching = if self.is_bulk() {
+            Caching::Bypass
+        } else {
+            Caching::of(revisions)
         };
         in_slices(revisions, VERSIONS_PER_LOCK, |slice| {
             self.check_budget()?;
@@ -296,9 +297,10 @@ impl View {
     }
 
     fn hash_version(&self, crc: u32, key: &[u8], meta: &VersionMeta) -> Result<u32> {
-        let value = match meta.is_tombstone() {
-            true => Bytes::new(),
-            false => self.store.load_uncached(meta.revision)?.value,
+        let value = if meta.is_tombstone() {
+            Bytes::new()
+        } else {
+            self.store.load_uncached(meta.revision)?.value
         };
         Ok(meta.add_to_checksum(crc, key, &value))
     }

@@ -71,9 +71,10 @@ impl Clients {
         let kept = Arc::<Mutex<Vec<Kept>>>::default();
         let has = |kind| plan.clients.contains(&kind);
         let mut others = Vec::new();
-        let options = match has(plan::Clients::Users) {
-            true => login(ROOT),
-            false => Options::default(),
+        let options = if has(plan::Clients::Users) {
+            login(ROOT)
+        } else {
+            Options::default()
         };
         let client = |number| locks::client(&endpoints, number, options.clone());
         let rng = |number| StdRng::seed_from_u64(plan.seed + number as u64);

@@ -166,15 +166,12 @@ impl World {
 
     /// Kills the member or cuts its power, once its disk has reached the operation limit set by a fault.
     pub(super) fn end_while_writing(&mut self, number: usize) {
-        match self.cuts_power[number] {
-            true => {
-                self.record(&format!("m{number} loses power"));
-                self.members[number].cut_power(&mut self.rng);
-            }
-            false => {
-                self.record(&format!("m{number} is killed"));
-                self.members[number].kill();
-            }
+        if self.cuts_power[number] {
+            self.record(&format!("m{number} loses power"));
+            self.members[number].cut_power(&mut self.rng);
+        } else {
+            self.record(&format!("m{number} is killed"));
+            self.members[number].kill();
         }
     }
 

@@ -69,9 +69,10 @@ impl Ledger {
             return Ok(());
         };
         let known = *self.log.entry(index).or_insert(found);
-        match known == found {
-            true => Ok(()),
-            false => Err(format!("m{member} applied {found}, another member {known}")),
+        if known == found {
+            Ok(())
+        } else {
+            Err(format!("m{member} applied {found}, another member {known}"))
         }
     }
 

@@ -75,9 +75,10 @@ impl Member {
                 kept: plan.kept_entries,
                 min_purged: plan.kept_entries.min(20),
             },
-            feature_level: match plan.outdated.contains(&number) {
-                true => FEATURE_LEVEL - 1,
-                false => FEATURE_LEVEL,
+            feature_level: if plan.outdated.contains(&number) {
+                FEATURE_LEVEL - 1
+            } else {
+                FEATURE_LEVEL
             },
             restart: None,
             process: None,

@@ -89,12 +89,13 @@ impl Network {
         link: (From, usize),
         is_up: bool,
     ) {
-        let state = match is_up {
-            true => slow(self.delays[&link]),
-            false => LinkState {
+        let state = if is_up {
+            slow(self.delays[&link])
+        } else {
+            LinkState {
                 mode: LinkMode::Cut,
                 ..LinkState::default()
-            },
+            }
         };
         states[&link].send_replace(state);
     }

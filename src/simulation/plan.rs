@@ -87,12 +87,13 @@ impl Clients {
 
     fn random(rng: &mut StdRng) -> BTreeSet<Clients> {
         // The clients of the shared keys cannot authenticate.
-        let (always, others): (_, &[Clients]) = match rng.random_ratio(1, 6) {
-            true => (Clients::Users, &[Clients::Locks, Clients::Leases]),
-            false => (
+        let (always, others): (_, &[Clients]) = if rng.random_ratio(1, 6) {
+            (Clients::Users, &[Clients::Locks, Clients::Leases])
+        } else {
+            (
                 Clients::Keys,
                 &[Clients::Watchers, Clients::Locks, Clients::Leases],
-            ),
+            )
         };
         let some = others.iter().copied().filter(|_| rng.random());
         some.chain([always]).collect()

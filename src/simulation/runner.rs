@@ -92,9 +92,10 @@ impl Run {
 
     fn execute(&self, entropy: &Path) -> Ended {
         let memory = Path::new(MEMORY);
-        let dir = match memory.is_dir() {
-            true => tempfile::tempdir_in(memory),
-            false => tempfile::tempdir(),
+        let dir = if memory.is_dir() {
+            tempfile::tempdir_in(memory)
+        } else {
+            tempfile::tempdir()
         };
         let dir = dir.expect("a directory");
         let output = dir.path().join("story");

@@ -237,15 +237,14 @@ async fn take(root: &Client, key: usize, rng: &mut StdRng) {
 }
 
 async fn use_key(guest: &Client, key: usize, writes: bool) -> Result<(), ClientError> {
-    match writes {
-        true => guest.put(put_request(name(key).as_bytes(), b"")).await.map(drop),
-        false => {
-            let request = RangeRequest {
-                key: name(key).into(),
-                ..RangeRequest::default()
-            };
-            guest.range(request).await.map(drop)
-        }
+    if writes {
+        guest.put(put_request(name(key).as_bytes(), b"")).await.map(drop)
+    } else {
+        let request = RangeRequest {
+            key: name(key).into(),
+            ..RangeRequest::default()
+        };
+        guest.range(request).await.map(drop)
     }
 }
 

@@ -129,9 +129,10 @@ impl Reader {
 
     /// Rejects reads while the CORRUPT alarm is active.
     fn check_trusted(&self) -> Result<(), Error> {
-        match self.has_alarm(AlarmType::Corrupt) {
-            true => Err(Error::Corrupt),
-            false => Ok(()),
+        if self.has_alarm(AlarmType::Corrupt) {
+            Err(Error::Corrupt)
+        } else {
+            Ok(())
         }
     }
 

@@ -172,9 +172,10 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
             ));
     }
     for meta in &metas {
-        let ordering = match is_value {
-            true => source.load(meta.revision)?.value.cmp(&expected_value(compare)),
-            false => actual_number(Some(meta), compare).cmp(&expected_number(compare)),
+        let ordering = if is_value {
+            source.load(meta.revision)?.value.cmp(&expected_value(compare))
+        } else {
+            actual_number(Some(meta), compare).cmp(&expected_number(compare))
         };
         if !ordering_matches(compare, ordering) {
             return Ok(false);
@@ -316,9 +317,10 @@ fn needs_key(request: &PutRequest) -> bool {
 }
 
 fn check_lease(write: &Write<'_>, request: &PutRequest) -> Result<(), Error> {
-    match request.lease == 0 || lease::exists(write, request.lease) {
-        true => Ok(()),
-        false => Err(Error::LeaseNotFound),
+    if request.lease == 0 || lease::exists(write, request.lease) {
+        Ok(())
+    } else {
+        Err(Error::LeaseNotFound)
     }
 }
 
@@ -362,9 +364,10 @@ fn execute_op(
             } else {
                 write.revision()
             };
-            let mut response = match is_answered {
-                true => range(write, request, at)?,
-                false => RangeResponse::default(),
+            let mut response = if is_answered {
+                range(write, request, at)?
+            } else {
+                RangeResponse::default()
             };
             response.header = header(write.revision());
             Response::ResponseRange(response)
@@ -399,9 +402,10 @@ fn do_put(
         Some(previous) if request.ignore_value => previous.value.clone(),
         _ => request.value.clone(),
     };
-    let lease = match request.ignore_lease {
-        true => write.meta(&request.key).map_or(0, |meta| meta.lease),
-        false => request.lease,
+    let lease = if request.ignore_lease {
+        write.meta(&request.key).map_or(0, |meta| meta.lease)
+    } else {
+        request.lease
     };
     write.put(request.key.clone(), value, lease);
     Ok(PutResponse {

@@ -194,9 +194,10 @@ mod tests {
                 let mut batch = Batch::default();
                 for _ in 0..same.random_range(0..20) {
                     let key = Bytes::from(vec![b'k', same.random_range(0..40)]);
-                    match same.random_bool(0.7) {
-                        true => batch.put(key, Bytes::from(vec![same.random(); same.random_range(0..50)])),
-                        false => batch.delete(key),
+                    if same.random_bool(0.7) {
+                        batch.put(key, Bytes::from(vec![same.random(); same.random_range(0..50)]))
+                    } else {
+                        batch.delete(key)
                     }
                 }
                 engine.commit(batch).expect("committed");

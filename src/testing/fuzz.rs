@@ -54,9 +54,10 @@ fn damaged(samples: &[impl AsRef<[u8]>], number: u64) -> Vec<u8> {
     let may_move = rng.random();
     for _ in 0..rng.random_range(1..8) {
         let at = place(&bytes, &mut rng);
-        match may_move && rng.random_bool(0.7) {
-            true => insert_or_remove(&mut bytes, at, samples, &mut rng),
-            false => overwrite(&mut bytes, at, &mut rng),
+        if may_move && rng.random_bool(0.7) {
+            insert_or_remove(&mut bytes, at, samples, &mut rng)
+        } else {
+            overwrite(&mut bytes, at, &mut rng)
         }
     }
     bytes

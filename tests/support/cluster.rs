@@ -34,11 +34,6 @@ pub async fn machine() -> SemaphorePermit<'static> {
     MACHINE.acquire().await.expect("it is never closed")
 }
 
-/// Acquires the whole machine, for timing-sensitive tests.
-pub async fn whole_machine() -> SemaphorePermit<'static> {
-    MACHINE.acquire_many(SHARES).await.expect("it is never closed")
-}
-
 /// One member: its addresses, its directory and, while it runs, its process.
 pub struct Member {
     pub name: String,

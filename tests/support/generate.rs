@@ -166,9 +166,10 @@ impl Generator {
     /// Usually returns no lease. A lease is more likely if there are several to choose from.
     fn lease(&mut self) -> i64 {
         let one_in = if self.leases.len() > 1 { 5 } else { 30 };
-        match self.one_in(one_in) {
-            true => *self.leases.choose(&mut self.rng).expect("not empty"),
-            false => 0,
+        if self.one_in(one_in) {
+            *self.leases.choose(&mut self.rng).expect("not empty")
+        } else {
+            0
         }
     }
 

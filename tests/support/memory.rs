@@ -17,9 +17,10 @@ const ENOUGH: u64 = 4 << 30;
 /// Returns a temporary directory, in memory if there is enough space.
 pub fn memory_dir() -> TempDir {
     let in_memory = free_bytes(Path::new(MEMORY)).is_ok_and(|free| free >= ENOUGH);
-    let dir = match in_memory {
-        true => tempfile::tempdir_in(MEMORY),
-        false => tempfile::tempdir(),
+    let dir = if in_memory {
+        tempfile::tempdir_in(MEMORY)
+    } else {
+        tempfile::tempdir()
     };
     dir.expect("a temporary directory")
 }

@@ -29,11 +29,6 @@ impl Process {
         Process { child, dir }
     }
 
-    /// The directory that is removed with the process.
-    pub fn dir(&self) -> &std::path::Path {
-        self.dir.path()
-    }
-
     /// Returns the end of the process's output.
     pub fn log_tail(&self) -> String {
         tail(&self.dir.path().join("log"))

@@ -191,9 +191,10 @@ mod tests {
                 new_requests.execute(async move {
                     // Wakes itself, as a watch stream does, and completes on the next poll.
                     let mut has_run = false;
-                    std::future::poll_fn(|cx| match std::mem::replace(&mut has_run, true) {
-                        true => Poll::Ready(()),
-                        false => {
+                    std::future::poll_fn(|cx| {
+                        if std::mem::replace(&mut has_run, true) {
+                            Poll::Ready(())
+                        } else {
                             cx.waker().wake_by_ref();
                             Poll::Pending
                         }

@@ -103,9 +103,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for DeferredFlushStream<S> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = lock(&self.0);
         inner.check()?;
-        match inner.is_driven {
-            true => Poll::Ready(Ok(())),
-            false => Pin::new(&mut inner.stream).poll_flush(cx),
+        if inner.is_driven {
+            Poll::Ready(Ok(()))
+        } else {
+            Pin::new(&mut inner.stream).poll_flush(cx)
         }
     }
 

@@ -141,9 +141,10 @@ fn system_name_servers(resolv_conf: &str) -> Vec<SocketAddr> {
         Some((address, PORT).into())
     };
     let named: Vec<SocketAddr> = resolv_conf.lines().filter_map(address).collect();
-    match named.is_empty() {
-        true => vec![(Ipv4Addr::LOCALHOST, PORT).into()],
-        false => named,
+    if named.is_empty() {
+        vec![(Ipv4Addr::LOCALHOST, PORT).into()]
+    } else {
+        named
     }
 }
 

@@ -66,9 +66,10 @@ impl Api {
 
 /// Rejects names that are too long to be stored in a backup.
 fn check_name(name: &str) -> Result<(), Status> {
-    match name.len() > MAX_NAME_BYTES {
-        true => Err(status(Error::NameTooLong)),
-        false => Ok(()),
+    if name.len() > MAX_NAME_BYTES {
+        Err(status(Error::NameTooLong))
+    } else {
+        Ok(())
     }
 }
 
@@ -132,9 +133,10 @@ impl Service for Api {
         check_name(&user.name)?;
         let has_none = user.options.as_ref().is_some_and(|options| options.no_password);
         let password = std::mem::take(&mut user.password);
-        user.hashed_password = match has_none {
-            true => String::new(),
-            false => self.hash_password(password).await?,
+        user.hashed_password = if has_none {
+            String::new()
+        } else {
+            self.hash_password(password).await?
         };
         let header = self.change_auth(&credentials, Change::UserAdd(user)).await?;
         Ok(Response::new(AuthUserAddResponse { header }))

@@ -61,9 +61,12 @@ impl Service for Api {
         let user = request.into_inner().user;
         let keys = self.server.read_as(
             &who,
-            |auth, principal| match principal.user == user {
-                true => auth.permit_user(principal),
-                false => auth.permit_root(principal),
+            |auth, principal| {
+                if principal.user == user {
+                    auth.permit_user(principal)
+                } else {
+                    auth.permit_root(principal)
+                }
             },
             |reader| reader.auth().public_keys(&user).map(<[PublicKey]>::to_vec),
         );

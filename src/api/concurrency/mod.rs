@@ -54,15 +54,14 @@ impl LockService for Api {
         let request = request.into_inner();
         let session = caller.session(request.lease).await?;
         let mut enqueued = caller.join_queue(&request.name, session, &Bytes::new()).await?;
-        let header = match enqueued.is_first {
-            true => enqueued.header,
-            false => {
-                let header = caller.wait_until_first(&mut enqueued.position).await?;
-                if header.is_none() {
-                    return Err(Status::unknown("mutex: session is expired"));
-                }
-                header
+        let header = if enqueued.is_first {
+            enqueued.header
+        } else {
+            let header = caller.wait_until_first(&mut enqueued.position).await?;
+            if header.is_none() {
+                return Err(Status::unknown("mutex: session is expired"));
             }
+            header
         };
         Ok(Response::new(LockResponse {
             header,
@@ -130,12 +129,13 @@ impl ElectionService for Api {
             .range(oldest_key(&prefix(&request.into_inner().name)))
             .await?;
         let kv = first.kvs.into_iter().next();
-        match kv.is_some() {
-            true => Ok(Response::new(LeaderResponse {
+        if kv.is_some() {
+            Ok(Response::new(LeaderResponse {
                 header: first.header,
                 kv,
-            })),
-            false => Err(Status::unknown("election: no leader")),
+            }))
+        } else {
+            Err(Status::unknown("election: no leader"))
         }
     }
 

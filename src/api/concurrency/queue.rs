@@ -292,9 +292,10 @@ impl QueueClient {
             ..TxnRequest::default()
         };
         let txn = self.txn(txn).await?;
-        match txn.succeeded {
-            true => Ok(txn.header),
-            false => Err(not_leader()),
+        if txn.succeeded {
+            Ok(txn.header)
+        } else {
+            Err(not_leader())
         }
     }
 

@@ -205,13 +205,14 @@ impl Page {
             LEAF => false,
             _ => return Err(corrupt(format_args!("a page has the unknown flags {flags:#x}"))),
         };
-        match PAGE_HEAD + count * ELEMENT <= bytes.len() {
-            true => Ok(Page {
+        if PAGE_HEAD + count * ELEMENT <= bytes.len() {
+            Ok(Page {
                 bytes,
                 is_branch,
                 count,
-            }),
-            false => Err(corrupt("a page has more elements than fit")),
+            })
+        } else {
+            Err(corrupt("a page has more elements than fit"))
         }
     }
 

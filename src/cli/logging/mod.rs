@@ -35,9 +35,10 @@ pub fn init(settings: &Logging) -> anyhow::Result<()> {
         .with_env_filter(filter(&settings.level)?)
         .with_ansi(has_colors)
         .with_writer(Arc::new(outputs));
-    match is_pretty {
-        true => subscriber.with_target(false).init(),
-        false => subscriber.event_format(json::EtcdJson).init(),
+    if is_pretty {
+        subscriber.with_target(false).init()
+    } else {
+        subscriber.event_format(json::EtcdJson).init()
     }
     Ok(())
 }

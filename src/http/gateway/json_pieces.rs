@@ -204,9 +204,10 @@ impl Fields {
             let end = body + length.ok_or_else(malformed)?;
             rest = &encoded[end..];
             let number = u32::try_from(tag >> 3).map_err(|_| malformed())?;
-            match tag & 7 == 2 && is_message(number) {
-                true => lists.entry(number).or_default().push(body..end),
-                false => others.extend_from_slice(&encoded[start..end]),
+            if tag & 7 == 2 && is_message(number) {
+                lists.entry(number).or_default().push(body..end)
+            } else {
+                others.extend_from_slice(&encoded[start..end])
             }
         }
         Ok(Fields { lists, others })

@@ -106,25 +106,22 @@ impl Gateway {
         headers: &HeaderMap,
         body: Incoming,
     ) -> Result<Response<Body>, Status> {
-        let requests: Requests = match route.is_client_streaming {
-            true => {
-                requests(
-                    self.long_work.clone(),
-                    route.request_type.clone(),
-                    body,
-                    self.json_limit(),
-                )
-                .await?
-            }
-            false => {
-                let body = read_body(body, self.json_limit()).await?;
-                Box::pin(stream::iter([parse_request(
-                    &self.long_work,
-                    &route.request_type,
-                    body,
-                )
-                .await?]))
-            }
+        let requests: Requests = if route.is_client_streaming {
+            requests(
+                self.long_work.clone(),
+                route.request_type.clone(),
+                body,
+                self.json_limit(),
+            )
+            .await?
+        } else {
+            let body = read_body(body, self.json_limit()).await?;
+            Box::pin(stream::iter([parse_request(
+                &self.long_work,
+                &route.request_type,
+                body,
+            )
+            .await?]))
         };
         self.answer(route, headers, requests).await
     }

@@ -132,9 +132,10 @@ impl KvEndpoint {
             Ok(_) => HeaderValue::from_static("text/plain; charset=utf-8"),
             Err(_) => HeaderValue::from_static("application/octet-stream"),
         };
-        let mut response = match is_known {
-            true => text_response(StatusCode::NOT_MODIFIED, ""),
-            false => text_response(StatusCode::OK, kv.value),
+        let mut response = if is_known {
+            text_response(StatusCode::NOT_MODIFIED, "")
+        } else {
+            text_response(StatusCode::OK, kv.value)
         };
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, kind);
@@ -310,9 +311,10 @@ impl KvEndpoint {
         let response = lines_response(replies.then(move |reply| {
             let long_work = long_work.clone();
             async move {
-                match reply.as_ref().map_or(0, Message::encoded_len) > PIECE_BYTES {
-                    true => long_work.run(async move { watch_lines(reply, keys_only) }).await,
-                    false => Ok(watch_lines(reply, keys_only)),
+                if reply.as_ref().map_or(0, Message::encoded_len) > PIECE_BYTES {
+                    long_work.run(async move { watch_lines(reply, keys_only) }).await
+                } else {
+                    Ok(watch_lines(reply, keys_only))
                 }
             }
         }));
@@ -349,9 +351,10 @@ fn parameters(method: &Method) -> &'static [&'static str] {
 fn kv_status_code(status: &Status) -> StatusCode {
     let is_too_large =
         status.message().contains("larger than max") || status.message() == Error::RequestTooLarge.text();
-    match is_too_large {
-        true => StatusCode::PAYLOAD_TOO_LARGE,
-        false => status_code(status.code()),
+    if is_too_large {
+        StatusCode::PAYLOAD_TOO_LARGE
+    } else {
+        status_code(status.code())
     }
 }
 
@@ -359,9 +362,10 @@ fn kv_status_code(status: &Status) -> StatusCode {
 fn list_response(long_work: &LongWork, reply: RangeResponse, keys_only: bool) -> Response<Body> {
     let len = reply.encoded_len();
     let pieces = list_lines(reply.kvs, keys_only);
-    let mut response = match len > BULK_RESPONSE_BYTES {
-        true => lines_response(long_work.pieces(len, pieces)),
-        false => text_response(StatusCode::OK, pieces.collect::<String>()),
+    let mut response = if len > BULK_RESPONSE_BYTES {
+        lines_response(long_work.pieces(len, pieces))
+    } else {
+        text_response(StatusCode::OK, pieces.collect::<String>())
     };
     if reply.more {
         response

@@ -19,9 +19,10 @@ pub(super) struct KvRequest {
 impl KvRequest {
     /// Key and range end: a single key, or with `?prefix` all keys with that prefix.
     pub(super) fn keys(&self) -> (Bytes, Bytes) {
-        match self.query.is_set("prefix") {
-            true => (range_start(self.key.clone()), prefix_end(&self.key)),
-            false => (self.key.clone(), Bytes::new()),
+        if self.query.is_set("prefix") {
+            (range_start(self.key.clone()), prefix_end(&self.key))
+        } else {
+            (self.key.clone(), Bytes::new())
         }
     }
 
@@ -102,9 +103,10 @@ pub(super) fn prefix_end(prefix: &[u8]) -> Bytes {
 
 /// The first key of a prefix. An empty prefix starts at the zero byte.
 pub(super) fn range_start(key: Bytes) -> Bytes {
-    match key.is_empty() {
-        true => Bytes::from_static(b"\0"),
-        false => key,
+    if key.is_empty() {
+        Bytes::from_static(b"\0")
+    } else {
+        key
     }
 }
 

@@ -20,9 +20,10 @@ impl MetricsText {
             .iter()
             .map(|(label, text)| format!("{label}=\"{}\"", escape(text)))
             .collect();
-        let _ = match labels.is_empty() {
-            true => writeln!(self.0, "{name} {value}"),
-            false => writeln!(self.0, "{name}{{{}}} {value}", labels.join(",")),
+        let _ = if labels.is_empty() {
+            writeln!(self.0, "{name} {value}")
+        } else {
+            writeln!(self.0, "{name}{{{}}} {value}", labels.join(","))
         };
     }
 
@@ -54,9 +55,10 @@ impl MetricsText {
     pub fn buckets(&mut self, name: &str, labels: &[(&str, &str)], histogram: &Histogram) {
         let cumulative = histogram.cumulative();
         for (bound, count) in &cumulative {
-            let bound = match bound.is_finite() {
-                true => bound.to_string(),
-                false => "+Inf".to_string(),
+            let bound = if bound.is_finite() {
+                bound.to_string()
+            } else {
+                "+Inf".to_string()
             };
             let labels = [labels, &[("le", &bound)]].concat();
             self.sample(&format!("{name}_bucket"), &labels, count);

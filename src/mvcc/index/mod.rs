@@ -281,15 +281,12 @@ mod tests {
         let (mut index, mut model) = (Index::default(), BTreeMap::<Key, i64>::new());
         for step in 1..6000 {
             let key = keys[rng.random_range(0..keys.len())];
-            match rng.random_bool(if step / 1000 % 2 == 0 { 0.8 } else { 0.2 }) {
-                true => {
-                    add(&mut index, key, step);
-                    model.insert(Key::from(key), step);
-                }
-                false => {
-                    index.remove(key);
-                    model.remove(key);
-                }
+            if rng.random_bool(if step / 1000 % 2 == 0 { 0.8 } else { 0.2 }) {
+                add(&mut index, key, step);
+                model.insert(Key::from(key), step);
+            } else {
+                index.remove(key);
+                model.remove(key);
             }
             assert_eq!(index.len(), model.len());
             assert_eq!(index.get(key).map(main), model.get(key).copied());

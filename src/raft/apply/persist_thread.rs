@@ -140,9 +140,10 @@ fn collect_garbage_slice(
     let (versions, files) = (persister.gc_step(GC_SLICE)?, persister.collect_garbage()?);
     let more = versions || files;
     metrics.versions_reclaimed.add(persister.take_reclaimed());
-    match more {
-        true => throttle.record_slice(began.elapsed(), persister.take_gc_pace()),
-        false => throttle.record_idle(),
+    if more {
+        throttle.record_slice(began.elapsed(), persister.take_gc_pace())
+    } else {
+        throttle.record_idle()
     }
     Ok(more)
 }

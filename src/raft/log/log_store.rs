@@ -156,9 +156,10 @@ impl LogStore {
     /// The entries of `from..to` that are in the log, limited to the size of one read.
     pub fn entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let (from, to) = self.bounds(&(from..to));
-        match from < to {
-            true => self.read(from, to),
-            false => Ok(Vec::new()),
+        if from < to {
+            self.read(from, to)
+        } else {
+            Ok(Vec::new())
         }
     }
 

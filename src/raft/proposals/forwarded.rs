@@ -185,9 +185,10 @@ impl ForwardedProposals {
 
 impl Table {
     fn take(&mut self, id: u64, is_it: impl FnOnce(&PendingCommand) -> bool) -> Option<OutcomeSender> {
-        match self.pending.get(&id).is_some_and(is_it) {
-            true => self.pending.remove(&id).map(|pending| pending.outcome_tx),
-            false => None,
+        if self.pending.get(&id).is_some_and(is_it) {
+            self.pending.remove(&id).map(|pending| pending.outcome_tx)
+        } else {
+            None
         }
     }
 

@@ -216,8 +216,9 @@ impl ForwardResponses {
 /// A request without a response may have been executed, unless no connection was made, or the peer refused it
 /// as meant for another member.
 fn request_error(status: tonic::Status) -> ProposeError {
-    match status.code() == tonic::Code::FailedPrecondition || is_connect_error(&status) {
-        true => ProposeError::NotProposed(status.to_string()),
-        false => ProposeError::Unknown(status.to_string()),
+    if status.code() == tonic::Code::FailedPrecondition || is_connect_error(&status) {
+        ProposeError::NotProposed(status.to_string())
+    } else {
+        ProposeError::Unknown(status.to_string())
     }
 }

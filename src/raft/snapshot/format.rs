@@ -193,9 +193,10 @@ impl SnapshotWriter {
     }
 
     fn write_if_full(&mut self) -> io::Result<()> {
-        match self.encoder.buffer.len() >= WRITE_BYTES {
-            true => self.write(),
-            false => Ok(()),
+        if self.encoder.buffer.len() >= WRITE_BYTES {
+            self.write()
+        } else {
+            Ok(())
         }
     }
 
@@ -338,9 +339,10 @@ impl FrameReader {
             return Err(self.corrupt_here("a checksum is wrong"));
         }
         self.count += 1;
-        let frame = match is_linked {
-            true => self.linked(&payload)?,
-            false => Frame::Inline(payload),
+        let frame = if is_linked {
+            self.linked(&payload)?
+        } else {
+            Frame::Inline(payload)
         };
         let inline_length = match &frame {
             Frame::Inline(payload) => payload.len() as u64,

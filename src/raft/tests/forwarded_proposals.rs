@@ -217,9 +217,10 @@ async fn write_until_stopped(
         }
         let (key, id) = (format!("{name}/{at}"), rng.random());
         loop {
-            let delay = match rng.random_bool(0.2) {
-                true => rng.random_range(Duration::ZERO..ELECTION),
-                false => Duration::ZERO,
+            let delay = if rng.random_bool(0.2) {
+                rng.random_range(Duration::ZERO..ELECTION)
+            } else {
+                Duration::ZERO
             };
             match attempt(&cluster, from, id, &key, delay, &counters).await {
                 Some(Ok(_)) => break outcomes.applied.push(key),

@@ -31,10 +31,7 @@ async fn a_leader_loses_what_its_followers_have(leader_restore: bool) -> Outcome
     cluster.lose_power(0, |_| false).await;
     assert!(!cluster.holds(0, "first"), "it was never on its disk");
 
-    let next = match leader_restore {
-        true => 0,
-        false => 1,
-    };
+    let next = if leader_restore { 0 } else { 1 };
     if leader_restore {
         until("the member to resume leading its old term", || cluster.leads(0)).await;
     } else {

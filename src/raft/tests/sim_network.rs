@@ -54,9 +54,10 @@ impl SimNetwork {
     pub fn link(&self, a: u64, b: u64, up: bool) {
         let mut cut = self.cut.lock().expect("no panic");
         for link in [(a, b), (b, a)] {
-            match up {
-                true => cut.remove(&link),
-                false => cut.insert(link),
+            if up {
+                cut.remove(&link)
+            } else {
+                cut.insert(link)
             };
         }
     }
@@ -229,9 +230,10 @@ impl VoteClient for VoteRequests {
         network.vote_requests.send_modify(|asked| *asked += 1);
         let mut held = network.hold_vote_responses.subscribe();
         held.wait_for(|held| !held).await.ok()?;
-        let peer = match network.vote_requests_pass.load(Ordering::Relaxed) {
-            true => network.peers.lock().expect("no panic").get(&id)?.clone(),
-            false => network.reach(*me, id).ok()?,
+        let peer = if network.vote_requests_pass.load(Ordering::Relaxed) {
+            network.peers.lock().expect("no panic").get(&id)?.clone()
+        } else {
+            network.reach(*me, id).ok()?
         };
         peer.log.vote().expect("readable")
     }

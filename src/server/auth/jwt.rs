@@ -68,24 +68,21 @@ impl Jwt {
         let public = is_given(&options.public)
             .then(|| read(&options.public))
             .transpose()?;
-        let (sign, verify) = match is_symmetric(algorithm) {
-            true => {
-                let secret = private.context("priv-key is required: it holds the shared secret")?;
-                let sign = EncodingKey::from_secret(&secret);
-                (Some(sign), DecodingKey::from_secret(&secret))
-            }
-            false => {
-                let sign = private
-                    .as_ref()
-                    .map(|pem| parse_signing_key(algorithm, pem))
-                    .transpose()?;
-                let verify = match (public, private) {
-                    (Some(public), _) => parse_verifying_key(algorithm, &public)?,
-                    (None, Some(private)) => public_half(algorithm, &private)?,
-                    (None, None) => bail!("pub-key or priv-key is required"),
-                };
-                (sign, verify)
-            }
+        let (sign, verify) = if is_symmetric(algorithm) {
+            let secret = private.context("priv-key is required: it holds the shared secret")?;
+            let sign = EncodingKey::from_secret(&secret);
+            (Some(sign), DecodingKey::from_secret(&secret))
+        } else {
+            let sign = private
+                .as_ref()
+                .map(|pem| parse_signing_key(algorithm, pem))
+                .transpose()?;
+            let verify = match (public, private) {
+                (Some(public), _) => parse_verifying_key(algorithm, &public)?,
+                (None, Some(private)) => public_half(algorithm, &private)?,
+                (None, None) => bail!("pub-key or priv-key is required"),
+            };
+            (sign, verify)
         };
         let jwt = Jwt {
             algorithm,

@@ -35,12 +35,13 @@ pub fn verify(
     let blob = signer(keys, &statement, proof).ok_or(Error::AuthFailed)?;
     // Check the age after the signature, so that only a holder of the key sees this error.
     let age = now.saturating_sub(proof.signed_at);
-    match (-MAX_AHEAD..=MAX_AGE).contains(&age) {
-        true => Ok(KeyLogin {
+    if (-MAX_AHEAD..=MAX_AGE).contains(&age) {
+        Ok(KeyLogin {
             blob,
             signed_at: proof.signed_at,
-        }),
-        false => Err(Error::LoginProofExpired),
+        })
+    } else {
+        Err(Error::LoginProofExpired)
     }
 }
 

@@ -193,12 +193,13 @@ impl Authenticator {
         let auth = self.reader.auth();
         if let Some(verified) = credentials.verified_user.as_ref().filter(|_| auth.enabled()) {
             let current = auth.login_means(&verified.name);
-            return match current.is_some_and(|current| current.include(&verified.means)) {
-                true => Ok(Caller {
+            return if current.is_some_and(|current| current.include(&verified.means)) {
+                Ok(Caller {
                     user: verified.name.clone(),
                     revision: auth.revision(),
-                }),
-                false => Err(Error::InvalidAuthToken),
+                })
+            } else {
+                Err(Error::InvalidAuthToken)
             };
         }
         let common_name = credentials.common_name.as_ref();
@@ -322,9 +323,10 @@ impl Authenticator {
     ) -> Result<Option<KeyLogin>, Error> {
         let hash = auth.password_hash(name);
         let hash = hash.map(|hash| String::from_utf8_lossy(hash).into_owned());
-        match self.verify_password(password.to_string(), hash).await? {
-            true => Ok(None),
-            false => Err(Error::AuthFailed),
+        if self.verify_password(password.to_string(), hash).await? {
+            Ok(None)
+        } else {
+            Err(Error::AuthFailed)
         }
     }
 

@@ -29,13 +29,14 @@ pub async fn members(
     is_member: bool,
     status: &StartupStatus,
 ) -> BTreeMap<String, Vec<String>> {
-    let found = match is_member {
-        false => wait_for_records(discovery, status).await,
-        true => match tokio::time::timeout(LOOKUP_TIMEOUT, urls(discovery)).await {
+    let found = if !is_member {
+        wait_for_records(discovery, status).await
+    } else {
+        match tokio::time::timeout(LOOKUP_TIMEOUT, urls(discovery)).await {
             Ok(Ok(urls)) => urls,
             Ok(Err(problem)) => continue_without_dns(&problem),
             Err(_) => continue_without_dns(&format!("no response within {LOOKUP_TIMEOUT:?}")),
-        },
+        }
     };
     found.into_iter().map(|url| (url.clone(), vec![url])).collect()
 }
@@ -74,18 +75,17 @@ async fn urls(discovery: &Discovery) -> Result<Vec<String>, String> {
     } = discovery;
     let found = Resolver::new(servers).urls(SERVICE, name, domain).await;
     let urls = found.map_err(|error| format!("--discovery-srv: {error}"))?;
-    match urls.is_empty() {
-        false => Ok(urls),
-        true => {
-            let suffix = if name.is_empty() {
-                String::new()
-            } else {
-                format!("-{name}")
-            };
-            Err(format!(
-                "--discovery-srv: DNS has no SRV record for _{SERVICE}-ssl{suffix}._tcp.{domain} or \
-                 _{SERVICE}{suffix}._tcp.{domain}"
-            ))
-        }
+    if !urls.is_empty() {
+        Ok(urls)
+    } else {
+        let suffix = if name.is_empty() {
+            String::new()
+        } else {
+            format!("-{name}")
+        };
+        Err(format!(
+            "--discovery-srv: DNS has no SRV record for _{SERVICE}-ssl{suffix}._tcp.{domain} or \
+             _{SERVICE}{suffix}._tcp.{domain}"
+        ))
     }
 }

@@ -70,9 +70,10 @@ pub(super) fn check_can_bootstrap(
             ));
         }
     }
-    match choose_founder(&peers.named)? == me.name {
-        true => Ok(()),
-        false => Err("waiting for the bootstrapping member".to_string()),
+    if choose_founder(&peers.named)? == me.name {
+        Ok(())
+    } else {
+        Err("waiting for the bootstrapping member".to_string())
     }
 }
 

@@ -91,9 +91,10 @@ impl QuietPeriod {
             self.since = None;
             return objection;
         }
-        match now.saturating_duration_since(*self.since.get_or_insert(now)) < wait {
-            true => Err("checking whether an existing cluster lost a member at this address".to_string()),
-            false => Ok(()),
+        if now.saturating_duration_since(*self.since.get_or_insert(now)) < wait {
+            Err("checking whether an existing cluster lost a member at this address".to_string())
+        } else {
+            Ok(())
         }
     }
 }

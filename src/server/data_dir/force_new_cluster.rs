@@ -40,15 +40,12 @@ pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
     let data_dir = DataDir::open_offline(path)?;
     let (member_id, old_cluster_id) = (data_dir.member_id()?, data_dir.cluster_id()?);
     let is_marked = data_dir.is_removed();
-    let (findings, new_cluster_id) = match dry_run {
-        true => {
-            let disk = disk(&data_dir, Arc::new(ReadOnlyFs))?;
-            (inspect(&disk).context("cannot read the log")?, None)
-        }
-        false => {
-            let findings = force_new_cluster(&data_dir, true)?;
-            (findings, Some(data_dir.cluster_id()?))
-        }
+    let (findings, new_cluster_id) = if dry_run {
+        let disk = disk(&data_dir, Arc::new(ReadOnlyFs))?;
+        (inspect(&disk).context("cannot read the log")?, None)
+    } else {
+        let findings = force_new_cluster(&data_dir, true)?;
+        (findings, Some(data_dir.cluster_id()?))
     };
     Ok(Report {
         name: data_dir.name(),

@@ -289,9 +289,10 @@ impl DataDir {
         let mut member = self.member();
         let mut mark = || {
             running_marker::write(&self.path)?;
-            match std::mem::replace(&mut member.has_log, true) {
-                true => Ok(()),
-                false => member.write(&self.path),
+            if std::mem::replace(&mut member.has_log, true) {
+                Ok(())
+            } else {
+                member.write(&self.path)
             }
         };
         mark().with_context(|| cannot_write(&self.path))

@@ -147,12 +147,11 @@ impl PrimaryLessor {
     }
 
     async fn checkpoint(&self, term: u64, leases: Vec<LeaseRemaining>) -> Result<(), Refused> {
-        match leases.is_empty() {
-            true => Ok(()),
-            false => {
-                self.propose(Op::LeaseCheckpoint(LeaseCheckpoint { term, leases }))
-                    .await
-            }
+        if leases.is_empty() {
+            Ok(())
+        } else {
+            self.propose(Op::LeaseCheckpoint(LeaseCheckpoint { term, leases }))
+                .await
         }
     }
 

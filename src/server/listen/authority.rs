@@ -165,9 +165,10 @@ impl<S> AuthorityRewriter<S> {
 
     fn forward(&mut self, bytes: usize) {
         let taken = self.unread.split_to(bytes);
-        match self.ready.is_empty() {
-            true => self.ready = taken,
-            false => self.ready.extend_from_slice(&taken),
+        if self.ready.is_empty() {
+            self.ready = taken
+        } else {
+            self.ready.extend_from_slice(&taken)
         }
     }
 }
@@ -203,12 +204,13 @@ fn find_invalid_authority(payload: &[u8], flags: u8) -> Option<(usize, usize)> {
 }
 
 fn is_invalid(text: &[u8], is_huffman: bool) -> bool {
-    INVALID_PREFIXES
-        .iter()
-        .any(|(plain, coded, bits)| match is_huffman {
-            true => begins_with_bits(text, coded, *bits),
-            false => text.starts_with(plain),
-        })
+    INVALID_PREFIXES.iter().any(|(plain, coded, bits)| {
+        if is_huffman {
+            begins_with_bits(text, coded, *bits)
+        } else {
+            text.starts_with(plain)
+        }
+    })
 }
 
 fn begins_with_bits(text: &[u8], beginning: &[u8], bits: usize) -> bool {

@@ -149,12 +149,13 @@ impl MemberTable {
         let at_its_urls = |members: &&MemberEntry| overlaps(&members.record.peer_urls, &request.peer_urls);
         let at_urls = self.members.iter().find(at_its_urls);
         if let Some(added) = at_urls.filter(|members| members.record.claimant == 0) {
-            return match request.opened {
-                false => Ok(JoinDecision::ClaimAdded(added.record.id)),
-                true => Err(format!(
+            return if !request.opened {
+                Ok(JoinDecision::ClaimAdded(added.record.id))
+            } else {
+                Err(format!(
                     "a member was added for {}: start with --initial-cluster-state existing to join as that member",
                     request.peer_urls.join(",")
-                )),
+                ))
             };
         }
         // A process claimed the id, and lost its disk before it had published its name.
@@ -165,14 +166,15 @@ impl MemberTable {
         if let Some(old) = same_name.max_by_key(|members| members.is_voter).or(nameless) {
             return Ok(JoinDecision::ReplaceLost(old.record.id));
         }
-        match request.add {
-            true => Ok(JoinDecision::AddNew),
-            false => Err(format!(
+        if request.add {
+            Ok(JoinDecision::AddNew)
+        } else {
+            Err(format!(
                 "the cluster has no member named {:?}, and none was added for {}: run `member add` first, \
-                 or use --join",
+             or use --join",
                 request.name,
                 request.peer_urls.join(",")
-            )),
+            ))
         }
     }
 }

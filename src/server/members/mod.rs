@@ -137,9 +137,10 @@ impl Members {
                 .replica
                 .transfer_leader(to, TransferReason::Requested, self.timeout)
                 .await;
-        match leads && self.replica.leader().is_some_and(|(leader, _)| leader == to) {
-            true => Ok(()),
-            false => Err(Error::TimeoutLeaderTransfer),
+        if leads && self.replica.leader().is_some_and(|(leader, _)| leader == to) {
+            Ok(())
+        } else {
+            Err(Error::TimeoutLeaderTransfer)
         }
     }
 

@@ -138,9 +138,10 @@ struct TimedFile {
 
 impl TimedFile {
     fn syncs(&self) -> &Histogram {
-        match self.is_wal {
-            true => &self.metrics.wal_syncs,
-            false => &self.metrics.snapshot_syncs,
+        if self.is_wal {
+            &self.metrics.wal_syncs
+        } else {
+            &self.metrics.snapshot_syncs
         }
     }
 }

@@ -141,9 +141,10 @@ impl QuotaGuard {
         if self.try_charge(cost) || self.reclaim(cost).await {
             return Ok(());
         }
-        match self.raise_alarm(cost).await {
-            true => Err(Error::NoSpace),
-            false => Ok(()),
+        if self.raise_alarm(cost).await {
+            Err(Error::NoSpace)
+        } else {
+            Ok(())
         }
     }
 
@@ -295,18 +296,19 @@ impl QuotaGuard {
         if self.inner.replica.reader().alarms().contains(&alarm) {
             return true;
         }
-        match self.quota_fits(cost) {
-            true => tracing::warn!(
+        if self.quota_fits(cost) {
+            tracing::warn!(
                 free_bytes = self.inner.limits.free_bytes().unwrap_or(0),
                 reserve_bytes = self.inner.limits.reserve,
                 "the disk is nearly full: raising NOSPACE; free some space, then disarm the alarm to resume \
-                 writes"
-            ),
-            false => tracing::warn!(
+             writes"
+            )
+        } else {
+            tracing::warn!(
                 size_bytes = self.inner.size.load(Ordering::Relaxed),
                 quota_bytes = self.quota(),
                 "no space: raising NOSPACE; compact, defragment, then disarm the alarm to resume writes"
-            ),
+            )
         }
         let request = AlarmRequest {
             action: AlarmAction::Activate as i32,

@@ -114,10 +114,13 @@ fn furthest<'a>(a: &'a Option<Bytes>, b: &'a Option<Bytes>) -> &'a Option<Bytes>
     match (a, b) {
         (None, _) => a,
         (_, None) => b,
-        (Some(x), Some(y)) => match x >= y {
-            true => a,
-            false => b,
-        },
+        (Some(x), Some(y)) => {
+            if x >= y {
+                a
+            } else {
+                b
+            }
+        }
     }
 }
 
@@ -155,9 +158,10 @@ impl Node {
 fn insert(tree: Tree, mut node: Box<Node>) -> Tree {
     match tree {
         Some(mut root) if root.priority >= node.priority => {
-            match node.sort_key() < root.sort_key() {
-                true => root.left = insert(root.left.take(), node),
-                false => root.right = insert(root.right.take(), node),
+            if node.sort_key() < root.sort_key() {
+                root.left = insert(root.left.take(), node)
+            } else {
+                root.right = insert(root.right.take(), node)
             }
             root.update();
             Some(root)

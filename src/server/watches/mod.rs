@@ -171,9 +171,10 @@ async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storag
 /// Delivers historical events to unsynced watchers.
 async fn deliver_past(hub: Arc<Hub>) -> storage::Result<()> {
     loop {
-        match hub.catch_up(Instant::now())? {
-            true => tokio::task::yield_now().await,
-            false => hub.catch_up_signal.notified().await,
+        if hub.catch_up(Instant::now())? {
+            tokio::task::yield_now().await
+        } else {
+            hub.catch_up_signal.notified().await
         }
     }
 }

@@ -209,9 +209,10 @@ impl Registry {
             stream.queue.set_watchers(stream.watchers.len());
             stream.unsynced += usize::from(is_unsynced);
         }
-        match is_unsynced {
-            true => self.unsynced.push_back(number),
-            false => self.synced.insert(&watcher.keys, number),
+        if is_unsynced {
+            self.unsynced.push_back(number)
+        } else {
+            self.synced.insert(&watcher.keys, number)
         }
         watcher.is_synced = !is_unsynced;
         self.watchers.insert(number, watcher);
@@ -265,11 +266,12 @@ impl Registry {
         let was_beyond = watcher.filter.next > last;
         watcher.filter.next = watcher.filter.next.max(last + 1);
         if watcher.filter.next <= self.revision {
-            match was_beyond {
+            if was_beyond {
                 // This read served watchers that are further behind. Put this one first, or it would wait for
                 // all of their reads.
-                true => self.unsynced.push_front(number),
-                false => self.unsynced.push_back(number),
+                self.unsynced.push_front(number);
+            } else {
+                self.unsynced.push_back(number);
             }
             return;
         }

@@ -73,9 +73,10 @@ impl Queue {
     }
 
     fn push(&mut self, message: Message) {
-        match self.is_empty() {
-            true => self.first = Some(message),
-            false => self.behind.push_back(message),
+        if self.is_empty() {
+            self.first = Some(message)
+        } else {
+            self.behind.push_back(message)
         }
     }
 

@@ -87,9 +87,10 @@ impl Auth {
     /// Rejects users without the root role.
     pub fn permit_root(&self, principal: &Principal<'_>) -> Result<(), Error> {
         self.permit_user(principal)?;
-        match !self.enabled || principal.system || self.is_root(principal.user) {
-            true => Ok(()),
-            false => Err(Error::PermissionDenied),
+        if !self.enabled || principal.system || self.is_root(principal.user) {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
         }
     }
 
@@ -106,9 +107,10 @@ impl Auth {
             return Ok(());
         }
         let merged = self.merged.get(principal.user).ok_or(Error::PermissionDenied)?;
-        match merged.allows(access, key, range_end) {
-            true => Ok(()),
-            false => Err(Error::PermissionDenied),
+        if merged.allows(access, key, range_end) {
+            Ok(())
+        } else {
+            Err(Error::PermissionDenied)
         }
     }
 
@@ -203,9 +205,10 @@ impl Auth {
     ) -> Result<(), Error> {
         let (key, end) = (&request.key, &request.range_end);
         self.permit_keys(principal, Access::Write, key, end)?;
-        match request.prev_kv {
-            true => self.permit_keys(principal, Access::Read, key, end),
-            false => Ok(()),
+        if request.prev_kv {
+            self.permit_keys(principal, Access::Read, key, end)
+        } else {
+            Ok(())
         }
     }
 }

@@ -89,9 +89,10 @@ pub struct EncodedRange {
 /// Reads the range at main revision `at`. The response has no header yet.
 pub fn range(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<RangeResponse> {
     let Selection { found, more, count } = select(source, request, at)?;
-    let (kvs, more) = match is_by_value(request) {
-        true => sorted_by_value(source, request, &found)?,
-        false => (load(source, &found, request.keys_only)?, more),
+    let (kvs, more) = if is_by_value(request) {
+        sorted_by_value(source, request, &found)?
+    } else {
+        (load(source, &found, request.keys_only)?, more)
     };
     Ok(RangeResponse {
         kvs,
@@ -139,10 +140,7 @@ fn is_by_value(request: &RangeRequest) -> bool {
 fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::Result<Selection> {
     let needs_key = request.keys_only && !is_by_value(request);
     let (mut found, count) = collect(source, request, at, |name, meta| Found {
-        key: match needs_key {
-            true => name.to_bytes(),
-            false => Bytes::new(),
-        },
+        key: if needs_key { name.to_bytes() } else { Bytes::new() },
         meta: *meta,
     })?;
     let mut more = false;
@@ -179,9 +177,10 @@ fn collect<T>(
     keep: impl Fn(SplitKey<'_>, &VersionMeta) -> T,
 ) -> storage::Result<(Vec<T>, i64)> {
     let keys = KeyRange::new(&request.key, &request.range_end);
-    let max_found = match request.count_only {
-        true => 0,
-        false => keys_to_collect(request, limit(request)).unwrap_or(usize::MAX),
+    let max_found = if request.count_only {
+        0
+    } else {
+        keys_to_collect(request, limit(request)).unwrap_or(usize::MAX)
     };
     let keys_left = source.keys_left();
     let mut found = Vec::with_capacity(source.size_hint(&keys, max_found.min(keys_left)));
@@ -307,8 +306,9 @@ pub fn load_pair(
     meta: &VersionMeta,
     keys_only: bool,
 ) -> storage::Result<KeyValue> {
-    match keys_only {
-        true => Ok(meta.without_value(key)),
-        false => source.load(meta.revision),
+    if keys_only {
+        Ok(meta.without_value(key))
+    } else {
+        source.load(meta.revision)
     }
 }

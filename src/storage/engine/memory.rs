@@ -94,9 +94,10 @@ impl Engine for MemoryEngine {
     }
 
     fn adopt_values(&self, pairs: Vec<(Bytes, ValuePointer)>) -> Result<()> {
-        match pairs.is_empty() {
-            true => Ok(()),
-            false => Err(Error::Engine("the in-memory engine has no files".to_string())),
+        if pairs.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::Engine("the in-memory engine has no files".to_string()))
         }
     }
 

@@ -38,9 +38,10 @@ impl ReadAhead {
 
     /// Reads a value, and reads ahead if the access is sequential. `length` is the length of the file.
     pub(crate) fn read(&mut self, pointer: &ValuePointer, file: &dyn File, length: u64) -> io::Result<Bytes> {
-        let wanted = match self.is_sequential(pointer) {
-            true => MAX_READ.min(2 * self.bytes.len()),
-            false => 0,
+        let wanted = if self.is_sequential(pointer) {
+            MAX_READ.min(2 * self.bytes.len())
+        } else {
+            0
         };
         let available = usize::try_from(length.saturating_sub(pointer.start())).unwrap_or(usize::MAX);
         let wanted = wanted.min(available).max(pointer.length() as usize);

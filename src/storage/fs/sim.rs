@@ -151,12 +151,13 @@ impl Inner {
     }
 
     fn check_free(&self, path: &Path) -> io::Result<()> {
-        match self.disk.names.contains_key(path) {
-            true => Err(io::Error::new(
+        if self.disk.names.contains_key(path) {
+            Err(io::Error::new(
                 io::ErrorKind::AlreadyExists,
                 path.display().to_string(),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }
@@ -657,9 +658,10 @@ fn torn(durable: &Disk, pending: &[Op], check: &mut impl FnMut(Disk)) -> u64 {
         for head in [true, false] {
             let mut disk = durable.clone();
             before.iter().for_each(|op| disk.apply(op));
-            match head {
-                true => disk.write(*file, *offset as usize, &data[..cut]),
-                false => disk.write(*file, *offset as usize + cut, &data[cut..]),
+            if head {
+                disk.write(*file, *offset as usize, &data[..cut])
+            } else {
+                disk.write(*file, *offset as usize + cut, &data[cut..])
             }
             check(disk);
             count += 1;

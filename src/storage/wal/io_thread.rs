@@ -398,9 +398,10 @@ impl IoThread {
 
 /// Returns the next job. When the log is closing, drains the queue without waiting.
 async fn next_job(queue: &mut Receiver<Job>, closing: bool) -> Option<Job> {
-    match closing {
-        true => queue.try_recv().ok(),
-        false => queue.recv().await,
+    if closing {
+        queue.try_recv().ok()
+    } else {
+        queue.recv().await
     }
 }
 

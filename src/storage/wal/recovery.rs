@@ -35,9 +35,10 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         fs.remove(&dir.join(name))?;
     }
     let numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_name(name)).collect();
-    let closed = match names.iter().any(|name| name == CLOSED_FILE) {
-        true => Some(read_whole(&*fs.open(&dir.join(CLOSED_FILE))?)?),
-        false => None,
+    let closed = if names.iter().any(|name| name == CLOSED_FILE) {
+        Some(read_whole(&*fs.open(&dir.join(CLOSED_FILE))?)?)
+    } else {
+        None
     };
     let mut replay = Replay {
         fs: fs.clone(),
@@ -49,9 +50,10 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         missing_before: None,
         cache_bytes: options.cache_bytes,
     };
-    let (log, tail) = match numbers.is_empty() {
-        true => replay.create(&options)?,
-        false => replay.read_segments(&numbers)?,
+    let (log, tail) = if numbers.is_empty() {
+        replay.create(&options)?
+    } else {
+        replay.read_segments(&numbers)?
     };
     replay.check_complete()?;
     if replay.closed.is_some() {
@@ -360,13 +362,14 @@ impl Replay {
             return Ok(());
         };
         let purged = self.index.purged.as_ref().map_or(0, |(upto, _)| upto + 1);
-        match missing_before <= purged {
-            true => Ok(()),
-            false => Err(self.corrupt(
+        if missing_before <= purged {
+            Ok(())
+        } else {
+            Err(self.corrupt(
                 "",
                 0,
                 &format!("entries {purged} to {} are missing", missing_before - 1),
-            )),
+            ))
         }
     }
 

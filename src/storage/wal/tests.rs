@@ -164,9 +164,10 @@ fn workload(fs: &SimFs, rng: &mut StdRng, groups: u64, reopen: bool) -> Vec<Vec<
         fs.mark(group);
         through.push(passed);
         if reopen && rng.random_bool(0.3) {
-            match rng.random_bool(0.5) {
-                true => wal.close().expect("closed"),
-                false => drop_and_join(wal),
+            if rng.random_bool(0.5) {
+                wal.close().expect("closed")
+            } else {
+                drop_and_join(wal)
             }
             wal = open(fs);
         }
@@ -278,14 +279,14 @@ fn filled_log(close: bool) -> (Disk, Model) {
         states(&mut model, &op);
         wait_durable(&wal);
     }
-    match close {
-        true => wal.close().expect("closed"),
+    if close {
+        wal.close().expect("closed");
+    } else {
         // Wait for the sync record that is written when the log becomes idle.
-        false => {
-            let synced = last_segment(&fs.disk()).1;
-            while last_segment(&fs.disk()).1 == synced {
-                std::thread::yield_now();
-            }
+
+        let synced = last_segment(&fs.disk()).1;
+        while last_segment(&fs.disk()).1 == synced {
+            std::thread::yield_now();
         }
     }
     (fs.disk(), model)

@@ -132,9 +132,10 @@ fn bytes_below(dir: &Path) -> u64 {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let metadata = entry.metadata().expect("a file's data");
-        bytes += match metadata.is_dir() {
-            true => bytes_below(&entry.path()),
-            false => metadata.len(),
+        bytes += if metadata.is_dir() {
+            bytes_below(&entry.path())
+        } else {
+            metadata.len()
         };
     }
     bytes

@@ -64,11 +64,10 @@ impl Keys {
     /// Returns the `--auth-token` value for a signing method and key.
     fn flag(&self, method: &str, key: &str) -> String {
         let dir = self.0.display();
-        match method.starts_with("HS") {
-            true => format!("jwt,sign-method={method},priv-key={dir}/{key}.pem,ttl=1h"),
-            false => {
-                format!("jwt,pub-key={dir}/{key}.pub,priv-key={dir}/{key}.pem,sign-method={method},ttl=1h")
-            }
+        if method.starts_with("HS") {
+            format!("jwt,sign-method={method},priv-key={dir}/{key}.pem,ttl=1h")
+        } else {
+            format!("jwt,pub-key={dir}/{key}.pub,priv-key={dir}/{key}.pem,sign-method={method},ttl=1h")
         }
     }
 }

@@ -129,13 +129,14 @@ impl Generator {
             if !is_needed && self.rng.random_bool(0.4) || depth > 3 {
                 continue;
             }
-            let value = match field.is_list() {
-                true => Value::List(
+            let value = if field.is_list() {
+                Value::List(
                     (0..self.rng.random_range(0..3))
                         .map(|_| self.value(&field, depth))
                         .collect(),
-                ),
-                false => self.value(&field, depth),
+                )
+            } else {
+                self.value(&field, depth)
             };
             message.set_field(&field, value);
         }

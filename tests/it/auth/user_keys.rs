@@ -234,9 +234,10 @@ async fn openssh_alone_is_enough(shell: &Shell) {
         "{}",
         said(&for_another)
     );
-    let program = match Path::new("/usr/bin/etcdctl").exists() {
-        true => "etcdctl",
-        false => BINARY,
+    let program = if Path::new("/usr/bin/etcdctl").exists() {
+        "etcdctl"
+    } else {
+        BINARY
     };
     let proof = prove("alice", now + 1_000_000);
     let got = log_in(program, &proof);

@@ -29,12 +29,11 @@ fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {
         let path = entry.expect("an entry").path();
-        match path.is_dir() {
-            true => found.extend(contents(&path)),
-            false => {
-                let bytes = std::fs::read(&path).expect("a file");
-                found.insert(path.to_string_lossy().into_owned(), bytes);
-            }
+        if path.is_dir() {
+            found.extend(contents(&path))
+        } else {
+            let bytes = std::fs::read(&path).expect("a file");
+            found.insert(path.to_string_lossy().into_owned(), bytes);
         }
     }
     found

@@ -159,17 +159,20 @@ fn verdict(times: &LatencyStats, rate: u32, elapsed: Duration) -> (bool, String)
     let deviation = times.deviation();
     let enough_throughput = throughput >= f64::from(rate) * MIN_RATE_FRACTION;
     let (low_latency, low_stddev) = (times.slowest < MAX_LATENCY, deviation < MAX_STDDEV);
-    let mut report = match enough_throughput {
-        true => format!("PASS: Throughput is {throughput:.0} writes/s\n"),
-        false => format!("FAIL: Throughput too low: {throughput:.0} writes/s\n"),
+    let mut report = if enough_throughput {
+        format!("PASS: Throughput is {throughput:.0} writes/s\n")
+    } else {
+        format!("FAIL: Throughput too low: {throughput:.0} writes/s\n")
     };
-    report += &match low_latency {
-        true => format!("PASS: Slowest request took {slowest:.6}s\n"),
-        false => format!("Slowest request took too long: {slowest:.6}s\n"),
+    report += &if low_latency {
+        format!("PASS: Slowest request took {slowest:.6}s\n")
+    } else {
+        format!("Slowest request took too long: {slowest:.6}s\n")
     };
-    report += &match low_stddev {
-        true => format!("PASS: Stddev is {deviation:.6}s\n"),
-        false => format!("Stddev too high: {deviation:.6}s\n"),
+    report += &if low_stddev {
+        format!("PASS: Stddev is {deviation:.6}s\n")
+    } else {
+        format!("Stddev too high: {deviation:.6}s\n")
     };
     let passed = enough_throughput && low_latency && low_stddev;
     (passed, report + if passed { "PASS\n" } else { "FAIL\n" })

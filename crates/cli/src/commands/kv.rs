@@ -200,13 +200,15 @@ async fn get(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comman
         ..context.style
     };
     let count_only = request.count_only;
-    let response = match matches.get_flag("stream") {
-        true => read_chunks(context, request, style).await?,
-        false => context.client.range(request).await?,
+    let response = if matches.get_flag("stream") {
+        read_chunks(context, request, style).await?
+    } else {
+        context.client.range(request).await?
     };
-    let simple = match count_only {
-        true => format!("{}\n", response.count).into_bytes(),
-        false => pair_lines(&response.kvs, style),
+    let simple = if count_only {
+        format!("{}\n", response.count).into_bytes()
+    } else {
+        pair_lines(&response.kvs, style)
     };
     context.print(simple, &response)?;
     let missing = matches.get_flag("fail") && response.count == 0;

@@ -111,11 +111,12 @@ fn change_message(what: &str, id: u64, header: Option<&ResponseHeader>) -> Strin
 
 fn peer_urls(matches: &ArgMatches) -> Result<Vec<String>, CommandError> {
     let urls = text(matches, "peer-urls");
-    match urls.is_empty() {
-        true => Err(CommandError::bad_arguments(
+    if urls.is_empty() {
+        Err(CommandError::bad_arguments(
             "member peer urls not provided: --peer-urls",
-        )),
-        false => Ok(urls.split(',').map(str::to_string).collect()),
+        ))
+    } else {
+        Ok(urls.split(',').map(str::to_string).collect())
     }
 }
 

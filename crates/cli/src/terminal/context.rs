@@ -216,11 +216,12 @@ impl Settings<'_> {
             })?,
             (false, _) => PathBuf::from(key),
         };
-        match user.is_empty() {
-            true => Err(CommandError::bad_arguments(
+        if user.is_empty() {
+            Err(CommandError::bad_arguments(
                 "--identity: requires a user name; set --user",
-            )),
-            false => Ok(Some(Identity { user, key })),
+            ))
+        } else {
+            Ok(Some(Identity { user, key }))
         }
     }
 
@@ -231,9 +232,10 @@ impl Settings<'_> {
             ca: path("cacert"),
             cert: path("cert"),
             // Without `--cert`, `user add` treats `--key` as an SSH public key.
-            key: match self.get("cert").is_empty() {
-                true => PathBuf::new(),
-                false => path("key-file"),
+            key: if self.get("cert").is_empty() {
+                PathBuf::new()
+            } else {
+                path("key-file")
             },
             ..Files::default()
         };
@@ -265,9 +267,12 @@ impl Settings<'_> {
             .await;
         let mut urls = found
             .map_err(|error| CommandError::new(exit::BAD_CONNECTION, format!("--discovery-srv: {error}")))?;
-        let is_allowed = |url: &String| match self.get("insecure-discovery") == "false" {
-            true => url.starts_with("https://"),
-            false => true,
+        let is_allowed = |url: &String| {
+            if self.get("insecure-discovery") == "false" {
+                url.starts_with("https://")
+            } else {
+                true
+            }
         };
         let all = urls.len();
         urls.retain(is_allowed);
@@ -306,9 +311,10 @@ pub fn tls(files: Files, skip_verify: bool, use_tls: bool) -> Result<Option<Arc<
     if !use_tls {
         return Ok(None);
     }
-    let tls = match skip_verify {
-        true => ClientTls::trusting_anybody(files),
-        false => ClientTls::new(files),
+    let tls = if skip_verify {
+        ClientTls::trusting_anybody(files)
+    } else {
+        ClientTls::new(files)
     };
     tls.map(|tls| Some(Arc::new(tls)))
         .map_err(|error| CommandError::bad_arguments(format!("{error:#}")))

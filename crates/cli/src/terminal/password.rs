@@ -24,9 +24,10 @@ pub fn prompt_twice(user: &str) -> Result<String, CommandError> {
         return Err(CommandError::bad_arguments("empty password"));
     }
     let second = prompt(&format!("Type password of {user} again for confirmation: "))?;
-    match first == second {
-        true => Ok(first),
-        false => Err(CommandError::bad_arguments("given passwords are different")),
+    if first == second {
+        Ok(first)
+    } else {
+        Err(CommandError::bad_arguments("given passwords are different"))
     }
 }
 

@@ -234,9 +234,10 @@ fn client_config(
         .context("TLS")?
         .dangerous()
         .with_custom_certificate_verifier(verifier);
-    let mut config = match is_unset(&files.cert) {
-        true => builder.with_no_client_auth(),
-        false => builder.with_client_cert_resolver(Arc::new(certified_key(files, &protocol.provider())?)),
+    let mut config = if is_unset(&files.cert) {
+        builder.with_no_client_auth()
+    } else {
+        builder.with_client_cert_resolver(Arc::new(certified_key(files, &protocol.provider())?))
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     // A resumed session skips the verifier.

@@ -167,9 +167,10 @@ impl LastReported {
             && self.leader.is_none()
         {
             let leader = Id(leader);
-            journal.record(match self.lost == current.leader {
-                true => Event::LeaderBack { leader, term },
-                false => Event::LeaderElected { leader, term },
+            journal.record(if self.lost == current.leader {
+                Event::LeaderBack { leader, term }
+            } else {
+                Event::LeaderElected { leader, term }
             });
             self.leader = current.leader;
         }

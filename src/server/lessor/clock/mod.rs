@@ -104,9 +104,10 @@ impl Clock {
             due: BTreeSet::new(),
         };
         for lease in leases {
-            let remaining = match is_injected(InjectedBug::LeaseCutShort) {
-                true => 0,
-                false => lease.remaining.unwrap_or(lease.ttl),
+            let remaining = if is_injected(InjectedBug::LeaseCutShort) {
+                0
+            } else {
+                lease.remaining.unwrap_or(lease.ttl)
             };
             if is_injected(InjectedBug::LeaseForgotten) {
                 continue;

@@ -148,13 +148,12 @@ impl Watcher {
             self.last_sent
         );
         let (events, last) = (batch.events.len() as u64, batch.last);
-        let offered = match self.fragment {
-            true => self
-                .queue
-                .offer(fragments(revision, self.id, batch.events, fragment_bytes)),
-            false => self
-                .queue
-                .offer([Message::events(revision, self.id, batch.events)]),
+        let offered = if self.fragment {
+            self.queue
+                .offer(fragments(revision, self.id, batch.events, fragment_bytes))
+        } else {
+            self.queue
+                .offer([Message::events(revision, self.id, batch.events)])
         };
         let Ok(receiver) = offered else { return false };
         self.last_sent = last;

@@ -207,9 +207,10 @@ impl Run {
 
     /// Writes final events for the watch, waits for them, and compares the histories.
     async fn finish(&mut self, create: WatchCreateRequest, mut watches: Vec<Watching>) {
-        let key = match create.key.is_empty() {
-            true => Bytes::from_static(&[0]),
-            false => create.key.clone(),
+        let key = if create.key.is_empty() {
+            Bytes::from_static(&[0])
+        } else {
+            create.key.clone()
         };
         let mut last = 0;
         while last <= create.start_revision {
@@ -237,9 +238,10 @@ impl Run {
         }
         let histories: Vec<&Vec<String>> = watches.iter().map(|watching| &watching.history).collect();
         self.compare(&create, &histories);
-        let outcome = match watches[0].ended {
-            true => "cancelled".to_string(),
-            false => "events".to_string(),
+        let outcome = if watches[0].ended {
+            "cancelled".to_string()
+        } else {
+            "events".to_string()
         };
         *self.counts.entry(("Watch".to_string(), outcome)).or_default() += 1;
     }

@@ -93,13 +93,12 @@ pub async fn add(context: &Context, user: &str, keys: Vec<PublicKey>) -> Result<
 /// Revokes a key, identified by its fingerprint or its file.
 pub async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
     let (user, wanted) = (text(matches, "username"), text(matches, "public-key"));
-    let keys = match wanted.starts_with("SHA256:") {
-        true => {
-            let known = list_keys(context, user).await?.keys;
-            let key = known.into_iter().find(|key| fingerprint(key) == wanted);
-            vec![key.ok_or_else(|| CommandError::bad_arguments(format!("{user} has no key {wanted}")))?]
-        }
-        false => read_keys(wanted)?,
+    let keys = if wanted.starts_with("SHA256:") {
+        let known = list_keys(context, user).await?.keys;
+        let key = known.into_iter().find(|key| fingerprint(key) == wanted);
+        vec![key.ok_or_else(|| CommandError::bad_arguments(format!("{user} has no key {wanted}")))?]
+    } else {
+        read_keys(wanted)?
     };
     for key in keys {
         let message = format!("Key {} revoked from user {user}", fingerprint(&key));

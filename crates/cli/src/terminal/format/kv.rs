@@ -20,11 +20,12 @@ pub struct Style {
 }
 
 fn add_line(out: &mut Vec<u8>, bytes: &Bytes, style: Style) {
-    match style.hex {
-        true => bytes
+    if style.hex {
+        bytes
             .iter()
-            .for_each(|byte| out.extend(format!("\\x{byte:02x}").into_bytes())),
-        false => out.extend_from_slice(bytes),
+            .for_each(|byte| out.extend(format!("\\x{byte:02x}").into_bytes()))
+    } else {
+        out.extend_from_slice(bytes)
     }
     out.push(b'\n');
 }

@@ -54,9 +54,10 @@ impl Printable for LeaseKeepAliveResponse {
 
 impl Printable for LeaseTimeToLiveResponse {
     fn json(&self) -> Value {
-        let keys = match self.keys.is_empty() {
-            true => Value::Null,
-            false => self.keys.iter().map(|key| base64(key)).collect(),
+        let keys = if self.keys.is_empty() {
+            Value::Null
+        } else {
+            self.keys.iter().map(|key| base64(key)).collect()
         };
         let fields = vec![
             ("id", json!(self.id)),

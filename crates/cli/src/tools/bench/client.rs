@@ -181,9 +181,10 @@ impl Client {
         let mut found = FieldCounter::of(RANGE_RESPONSE_KVS);
         let answer = self.grpc_clients[at].call(Method::Range, &request, &mut found);
         self.timeout.apply(answer).await?;
-        Ok(match found.count()? == expected {
-            true => Outcome::Done,
-            false => Outcome::Missed,
+        Ok(if found.count()? == expected {
+            Outcome::Done
+        } else {
+            Outcome::Missed
         })
     }
 
@@ -196,9 +197,10 @@ impl Client {
         let answer = self.grpc_clients[at].call_unary(Method::Txn, &request);
         let answer: TxnResponse = self.timeout.apply(answer).await?;
         self.shared.update_revision(number, revision_of(&answer));
-        Ok(match answer.succeeded {
-            true => Outcome::Done,
-            false => Outcome::Missed,
+        Ok(if answer.succeeded {
+            Outcome::Done
+        } else {
+            Outcome::Missed
         })
     }
 
@@ -229,10 +231,7 @@ impl Client {
         let ttl = self.timeout.apply(renewal.renew()).await?;
         // After an error the next operation starts with a new lease.
         self.renewal = Some(renewal);
-        Ok(match ttl > 0 {
-            true => Outcome::Done,
-            false => Outcome::Missed,
-        })
+        Ok(if ttl > 0 { Outcome::Done } else { Outcome::Missed })
     }
 
     /// Grants a lease and opens a stream to renew it.

@@ -60,12 +60,11 @@ impl FanOut {
     }
 
     pub fn record_write(&self, is_done: bool) {
-        match is_done {
-            true => {
-                self.written.fetch_add(1, Ordering::Relaxed);
-            }
+        if is_done {
+            self.written.fetch_add(1, Ordering::Relaxed);
+        } else {
             // A failed write may produce no events.
-            false => self.release_capacity(),
+            self.release_capacity();
         }
     }
 

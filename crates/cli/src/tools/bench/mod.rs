@@ -60,9 +60,10 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
     if matches!(context.format, OutputFormat::Fields | OutputFormat::Protobuf) {
         return Err(context.unsupported_format());
     }
-    let endpoints = match plan.leader_only {
-        true => vec![leader(context).await?],
-        false => context.client.endpoints().to_vec(),
+    let endpoints = if plan.leader_only {
+        vec![leader(context).await?]
+    } else {
+        context.client.endpoints().to_vec()
     };
     let workers = Workers::open(context, &plan, &endpoints).await?;
     let shared = Arc::new(shared_state(context, plan.clone()));

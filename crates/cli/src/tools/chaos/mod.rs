@@ -342,9 +342,10 @@ async fn check_consistency(
         reads: load.reads(),
         stale: load.stale(),
     };
-    match keep {
-        true => output::error_line(format!("the keys are below {}", load.keys.prefix())),
-        false => remove_keys(context, members, &load.keys).await,
+    if keep {
+        output::error_line(format!("the keys are below {}", load.keys.prefix()))
+    } else {
+        remove_keys(context, members, &load.keys).await
     }
     (consistency, aborted)
 }

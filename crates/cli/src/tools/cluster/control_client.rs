@@ -114,9 +114,6 @@ impl ControlClient {
         let is_ok = response.status().is_success();
         let body = response.into_body().collect().await?.to_bytes();
         let body = String::from_utf8_lossy(&body).trim().to_string();
-        match is_ok {
-            true => Ok(body),
-            false => bail!("{body}"),
-        }
+        if is_ok { Ok(body) } else { bail!("{body}") }
     }
 }

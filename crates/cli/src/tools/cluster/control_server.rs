@@ -156,9 +156,10 @@ fn check_access<B>(cluster: &LocalCluster, request: &Request<B>) -> Result<(), &
         return Err("requests from other origins are refused\n");
     }
     let token = header_value(header::AUTHORIZATION).and_then(|value| value.strip_prefix("Bearer "));
-    match request.method() == Method::OPTIONS || token == Some(cluster.token.as_str()) {
-        true => Ok(()),
-        false => Err("the token is missing or wrong: open the address that pontoon cluster printed\n"),
+    if request.method() == Method::OPTIONS || token == Some(cluster.token.as_str()) {
+        Ok(())
+    } else {
+        Err("the token is missing or wrong: open the address that pontoon cluster printed\n")
     }
 }
 

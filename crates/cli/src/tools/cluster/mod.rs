@@ -145,10 +145,7 @@ async fn supervise(
             (index, status) = next_exit(children), if any_running => {
                 children[index] = None;
                 cluster.links.set_running(index, false);
-                match cluster.members[index].mark_exited() {
-                    true => any_stop_requested = true,
-                    false => report_crash(&cluster.members[index], &status),
-                }
+                if cluster.members[index].mark_exited() { any_stop_requested = true } else { report_crash(&cluster.members[index], &status) }
                 if children.iter().all(Option::is_none) && !any_stop_requested {
                     bail!("no member is left");
                 }

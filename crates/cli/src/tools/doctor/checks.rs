@@ -53,20 +53,25 @@ fn quorum(cluster: &ClusterView) -> Finding {
         .collect();
     let answer = answering().count() - partitioned.len();
     let majority = voters / 2 + 1;
-    let found = match partitioned.is_empty() {
-        true => format!("{answer} of {voters} voters are reachable"),
-        false => format!(
+    let found = if partitioned.is_empty() {
+        format!("{answer} of {voters} voters are reachable")
+    } else {
+        format!(
             "{answer} of {voters} voters are reachable and follow the leader, not {}",
             partitioned.join(", ")
-        ),
+        )
     };
     let reads = || cluster.members.iter().filter_map(|member| member.read.as_ref());
     if !reads().any(Result::is_ok) {
         let error = reads().find_map(|read| read.as_ref().err());
         let error = error.map_or("no voter is reachable", String::as_str);
-        let next = match answer < majority {
-            true => format!("start {} more: {majority} are needed; if their disks are lost for good: pontoon recover --help", majority - answer),
-            false => "check the members' logs: they are running but have no quorum, so they may be unable to reach each other's peer URLs".to_string(),
+        let next = if answer < majority {
+            format!(
+                "start {} more: {majority} are needed; if their disks are lost for good: pontoon recover --help",
+                majority - answer
+            )
+        } else {
+            "check the members' logs: they are running but have no quorum, so they may be unable to reach each other's peer URLs".to_string()
         };
         return Finding::fail("quorum", format!("{found}, and none can read: {error}"), next);
     }
@@ -168,16 +173,17 @@ fn lag(cluster: &ClusterView) -> Option<Finding> {
         .filter(|(_, behind)| *behind > MAX_LAG_ENTRIES)
         .map(|(member, behind)| (member, format!("{behind} entries behind")))
         .collect();
-    Some(match behind.is_empty() {
-        true => Finding::ok(
+    Some(if behind.is_empty() {
+        Finding::ok(
             "lag",
             format!("no member is more than {MAX_LAG_ENTRIES} entries behind"),
-        ),
-        false => Finding::warn(
+        )
+    } else {
+        Finding::warn(
             "lag",
             per_member(behind.into_iter()),
             "it may be catching up: run this again; if it stays behind, its disk or its network is too slow",
-        ),
+        )
     })
 }
 
@@ -283,19 +289,20 @@ fn clocks(cluster: &ClusterView) -> Option<Finding> {
         ahead().map(|(_, ahead)| ahead).min()?,
     );
     Some(
-        match most - least > MAX_CLOCK_DIFFERENCE_S
+        if !(most - least > MAX_CLOCK_DIFFERENCE_S
             || most > MAX_CLOCK_DIFFERENCE_S
-            || least < -MAX_CLOCK_DIFFERENCE_S
+            || least < -MAX_CLOCK_DIFFERENCE_S)
         {
-            false => Finding::ok(
+            Finding::ok(
                 "clocks",
                 format!("within {MAX_CLOCK_DIFFERENCE_S} seconds of each other and of this machine's"),
-            ),
-            true => Finding::warn(
+            )
+        } else {
+            Finding::warn(
                 "clocks",
                 per_member(ahead().map(|(member, ahead)| (member, format!("{ahead:+} s from here")))),
                 "run chrony or ntpd on each: data is not in danger, but certificates and tokens go by the clock",
-            ),
+            )
         },
     )
 }
@@ -310,13 +317,14 @@ fn disks(cluster: &ClusterView) -> Option<Finding> {
     let times =
         per_member(syncs().map(|(member, fsync_p99_s)| (member, format!("up to {} ms", fsync_p99_s * 1e3))));
     let found = format!("WAL fsync p99, {times}");
-    Some(match slowest > SYNC_FAILS_ABOVE.as_secs_f64() {
-        false => Finding::ok("syncs", found),
-        true => Finding::warn(
+    Some(if slowest <= SYNC_FAILS_ABOVE.as_secs_f64() {
+        Finding::ok("syncs", found)
+    } else {
+        Finding::warn(
             "syncs",
             found,
             "every write waits for them: run pontoon doctor --data-dir DIR there to see the disk alone",
-        ),
+        )
     })
 }
 
@@ -327,19 +335,20 @@ fn files(cluster: &ClusterView) -> Option<Finding> {
         .filter(|(_, (used, most))| used * 100 > most * MAX_OPEN_FILES_PERCENT)
         .map(|(member, (used, most))| (member, format!("{used} of {most}")))
         .collect();
-    Some(match near.is_empty() {
-        true => Finding::ok(
+    Some(if near.is_empty() {
+        Finding::ok(
             "open",
             format!("no member uses more than {MAX_OPEN_FILES_PERCENT} % of the files that it may open"),
-        ),
-        false => Finding::warn(
+        )
+    } else {
+        Finding::warn(
             "open",
             format!(
                 "nearly all files that may be open are: {}",
                 per_member(near.into_iter())
             ),
             "raise the limit where they are started (LimitNOFILE=65536), or find the clients that keep connections open",
-        ),
+        )
     })
 }
 

@@ -145,9 +145,10 @@ async fn fetch_json(context: &Context, url: &str, path: &str) -> Option<Value> {
 }
 
 fn from_list(member: Member) -> MemberView {
-    let name = match member.name.is_empty() {
-        true => format!("{:x}", member.id),
-        false => member.name,
+    let name = if member.name.is_empty() {
+        format!("{:x}", member.id)
+    } else {
+        member.name
     };
     unprobed(name, !member.is_learner, member.client_ur_ls)
 }

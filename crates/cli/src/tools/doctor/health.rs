@@ -45,14 +45,15 @@ pub fn serving(cluster: &ClusterView) -> Option<Finding> {
     };
     let mut reasons: Vec<String> = cluster.members.iter().filter_map(reason).collect();
     reasons.extend(cluster.starting().into_iter().map(str::to_string));
-    Some(match reasons.is_empty() {
-        true => Finding::ok("serving", "every reachable voter can serve reads and writes"),
-        false => Finding::fail(
+    Some(if reasons.is_empty() {
+        Finding::ok("serving", "every reachable voter can serve reads and writes")
+    } else {
+        Finding::fail(
             "serving",
             reasons.join("; "),
             "send clients to the other members (/readyz fails on these), and fix the cause that the other checks \
-             report",
-        ),
+         report",
+        )
     })
 }
 

@@ -179,13 +179,10 @@ pub async fn unreachable(endpoints: &[String]) -> Finding {
         };
         found.push(format!("{endpoint}: {what}"));
     }
-    let next = match all_are_free {
-        true => {
-            "name the members with --endpoints; or start one: pontoon serve, or pontoon cluster for a trial"
-        }
-        false => {
-            "see who has the port (ss -ltnp), whether it wants https://, and whether --cacert and --cert fit"
-        }
+    let next = if all_are_free {
+        "name the members with --endpoints; or start one: pontoon serve, or pontoon cluster for a trial"
+    } else {
+        "see who has the port (ss -ltnp), whether it wants https://, and whether --cacert and --cert fit"
     };
     Finding::fail("reach", format!("no member answers: {}", found.join("; ")), next)
 }

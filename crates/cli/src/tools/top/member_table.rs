@@ -156,9 +156,10 @@ pub fn draw(rows: &[Row], selected: Option<usize>, width: usize) -> Vec<String> 
             let column = &COLUMNS[*at];
             let cell = pad(&(column.cell)(row, head), column, widths[*at]);
             let style = row.style(column.heading == "role");
-            match is_selected {
-                true => span(format!("{style}{REVERSED}"), cell),
-                false => span(style, cell),
+            if is_selected {
+                span(format!("{style}{REVERSED}"), cell)
+            } else {
+                span(style, cell)
             }
         });
         lines.push(line(&cells.collect::<Vec<_>>(), width));
@@ -180,9 +181,10 @@ fn visible_columns(widths: &[usize], width: usize) -> Vec<usize> {
 }
 
 fn pad(text: &str, column: &Column, width: usize) -> String {
-    match column.is_number {
-        true => format!("{text:>width$}{:GAP$}", ""),
-        false => format!("{text:<width$}{:GAP$}", ""),
+    if column.is_number {
+        format!("{text:>width$}{:GAP$}", "")
+    } else {
+        format!("{text:<width$}{:GAP$}", "")
     }
 }
 
@@ -260,9 +262,10 @@ impl Row {
     }
 
     fn role_and_problems(&self) -> String {
-        match self.problems.is_empty() {
-            true => self.role.clone(),
-            false => format!("{} ({})", self.role, self.problems.join(", ")),
+        if self.problems.is_empty() {
+            self.role.clone()
+        } else {
+            format!("{} ({})", self.role, self.problems.join(", "))
         }
     }
 
@@ -272,9 +275,10 @@ impl Row {
     }
 
     fn requests_a_second(&self) -> String {
-        match self.alive {
-            true => format!("{:.0}", self.rate),
-            false => UNKNOWN.to_string(),
+        if self.alive {
+            format!("{:.0}", self.rate)
+        } else {
+            UNKNOWN.to_string()
         }
     }
 

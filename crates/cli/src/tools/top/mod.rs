@@ -234,12 +234,11 @@ async fn toggle_partition(control: &ControlClient, name: &str) -> anyhow::Result
     let state = control.state().await?;
     let mut links = state["links"].as_array().into_iter().flatten();
     let is_own = |link: &Value| link["from"] == name || link["to"] == name;
-    match links.any(|link| is_own(link) && link["mode"] != "up") {
-        true => control.set_links(name, "up").await?,
-        false => {
-            control.set_links(name, "cut").await?;
-            return Ok(format!("{name} is partitioned"));
-        }
+    if links.any(|link| is_own(link) && link["mode"] != "up") {
+        control.set_links(name, "up").await?
+    } else {
+        control.set_links(name, "cut").await?;
+        return Ok(format!("{name} is partitioned"));
     }
     Ok(format!("the partition of {name} is healed"))
 }

@@ -139,9 +139,10 @@ impl View {
             Some(_) if has_control => &["↑↓ select", "s start", "p resume", "w wipe", "k kill"],
             _ => &[],
         };
-        let faults: &[&str] = match acts.is_empty() {
-            true => &[],
-            false => &["c partition", "i/o block in/out", "d/h slow/hang disk"],
+        let faults: &[&str] = if acts.is_empty() {
+            &[]
+        } else {
+            &["c partition", "i/o block in/out", "d/h slow/hang disk"]
         };
         [acts, faults, &["e explain", "q quit"]].concat()
     }

@@ -32,17 +32,19 @@ pub fn span(style: impl Into<String>, text: impl Into<String>) -> Span {
 /// Joins spans to a line of at most `width` columns. A truncated line ends in `…`.
 pub fn line(spans: &[Span], width: usize) -> String {
     let all: usize = spans.iter().map(Span::length).sum();
-    let mut room = match all > width {
-        true => width.saturating_sub(1),
-        false => width,
+    let mut room = if all > width {
+        width.saturating_sub(1)
+    } else {
+        width
     };
     let mut line = String::new();
     for Span { style, text } in spans {
         let text: String = text.chars().take(room).collect();
         room -= length(&text);
-        match style.is_empty() || text.is_empty() {
-            true => line += &text,
-            false => line += &format!("{style}{text}{RESET}"),
+        if style.is_empty() || text.is_empty() {
+            line += &text
+        } else {
+            line += &format!("{style}{text}{RESET}")
         }
     }
     if all > width && width > 0 {

@@ -203,8 +203,9 @@ async fn keep_alive(mut pings: PingPong, calls: Arc<()>, options: &Options) {
 /// The gRPC status for an HTTP/2 error. Only a stream that the server has reset carries a reason; otherwise the
 /// connection is lost.
 pub fn connection_error(error: h2::Error) -> Status {
-    match error.is_reset() && error.is_remote() {
-        true => Status::from_error(Box::new(error)),
-        false => Status::unavailable(format!("connection lost: {error}")),
+    if error.is_reset() && error.is_remote() {
+        Status::from_error(Box::new(error))
+    } else {
+        Status::unavailable(format!("connection lost: {error}"))
     }
 }

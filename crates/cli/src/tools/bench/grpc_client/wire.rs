@@ -129,9 +129,10 @@ impl FieldCounter {
 
     /// The count, or an error if the message is incomplete.
     pub fn count(&self) -> Result<u64, Status> {
-        match self.at == Expecting::Key && self.number.is_whole() {
-            true => Ok(self.count),
-            false => Err(malformed()),
+        if self.at == Expecting::Key && self.number.is_whole() {
+            Ok(self.count)
+        } else {
+            Err(malformed())
         }
     }
 
@@ -183,9 +184,10 @@ fn skip(bytes: u64) -> Expecting {
 fn split_key(key: u64, wanted: u64) -> Result<(u64, bool), Status> {
     let (field, kind) = (key >> 3, key & 7);
     let is_wanted = field == wanted;
-    match field == 0 || (is_wanted && kind != 2) {
-        true => Err(malformed()),
-        false => Ok((kind, is_wanted)),
+    if field == 0 || (is_wanted && kind != 2) {
+        Err(malformed())
+    } else {
+        Ok((kind, is_wanted))
     }
 }
 

@@ -7,11 +7,12 @@ pub struct Template(String);
 
 impl Template {
     pub fn parse(text: &str) -> Result<Template, String> {
-        match text.contains(PLACEHOLDER) {
-            true => Ok(Template(text.to_string())),
-            false => Err(format!(
+        if text.contains(PLACEHOLDER) {
+            Ok(Template(text.to_string()))
+        } else {
+            Err(format!(
                 "{text:?} does not say where the member's name goes: write {PLACEHOLDER}"
-            )),
+            ))
         }
     }
 
@@ -19,9 +20,10 @@ impl Template {
     /// accepted.
     pub fn fill(&self, name: &str) -> Result<String, String> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        match !name.is_empty() && !name.starts_with('-') && name.chars().all(is_plain) {
-            true => Ok(self.0.replace(PLACEHOLDER, name)),
-            false => Err(format!("the member's name {name:?} can't stand in a command")),
+        if !name.is_empty() && !name.starts_with('-') && name.chars().all(is_plain) {
+            Ok(self.0.replace(PLACEHOLDER, name))
+        } else {
+            Err(format!("the member's name {name:?} can't stand in a command"))
         }
     }
 }
