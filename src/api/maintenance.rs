@@ -157,7 +157,8 @@ impl Service for Api {
     }
 
     async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let (reader, began) = (self.server.reader().clone(), Instant::now());
+        let reader = self.server.reader().clone();
+        let began = Instant::now();
         let hash = threads::spawn_blocking(move || reader.hash()).await;
         let hash = hash
             .map_err(stopping)?
@@ -170,7 +171,8 @@ impl Service for Api {
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        let (reader, revision) = (self.server.reader().clone(), request.into_inner().revision);
+        let reader = self.server.reader().clone();
+        let revision = request.into_inner().revision;
         let began = Instant::now();
         let hashed = threads::spawn_blocking(move || reader.hash_kv(revision)).await;
         let (hash, compact_revision, hash_revision) = hashed

@@ -73,7 +73,8 @@ where
         let Some(policy) = is_guarded.then(|| policy::required_role(path)).flatten() else {
             return Box::pin(self.routes.call(request));
         };
-        let (api, mut routes) = (self.api.clone(), self.routes.clone());
+        let api = self.api.clone();
+        let mut routes = self.routes.clone();
         Box::pin(async move {
             let who = credentials_in(request.headers(), request.extensions());
             match policy::permit(&api.server, policy, &who).await {

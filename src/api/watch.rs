@@ -49,7 +49,8 @@ impl WatchServer {
     fn watch(&self, who: Credentials, incoming: Streaming<WatchRequest>) -> WatchResponseBody {
         let (requests, responses) = self.server.watches().open();
         let end_status = Arc::new(OnceLock::new());
-        let (authenticator, reason) = (self.server.authenticator().clone(), end_status.clone());
+        let authenticator = self.server.authenticator().clone();
+        let reason = end_status.clone();
         let reader_task = tokio::spawn(async move {
             let status = forward_requests(&authenticator, &who, incoming, &requests).await;
             reason.get_or_init(|| status);

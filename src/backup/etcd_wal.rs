@@ -142,7 +142,8 @@ impl EtcdWal {
         let mut crc = 0;
         while file.len() >= 8 {
             let head = file.get_u64_le();
-            let (length, padding) = ((head & 0x00ff_ffff_ffff_ffff) as usize, (head >> 56 & 7) as usize);
+            let length = (head & 0x00ff_ffff_ffff_ffff) as usize;
+            let padding = (head >> 56 & 7) as usize;
             let bytes = file.split_to(length.min(file.len()));
             file.advance(padding.min(file.len()));
             // A segment starts with the checksum of the segments before it.
@@ -275,7 +276,8 @@ mod tests {
     const RANGE: u32 = 3;
 
     fn segment(records: &[(i64, Vec<u8>)]) -> Vec<u8> {
-        let (mut file, mut crc) = (Vec::new(), 0);
+        let mut file = Vec::new();
+        let mut crc = 0;
         for (kind, data) in records {
             crc = crc32c::crc32c_append(crc, data);
             let record = Record {
@@ -363,7 +365,9 @@ mod tests {
 
     #[test]
     fn authenticate_and_user_list_are_not_writes() {
-        let (login, list, add) = (1012, 1106, 1100);
+        let login = 1012;
+        let list = 1106;
+        let add = 1100;
         assert_eq!(
             [login, list, add].map(|field| is_write(&request(1, field).data)),
             [false, false, true]

@@ -57,7 +57,8 @@ impl Backup {
             if revision > 0 && version.revision.main > revision {
                 continue;
             }
-            let (meta, kv) = (VersionMeta::from(&version), version.kv);
+            let meta = VersionMeta::from(&version);
+            let kv = version.kv;
             let sum = meta.add_to_checksum(0, &kv.key, &kv.value);
             let hashed = keys.entry(kv.key.clone()).or_default();
             hashed.versions.push(meta);

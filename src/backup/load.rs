@@ -95,7 +95,9 @@ impl Backup {
 
     /// Reads the whole file and summarizes it.
     pub fn status(&self) -> io::Result<Status> {
-        let (mut hash, mut revision, mut total_key) = (0, 0, 0);
+        let mut hash = 0;
+        let mut revision = 0;
+        let mut total_key = 0;
         for (name, bucket) in &self.buckets {
             hash = crc32c::crc32c_append(hash, name);
             for pair in self.database.pairs(bucket)? {
@@ -118,7 +120,8 @@ impl Backup {
     /// Returns the newest revision and the number of versions. Compaction may have removed all versions of
     /// the newest revision.
     pub fn revision(&self) -> io::Result<(i64, u64)> {
-        let (mut newest, mut count) = (self.compacted()?.max(1), 0);
+        let mut newest = self.compacted()?.max(1);
+        let mut count = 0;
         for version in self.versions()? {
             newest = newest.max(version?.revision.main);
             count += 1;

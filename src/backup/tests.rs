@@ -120,7 +120,8 @@ fn restored_store_equals_the_original() {
         write(&store, &path);
         let backup = Backup::open(&path, false).expect("opened");
         let again = restored(&backup);
-        let (view, other) = (store.view(), again.view());
+        let view = store.view();
+        let other = again.view();
         use crate::mvcc::Versions;
         assert_eq!(
             (view.revision(), view.compacted()),
@@ -251,7 +252,8 @@ fn inconsistent_versions_are_rejected() {
 /// Skips the checksum, as happens with `--skip-hash-check` and with an etcd database file, which has none.
 #[test]
 fn damaged_backups_are_rejected_or_readable_after_restore() {
-    let (store, file) = (store(), tempfile::NamedTempFile::new().expect("a file"));
+    let store = store();
+    let file = tempfile::NamedTempFile::new().expect("a file");
     add_records(&store);
     for key in ["a", "b", "a", "c", "a"].map(Bytes::from) {
         let mut write = store.write();

@@ -157,7 +157,8 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o077));
     if matches.get_flag("version") {
         // Scripts read etcd's version from the first line.
-        let (etcd, pontoon) = (pontoon_proto::ETCD_VERSION, env!("CARGO_PKG_VERSION"));
+        let etcd = pontoon_proto::ETCD_VERSION;
+        let pontoon = env!("CARGO_PKG_VERSION");
         return print(format!("etcd Version: {etcd}\npontoon Version: {pontoon}\n"));
     }
     let values = Values::gather(matches, &|name| std::env::var(name).ok())?;

@@ -406,7 +406,9 @@ fn described(arg: &Arg) -> String {
 
 /// Converts a help text to Markdown. Indented lines become code blocks.
 fn paragraphs(text: &str) -> String {
-    let (mut page, mut in_block, mut after_gap) = (String::new(), false, false);
+    let mut page = String::new();
+    let mut in_block = false;
+    let mut after_gap = false;
     for line in text.lines() {
         if line.is_empty() {
             after_gap = true;

@@ -230,7 +230,8 @@ fn status(context: &Context, file: &Path) -> Result<(), CommandError> {
 }
 
 fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let (file, revision) = (path(matches), int(matches, "rev"));
+    let file = path(matches);
+    let revision = int(matches, "rev");
     let hashed = open(file).and_then(|backup| Ok(backup.hash_kv(revision)?));
     let hashed = hashed.map_err(cannot_read(file))?;
     print(

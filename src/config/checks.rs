@@ -152,7 +152,8 @@ impl Values {
     /// Describes the problem if `--initial-cluster` does not list this member.
     fn missing_from_initial_cluster(&self) -> Option<String> {
         let members = parse_initial_cluster(self.get("initial-cluster")).ok()?;
-        let (name, label) = (self.get("name"), self.label("initial-cluster"));
+        let name = self.get("name");
+        let label = self.label("initial-cluster");
         (!members.contains_key(name))
             .then(|| format!("{label}: does not include this member (--name {name:?})"))
     }

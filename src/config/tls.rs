@@ -67,8 +67,10 @@ impl Values {
     pub(super) fn tls(&self, names: &TlsSettings) -> anyhow::Result<Tls> {
         let options = self.tls_options(names)?;
         self.check_authority(names)?;
-        let (cert, key) = (names.of("cert-file"), names.of("key-file"));
-        let (ca, auto) = (names.of("trusted-ca-file"), names.of("auto-tls"));
+        let cert = names.of("cert-file");
+        let key = names.of("key-file");
+        let ca = names.of("trusted-ca-file");
+        let auto = names.of("auto-tls");
         let makes_its_own = self.boolean(&auto);
         let is_served = self.is_encrypted(names.listen);
         let may_find = names.discovery.is_some_and(|name| self.is_given(name));
@@ -112,7 +114,8 @@ impl Values {
     }
 
     fn protocol(&self) -> anyhow::Result<Protocol> {
-        let (min, max) = ("tls-min-version", "tls-max-version");
+        let min = "tls-min-version";
+        let max = "tls-max-version";
         Protocol::new(self.get(min), self.get(max), &self.list("cipher-suites"))
     }
 
@@ -140,10 +143,8 @@ impl Values {
 
     /// The client certificate that this member presents to peers, if a separate one is configured.
     pub(super) fn peer_client_cert(&self) -> anyhow::Result<Option<(PathBuf, PathBuf)>> {
-        let (cert, key) = (
-            self.get("peer-client-cert-file"),
-            self.get("peer-client-key-file"),
-        );
+        let cert = self.get("peer-client-cert-file");
+        let key = self.get("peer-client-key-file");
         match (cert.is_empty(), key.is_empty()) {
             (true, true) => Ok(None),
             (false, false) => Ok(Some((cert.into(), key.into()))),
@@ -243,7 +244,8 @@ mod tests {
             "--experimental-peer-skip-client-san-verification",
         ];
         let (clients, peers) = both(&[&urls[..], &FILES, &PEER_FILES, &more].concat());
-        let (clients, peers) = (options(clients), options(peers));
+        let clients = options(clients);
+        let peers = options(peers);
         let protocol = Protocol::new("", "TLS1.2", &[suite.to_string()]).expect("valid");
         assert_eq!((&clients.protocol, &peers.protocol), (&protocol, &protocol));
         assert_eq!(peers.admission.common_names, ["a", "b"]);

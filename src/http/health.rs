@@ -113,7 +113,8 @@ pub async fn respond(server: &Server, path: &str, query: &Query) -> Response<Bod
 }
 
 async fn run(server: &Server, kind: &'static str, checks: &[Check], query: &Query) -> Response<Body> {
-    let (mut lines, mut failed) = (String::new(), false);
+    let mut lines = String::new();
+    let mut failed = false;
     for check in checks {
         let name = check.name();
         if query.all("exclude").any(|excluded| excluded == name) {

@@ -101,7 +101,8 @@ pub fn member_origins(server: &Server) -> Vec<String> {
 /// The origin of an advertised URL. None if it could not be put into the policy safely.
 fn origin(url: &str) -> Option<String> {
     let uri: http::Uri = url.parse().ok()?;
-    let (scheme, authority) = (uri.scheme_str()?, uri.authority()?.as_str());
+    let scheme = uri.scheme_str()?;
+    let authority = uri.authority()?.as_str();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-_:[]".contains(c);
     let is_usable = ["http", "https"].contains(&scheme) && authority.chars().all(is_plain);
     is_usable.then(|| format!("{scheme}://{authority}"))

@@ -66,7 +66,8 @@ impl Query {
 /// Decodes the escapes in a path or query: `%41` is A. Invalid escapes are left as they are.
 pub(super) fn percent_decode(text: &str) -> Vec<u8> {
     let bytes = text.as_bytes();
-    let (mut decoded, mut at) = (Vec::with_capacity(bytes.len()), 0);
+    let mut decoded = Vec::with_capacity(bytes.len());
+    let mut at = 0;
     while let Some(byte) = bytes.get(at) {
         let digits = (*byte == b'%').then(|| text.get(at + 1..at + 3)).flatten();
         let escaped = digits

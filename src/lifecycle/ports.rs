@@ -50,7 +50,8 @@ impl Port {
         begin: impl Future<Output = ()> + Send + 'static,
     ) -> Port {
         let (stop, stopping) = watch::channel(false);
-        let (connections, service) = (config.connections, responder.clone());
+        let connections = config.connections;
+        let service = responder.clone();
         let task = tokio::spawn(async move {
             begin.await;
             let accepting = listen::serve(sockets, max_connections, connections, service, &stopping);

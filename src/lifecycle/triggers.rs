@@ -72,8 +72,8 @@ impl From<watch::Receiver<bool>> for Signals {
 impl Signals {
     /// Handles SIGTERM and SIGINT. A second signal exits the process immediately.
     pub fn of_process() -> anyhow::Result<Signals> {
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
         let (stop, stopped) = watch::channel(false);
         tokio::spawn(async move {
             for is_second in [false, true] {

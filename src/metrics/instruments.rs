@@ -48,7 +48,8 @@ impl Histogram {
     /// Records a duration.
     pub fn observe(&self, took: Duration) {
         let last = self.buckets.len() - 1;
-        let (mut at, mut bound) = (0, u128::from(self.first) * 1000);
+        let mut at = 0;
+        let mut bound = u128::from(self.first) * 1000;
         while at < last && took.as_nanos() > bound {
             at += 1;
             bound *= 2;

@@ -62,7 +62,8 @@ impl DefragCopy {
     /// Copies the next slice. Returns `true` when nothing is left.
     fn step(&mut self, engine: &dyn Engine) -> Result<bool> {
         let mut batch = Batch::default();
-        let (mut bytes, mut last) = (0, None);
+        let mut bytes = 0;
+        let mut last = None;
         for pair in engine.scan(self.rest()) {
             let (key, value) = pair?;
             bytes += key.len() + value.len();

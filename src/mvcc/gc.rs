@@ -138,7 +138,8 @@ impl Persister {
             "collecting up to revision {compacted} would remove versions that can be read"
         );
         let mut empty = Vec::new();
-        let (mut last, mut visited) = (None, 0);
+        let mut last = None;
+        let mut visited = 0;
         for (key, versions) in inner
             .index
             .range_mut((after.as_ref().map(|key| &key[..]), Bound::Unbounded))
@@ -177,7 +178,8 @@ impl Persister {
 
     fn gc_blocks(&self, compacted: i64, removed: Vec<Revision>, mut next: usize) -> Result<Option<GcTask>> {
         let mut batch = Batch::default();
-        let (start, mut freed) = (next, 0);
+        let start = next;
+        let mut freed = 0;
         for _ in 0..BLOCKS_PER_STEP {
             let Some(revision) = removed.get(next) else { break };
             let first = keys::blocks().start;
@@ -225,7 +227,9 @@ impl Persister {
 /// Splits a block. Returns the versions to retain, the block's last revision, and the size of the removed
 /// versions.
 fn split_block(block: &Block, removed: &[Revision]) -> Result<(Vec<Version>, Revision, u64)> {
-    let (mut retained, mut last, mut freed) = (Vec::new(), Revision::default(), 0);
+    let mut retained = Vec::new();
+    let mut last = Revision::default();
+    let mut freed = 0;
     for version in block.versions() {
         let version = version?;
         last = version.revision;
@@ -257,7 +261,8 @@ mod tests {
             write.finish();
             store.publish(Bytes::from_static(b"mark"));
         };
-        let (key, value) = (Bytes::from_static(b"k"), Bytes::from(vec![0; 300]));
+        let key = Bytes::from_static(b"k");
+        let value = Bytes::from(vec![0; 300]);
         for _ in 0..2000 {
             apply(&|write| write.put(key.clone(), value.clone(), 0));
         }

@@ -51,7 +51,8 @@ impl KeyRange {
             (Bound::Excluded(start), Bound::Included(end)) => start >= end,
             _ => false,
         };
-        let (start, end) = (self.start.as_ref(), self.end.as_ref());
+        let start = self.start.as_ref();
+        let end = self.end.as_ref();
         (!inverted).then(|| (start.map(|key| &key[..]), end.map(|key| &key[..])))
     }
 

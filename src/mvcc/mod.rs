@@ -254,7 +254,8 @@ impl Inner {
         main: i64,
         make: impl FnOnce(Option<&VersionMeta>) -> VersionMeta,
     ) -> Option<VersionMeta> {
-        let (mut before, mut exists) = (None, false);
+        let mut before = None;
+        let mut exists = false;
         let make = |before: Option<&VersionMeta>| {
             let meta = make(before);
             exists = !meta.is_tombstone();
@@ -326,7 +327,9 @@ impl Store {
     /// Makes all changes so far visible to readers, as one consistent state together with Raft's metadata.
     pub fn publish(&self, raft_meta: Bytes) {
         let mut inner = self.lock();
-        let (before, revision, compacted) = (&inner.published, inner.revision, inner.compacted);
+        let before = &inner.published;
+        let revision = inner.revision;
+        let compacted = inner.compacted;
         assert!(
             before.revision <= revision && (before.compacted..=revision).contains(&compacted),
             "cannot publish revision {revision}, compacted {compacted}, after {}, compacted {}",

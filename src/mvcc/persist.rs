@@ -103,7 +103,8 @@ impl Persister {
     /// persisted.
     fn pack(&self, revision: i64, batch: &mut Batch) -> Packed {
         let until = Revision::end_of(revision);
-        let (mut builder, mut packed) = (BlockBuilder::default(), Packed::default());
+        let mut builder = BlockBuilder::default();
+        let mut packed = Packed::default();
         loop {
             let inner = self.store.read();
             let mut count = 0;
@@ -181,7 +182,8 @@ pub(super) fn decode_store_meta(mut bytes: Bytes) -> Result<(i64, i64)> {
             "the store's metadata has the wrong length".to_string(),
         ));
     }
-    let (revision, compacted) = (bytes.get_i64_le(), bytes.get_i64_le());
+    let revision = bytes.get_i64_le();
+    let compacted = bytes.get_i64_le();
     if revision >= 1 && (NEVER_COMPACTED..=revision).contains(&compacted) {
         Ok((revision, compacted))
     } else {

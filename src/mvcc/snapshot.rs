@@ -247,7 +247,8 @@ pub fn with_raft_meta(record: Bytes, raft_meta: &Bytes) -> Result<Bytes> {
 fn pack_blocks<E>(
     versions: impl Iterator<Item = std::result::Result<Version, E>>,
 ) -> impl Iterator<Item = std::result::Result<Bytes, E>> {
-    let (mut versions, mut builder) = (versions.fuse(), BlockBuilder::default());
+    let mut versions = versions.fuse();
+    let mut builder = BlockBuilder::default();
     std::iter::from_fn(move || {
         while !builder.is_full() {
             match versions.next() {

@@ -196,7 +196,8 @@ impl<'a> BlockReader<'a> {
             let Revision { main, sub } = revision;
             Error::Corrupt(format!("no version at revision {main}.{sub}"))
         };
-        let (first, last) = (keys::blocks().start, keys::block(revision.main, revision.sub));
+        let first = keys::blocks().start;
+        let last = keys::block(revision.main, revision.sub);
         let (_, bytes) = self.engine.floor(&first, &last)?.ok_or_else(missing)?;
         let block = Block::parse(bytes)?;
         let version = block.find(revision)?.ok_or_else(missing)?;

@@ -67,7 +67,8 @@ impl Write<'_> {
         if !self.budget.spend(key.len() + value.len()) {
             return;
         }
-        let (main, revision) = (self.main, self.next());
+        let main = self.main;
+        let revision = self.next();
         // The arguments are slices of a log entry, which may in turn be a slice of a message with many
         // entries. Without a copy, one byte could keep megabytes in memory.
         let mut pair = compact_copy(&KeyValue {
@@ -196,7 +197,8 @@ impl Write<'_> {
     /// Raises the compacted revision. A lower revision has no effect, because its versions may already be
     /// gone.
     pub fn compact(&mut self, revision: i64) {
-        let (before, current) = (self.inner.compacted, self.inner.revision);
+        let before = self.inner.compacted;
+        let current = self.inner.revision;
         assert!(
             revision <= current,
             "compaction to {revision} passes the current revision {current}"
@@ -284,7 +286,8 @@ impl Inner {
         let KeyValue {
             key, value, lease, ..
         } = &version.kv;
-        let (mut before, mut is_empty) = (None, false);
+        let mut before = None;
+        let mut is_empty = false;
         self.index.update(key, |versions| {
             let versions = versions?;
             versions.pop();

@@ -205,7 +205,9 @@ fn put_log_id(out: &mut BytesMut, log_id: &LogId) {
 }
 
 fn get_log_id(buf: &mut &[u8]) -> LogId {
-    let (term, leader, index) = (buf.get_u64_le(), buf.get_u64_le(), buf.get_u64_le());
+    let term = buf.get_u64_le();
+    let leader = buf.get_u64_le();
+    let index = buf.get_u64_le();
     new_log_id(term, leader, index)
 }
 
@@ -253,7 +255,9 @@ pub fn decode_vote(bytes: &[u8]) -> io::Result<Vote> {
     if buf.len() != 17 {
         return Err(invalid("vote of the wrong length"));
     }
-    let (term, member, committed) = (buf.get_u64_le(), buf.get_u64_le(), buf.get_u8() != 0);
+    let term = buf.get_u64_le();
+    let member = buf.get_u64_le();
+    let committed = buf.get_u8() != 0;
     Ok(if committed {
         Vote::new_committed(term, member)
     } else {

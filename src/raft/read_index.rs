@@ -135,7 +135,8 @@ async fn run_rounds(
     voters: Arc<impl VoteClient>,
     limit: Duration,
 ) {
-    let (mut waiters, mut recent) = (Vec::new(), BTreeSet::new());
+    let mut waiters = Vec::new();
+    let mut recent = BTreeSet::new();
     while gather(&mut queue, &mut waiters, usize::MAX).await {
         let result = confirm_round(&raft, &*voters, limit, &mut recent).await;
         for waiter in waiters.drain(..) {

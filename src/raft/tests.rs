@@ -172,10 +172,8 @@ async fn apply(machine: &mut StateMachine, ops: impl Iterator<Item = Op>) -> u64
 }
 
 fn put(key: u32, value: u32) -> Op {
-    let (key, value) = (
-        Bytes::from(format!("key {key}")),
-        Bytes::from(format!("value {value}")),
-    );
+    let key = Bytes::from(format!("key {key}"));
+    let value = Bytes::from(format!("value {value}"));
     Op::Put(PutRequest {
         key,
         value,
@@ -244,7 +242,8 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
         .await
         .expect("built");
 
-    let (fs, dir) = (Arc::new(SimFs::default()), PathBuf::from("/snapshots"));
+    let fs = Arc::new(SimFs::default());
+    let dir = PathBuf::from("/snapshots");
     let snapshots = Arc::new(SnapshotStore::open(fs.clone(), &dir).expect("opened"));
     let engines = Arc::new(AtomicUsize::new(0));
     let opened = engines.clone();

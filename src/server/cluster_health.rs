@@ -87,7 +87,8 @@ fn alarms(members: &[MemberSnapshot]) -> Vec<String> {
 }
 
 fn quota(figures: &Value) -> Option<String> {
-    let (size, quota) = (figures["bytes"].as_u64()?, figures["quota"].as_u64()?);
+    let size = figures["bytes"].as_u64()?;
+    let quota = figures["quota"].as_u64()?;
     let percent = (size * 100).checked_div(quota)?;
     (percent >= MAX_QUOTA_PERCENT).then(|| format!("{percent} % of the quota is used"))
 }

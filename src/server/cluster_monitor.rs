@@ -241,7 +241,8 @@ impl ClusterMonitor {
     /// The state of all members, as last reported.
     pub fn snapshot(&self) -> ClusterSnapshot {
         let replica = &self.inner.replica;
-        let (me, membership) = (replica.identity().member_id(), replica.membership_status());
+        let me = replica.identity().member_id();
+        let membership = replica.membership_status();
         let others = self.others();
         let seen = |record: pontoon_proto::pb::pontoon::command::MemberRecord| {
             let here = record.id == me;

@@ -83,7 +83,8 @@ impl Member {
         let replica = repair::open_replica(options, bootstrap, environment.restart.as_ref())
             .await
             .with_context(|| format!("cannot open --data-dir {}", config.data_dir.display()))?;
-        let (level, known) = (replica.reader().feature_level(), environment.feature_level);
+        let level = replica.reader().feature_level();
+        let known = environment.feature_level;
         if level > known {
             bail!(
                 "the cluster has feature level {level}, this version of pontoon knows {known}: start the version that ran \
@@ -203,10 +204,8 @@ fn resource_report(
     certificates: &Certificates,
     environment: &Environment,
 ) -> ResourceReport {
-    let (space, presented) = (
-        quota_config(config, data_dir, environment),
-        certificates.presented(),
-    );
+    let space = quota_config(config, data_dir, environment);
+    let presented = certificates.presented();
     Arc::new(move || Resources {
         quota: space.quota.unwrap_or(0),
         free_disk: space.free_bytes().ok(),

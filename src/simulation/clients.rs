@@ -126,7 +126,8 @@ impl Clients {
 
     /// Puts a key through this member.
     pub fn put(&self, member: usize, key: &str) -> impl Future<Output = Result<(), ClientError>> + use<> {
-        let (client, request) = (self.client(member), put_request(key.as_bytes(), b""));
+        let client = self.client(member);
+        let request = put_request(key.as_bytes(), b"");
         async move { client.put(request).await.map(drop) }
     }
 

@@ -124,8 +124,12 @@ impl Member {
         let (stop, stopped) = watch::channel(false);
         let replica = Arc::<OnceLock<Replica>>::default();
         let open_tree = self.trees.opener(self.disk.clone());
-        let (config, purge_limits, disk_budget) = (self.config.clone(), self.purge_limits, self.disk_budget);
-        let (fs, wal, opened) = (Arc::new(self.disk.clone()), self.wal.clone(), replica.clone());
+        let config = self.config.clone();
+        let purge_limits = self.purge_limits;
+        let disk_budget = self.disk_budget;
+        let fs = Arc::new(self.disk.clone());
+        let wal = self.wal.clone();
+        let opened = replica.clone();
         let restart = self.restart.take();
         let run = Box::pin(async move {
             let environment = Environment {

@@ -55,7 +55,8 @@ impl Network {
                 continue;
             }
             let delay = Duration::from_millis(rng.random_range(1..=max_delay_ms));
-            let (outbound, inbound) = (watch::Sender::new(slow(delay)), watch::Sender::new(slow(delay)));
+            let outbound = watch::Sender::new(slow(delay));
+            let inbound = watch::Sender::new(slow(delay));
             tokio::spawn(accept(from, to, outbound.subscribe(), inbound.subscribe()));
             network.outbound.insert((from, to), outbound);
             network.inbound.insert((from, to), inbound);

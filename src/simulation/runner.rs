@@ -59,7 +59,8 @@ struct Ended {
 /// need one.
 fn entropy() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().expect("a directory");
-    let (source, library) = (dir.path().join("entropy.c"), dir.path().join("entropy.so"));
+    let source = dir.path().join("entropy.c");
+    let library = dir.path().join("entropy.so");
     std::fs::write(&source, include_str!("entropy.c")).expect("written");
     let mut compiler = Command::new("cc");
     compiler
@@ -162,7 +163,8 @@ fn run_all(
     max_failures: usize,
     next: impl Fn() -> Option<Run> + Sync,
 ) -> (Vec<(Run, Ended)>, Vec<String>) {
-    let (failed, passed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let failed = Mutex::new(Vec::new());
+    let passed = Mutex::new(Vec::new());
     let is_enough = || failed.lock().expect("no panic").len() >= max_failures;
     let work = || {
         while let Some(run) = next().filter(|_| !is_enough()) {
@@ -263,7 +265,8 @@ fn simulated_clusters_keep_their_promises() {
         omitted: omitted.clone(),
         injected_bug,
     };
-    let (first, count) = (number("PONTOON_SEED"), number("PONTOON_SEEDS"));
+    let first = number("PONTOON_SEED");
+    let count = number("PONTOON_SEEDS");
     let seconds = number("PONTOON_SIMULATION_SECONDS");
     if let (Some(seed), None, None) = (first, count, seconds) {
         let ended = run(seed).execute(&entropy);
@@ -272,7 +275,8 @@ fn simulated_clusters_keep_their_promises() {
         return;
     }
     let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
-    let (began, taken) = (Instant::now(), AtomicU64::new(0));
+    let began = Instant::now();
+    let taken = AtomicU64::new(0);
     let start = first.unwrap_or(1);
     let next = || {
         let at = taken.fetch_add(1, Ordering::Relaxed);

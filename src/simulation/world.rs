@@ -406,7 +406,8 @@ impl World {
         loop {
             let states = self.members.iter().map(|member| {
                 let replica = member.replica()?;
-                let (reader, applied) = (replica.reader(), *replica.applied().borrow());
+                let reader = replica.reader();
+                let applied = *replica.applied().borrow();
                 let records = format!("{:?} {:?}", reader.members(), reader.auth());
                 Some((applied, reader.hash_kv(0).ok()?, records))
             });

@@ -232,10 +232,8 @@ mod tests {
     }
 
     fn delete(key: &'static str, range_end: &'static str) -> RequestOp {
-        let (key, range_end) = (
-            Bytes::from_static(key.as_bytes()),
-            Bytes::from_static(range_end.as_bytes()),
-        );
+        let key = Bytes::from_static(key.as_bytes());
+        let range_end = Bytes::from_static(range_end.as_bytes());
         let request = DeleteRangeRequest {
             key,
             range_end,
@@ -316,10 +314,8 @@ mod tests {
             duplicate
         );
         // With two nested transactions, the first may put a key that the second deletes, but not the reverse.
-        let (puts, deletes) = (
-            nested(vec![put("b")], vec![]),
-            nested(vec![], vec![delete("a", "c")]),
-        );
+        let puts = nested(vec![put("b")], vec![]);
+        let deletes = nested(vec![], vec![delete("a", "c")]);
         assert_eq!(check(vec![puts.clone(), deletes.clone()]), Ok(()));
         assert_eq!(check(vec![deletes, puts]), duplicate);
         // This matches a quirk of etcd.

@@ -160,10 +160,12 @@ mod tests {
         let keys: Vec<Bytes> = (b'a'..=b'h').map(|key| Bytes::copy_from_slice(&[key])).collect();
         let mut random = StdRng::seed_from_u64(5);
         for _ in 0..2_000 {
-            let (mut whole, mut other) = (Intervals::default(), Intervals::default());
+            let mut whole = Intervals::default();
+            let mut other = Intervals::default();
             let mut model = [false; 8];
             for _ in 0..random.random_range(1..8) {
-                let (from, to) = (random.random_range(0..8), random.random_range(0..9));
+                let from = random.random_range(0..8);
+                let to = random.random_range(0..9);
                 let end = keys.get(to).cloned().unwrap_or_else(|| Bytes::from_static(b"\0"));
                 let target = if random.random() { &mut whole } else { &mut other };
                 target.insert(interval(&keys[from], &end));

@@ -140,7 +140,8 @@ impl State {
         budget: WriteBudget,
     ) -> storage::Result<Option<ApplyOutcome>> {
         let mut write = self.store.write_within(budget);
-        let (mut leases, mut counts) = (LeaseChanges::new(), OpCounts::default());
+        let mut leases = LeaseChanges::new();
+        let mut counts = OpCounts::default();
         let outputs = (&mut leases, &mut counts);
         let result = apply_op(
             &mut write,

@@ -198,7 +198,8 @@ pub mod simulated {
         pub fn spawn(name: &str, work: impl Future<Output = T> + Send + 'static) -> Task<T> {
             let task = Task(Arc::new(Mutex::new(State::Running(Box::pin(work)))));
             let polled = Task(task.0.clone());
-            let (waits, mut due) = (name == LOG_THREAD, None);
+            let waits = name == LOG_THREAD;
+            let mut due = None;
             tokio::spawn(poll_fn(move |cx| {
                 if waits {
                     std::task::ready!(wait_for_disk(&mut due, cx));

@@ -36,10 +36,8 @@ pub fn fuzz(samples: &[impl AsRef<[u8]>], parse: impl Fn(&[u8])) {
         assert!(outcome.is_ok(), "to see it again: PONTOON_FUZZ={number}");
         tried += 1;
     }
-    let (test, cpu) = (
-        std::thread::current(),
-        clock_gettime(ClockId::ThreadCPUTime).tv_sec,
-    );
+    let test = std::thread::current();
+    let cpu = clock_gettime(ClockId::ThreadCPUTime).tv_sec;
     println!(
         "{}: {tried} inputs in {cpu} s of CPU",
         test.name().unwrap_or_default()

@@ -200,7 +200,8 @@ fn search(steps: &[Step]) -> Result<(), String> {
         .into_iter()
         .map(|index| &steps[index])
         .collect::<Vec<_>>();
-    let (count, value) = (furthest.count(), &furthest.value);
+    let count = furthest.count();
+    let value = &furthest.value;
     Err(format!(
         "after {count} operations the value is {value:?} and none of these can follow: {left:?}"
     ))

@@ -105,7 +105,8 @@ impl<'a> Replay<'a> {
             None => self.explain(revision)?,
         }
         if self.model.pairs() != self.past.at(revision) {
-            let (ours, store) = (self.model.pairs(), self.past.at(revision));
+            let ours = self.model.pairs();
+            let store = self.past.at(revision);
             return Err(format!(
                 "at revision {revision} the store holds {store:?}, not {ours:?}"
             ));
@@ -145,7 +146,8 @@ impl<'a> Replay<'a> {
             }
             self.model.rollback(revision - 1);
         }
-        let (before, now) = (self.past.at(revision - 1), self.past.at(revision));
+        let before = self.past.at(revision - 1);
+        let now = self.past.at(revision);
         Err(format!(
             "nobody wrote revision {revision}: {before:?} became {now:?}"
         ))

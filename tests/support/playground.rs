@@ -25,7 +25,8 @@ pub struct Playground {
 impl Playground {
     /// Starts it, and waits until it is ready.
     pub fn start() -> Playground {
-        let (dir, base) = (memory_dir(), Playground::free_base());
+        let dir = memory_dir();
+        let base = Playground::free_base();
         let out = std::fs::File::create(dir.path().join("banner")).expect("a file");
         let mut command = Command::new(BINARY);
         command

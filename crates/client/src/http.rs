@@ -74,7 +74,8 @@ fn end_of_message(bytes: &[u8]) -> Option<usize> {
 }
 
 fn parse_event(message: &[u8]) -> (String, Vec<u8>) {
-    let (mut kind, mut data) = (String::new(), Vec::new());
+    let mut kind = String::new();
+    let mut data = Vec::new();
     for line in message.split(|byte| *byte == b'\n') {
         if let Some(name) = line.strip_prefix(b"event: ") {
             kind = String::from_utf8_lossy(name).into_owned();

@@ -209,7 +209,8 @@ mod tests {
 
     #[test]
     fn all_ready_requests_are_polled_before_the_connection() {
-        let (new_requests, answered) = (InlineExecutor::default(), Arc::default());
+        let new_requests = InlineExecutor::default();
+        let answered = Arc::default();
         let mut task = ConnectionTask::new(connection(new_requests.clone(), answered), new_requests, turn());
         let mut cx = Context::from_waker(Waker::noop());
         assert_eq!(Pin::new(&mut task).poll(&mut cx), Poll::Ready(REQUESTS));
@@ -227,13 +228,13 @@ mod tests {
 
     #[test]
     fn wake_during_poll_adds_round_without_rescheduling() {
-        let (new_requests, turns, connection_waker) = (
-            InlineExecutor::default(),
-            AtomicUsize::new(0),
-            Mutex::new(None::<Waker>),
-        );
-        let (turns, connection_waker) = (Arc::new(turns), Arc::new(connection_waker));
-        let (polls, saved_waker) = (turns.clone(), connection_waker.clone());
+        let new_requests = InlineExecutor::default();
+        let turns = AtomicUsize::new(0);
+        let connection_waker = Mutex::new(None::<Waker>);
+        let turns = Arc::new(turns);
+        let connection_waker = Arc::new(connection_waker);
+        let polls = turns.clone();
+        let saved_waker = connection_waker.clone();
         let connection = std::future::poll_fn(move |cx| {
             polls.fetch_add(1, Ordering::Relaxed);
             *saved_waker.lock().expect("no panic") = Some(cx.waker().clone());

@@ -94,7 +94,9 @@ impl Drop for QueuePosition {
         if self.is_kept || is_expected_back {
             return;
         }
-        let (caller, key, put_at) = (self.caller.clone(), self.key.clone(), self.put_at);
+        let caller = self.caller.clone();
+        let key = self.key.clone();
+        let put_at = self.put_at;
         tokio::spawn(async move {
             if let Err(status) = caller.delete_if(modified_at(&key, put_at), &key).await {
                 tracing::debug!(%status, "cannot delete a queue key: it remains until its lease expires");
@@ -185,7 +187,9 @@ impl QueueClient {
         session: Session,
         value: &Bytes,
     ) -> Result<Enqueued, Status> {
-        let (caller, prefix, value) = (self.clone(), prefix(name), value.clone());
+        let caller = self.clone();
+        let prefix = prefix(name);
+        let value = value.clone();
         let enqueued = tokio::spawn(async move { caller.enqueue(prefix, session, value).await });
         enqueued.await.unwrap_or_else(|_| Err(status(Error::Stopped)))
     }

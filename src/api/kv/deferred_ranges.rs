@@ -212,7 +212,8 @@ async fn read_range(
     let mut size = server.reader().range_size(request);
     loop {
         let reader = server.reader().with_budget(server.long_work().budget(size));
-        let (pinned, request) = (pinned.clone(), request.clone());
+        let pinned = pinned.clone();
+        let request = request.clone();
         let read = async move { reader.pinned_range(&pinned, &request, upto) };
         match server.long_work().read(size, read).await? {
             Err(ReadError::Refused(Error::ResponseTooLarge)) => {

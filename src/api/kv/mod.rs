@@ -85,12 +85,14 @@ impl Api {
         R: Send + Sync + 'static,
         T: Send + 'static,
     {
-        let (read, long_work) = (Arc::new(read), self.server.long_work());
+        let read = Arc::new(read);
+        let long_work = self.server.long_work();
         let (answer, counts) = loop {
             let attempt = match size {
                 ReadSize::Short => self.try_read(size, &read).await,
                 _ => {
-                    let (api, read) = (self.clone(), read.clone());
+                    let api = self.clone();
+                    let read = read.clone();
                     let attempt = async move { api.try_read(size, &read).await };
                     long_work.read(size, attempt).await.flatten()
                 }
@@ -304,7 +306,8 @@ impl Service for Api {
     ) -> Result<Response<CompactionResponse>, Status> {
         let who = credentials(&request);
         let request = request.into_inner();
-        let (revision, physical) = (request.revision, request.physical);
+        let revision = request.revision;
+        let physical = request.physical;
         match self
             .server
             .propose_as(&who, Op::Compact(request))

@@ -199,7 +199,8 @@ impl Page {
             return Err(corrupt("a page is truncated"));
         }
         let mut head = bytes.slice(8..PAGE_HEAD);
-        let (flags, count) = (head.get_u16_le(), head.get_u16_le() as usize);
+        let flags = head.get_u16_le();
+        let count = head.get_u16_le() as usize;
         let is_branch = match flags {
             BRANCH => true,
             LEAF => false,

@@ -74,7 +74,9 @@ impl LogFile {
             _ => {}
         }
         let next = Current::open(&self.path)?;
-        let (path, rotation, pruning) = (self.path.clone(), rotation.clone(), self.pruning.clone());
+        let path = self.path.clone();
+        let rotation = rotation.clone();
+        let pruning = self.pruning.clone();
         let prune = move || {
             let _one_at_a_time = pruning.lock().unwrap_or_else(PoisonError::into_inner);
             // Failures are retried at the next rotation.

@@ -52,7 +52,8 @@ impl<'de> Visitor<'de> for KnownFields<'_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<Value, A::Error> {
-        let (mut fields, mut numbers) = (Map::new(), BTreeSet::new());
+        let mut fields = Map::new();
+        let mut numbers = BTreeSet::new();
         while let Some(name) = object.next_key::<String>()? {
             let field = self.0.get_field_by_json_name(&name);
             let Some(field) = field.or_else(|| self.0.get_field_by_name(&name)) else {

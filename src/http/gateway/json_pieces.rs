@@ -30,7 +30,8 @@ pub async fn json_body(long_work: &LongWork, of: &MessageDescriptor, encoded: By
     if encoded.len() <= SHORT {
         return Ok(Body::new(Full::from(to_json(&decode(of, encoded)?)?)));
     }
-    let (of, len) = (of.clone(), encoded.len());
+    let of = of.clone();
+    let len = encoded.len();
     let pieces = long_work
         .run_slice(len, move || JsonPieces::new(&of, encoded))
         .await;

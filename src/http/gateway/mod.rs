@@ -174,9 +174,11 @@ impl Gateway {
             Some(Err(status)) => status_code(status.code()),
             _ => StatusCode::OK,
         };
-        let (long_work, of) = (self.long_work.clone(), route.response_type.clone());
+        let long_work = self.long_work.clone();
+        let of = route.response_type.clone();
         let lines = stream::iter(first).chain(answers).then(move |answer| {
-            let (long_work, of) = (long_work.clone(), of.clone());
+            let long_work = long_work.clone();
+            let of = of.clone();
             async move { Ok::<_, Status>(Frame::data(Bytes::from(line(&long_work, &of, answer).await))) }
         });
         let mut response = success(Body::new(StreamBody::new(lines)));
@@ -262,7 +264,8 @@ async fn requests(
 ) -> Result<Requests, Status> {
     let state = Some((JsonObjectSplitter::default(), body));
     let mut messages = stream::unfold(state, move |state| {
-        let (long_work, of) = (long_work.clone(), of.clone());
+        let long_work = long_work.clone();
+        let of = of.clone();
         async move {
             let (mut objects, mut body) = state?;
             match next_object(&mut objects, &mut body, limit).await {

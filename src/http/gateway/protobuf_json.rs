@@ -299,7 +299,8 @@ mod tests {
         let stream = br#" {"a":"}{\"\\"} {"b":{"c":{}}}{}
             {"cut": "#;
         for cut in 1..stream.len() {
-            let (mut objects, mut found) = (JsonObjectSplitter::default(), Vec::new());
+            let mut objects = JsonObjectSplitter::default();
+            let mut found = Vec::new();
             for part in stream.chunks(cut) {
                 objects.push(part);
                 while let Some(object) = objects.pop() {

@@ -163,7 +163,8 @@ impl KvEndpoint {
             keys_only,
             ..request.range()?
         };
-        let (mut kv, range) = (self.kv(), request.message(range));
+        let mut kv = self.kv();
+        let range = request.message(range);
         // The list may be long.
         let long_work = self.long_work.clone();
         let listed = async move {

@@ -5,7 +5,8 @@ use crate::server::Server;
 
 /// Writes the Raft metrics.
 pub fn write(page: &mut MetricsText, server: &Server) {
-    let (status, metrics) = (server.replica().status(), server.metrics());
+    let status = server.replica().status();
+    let metrics = server.metrics();
     // openraft keeps reporting a lost leader, and a leader without followers reports itself. etcd reports no
     // leader in both cases.
     let leader = status.leader.filter(|_| server.replica().has_quorum_contact());

@@ -286,7 +286,8 @@ mod tests {
     #[test]
     fn compaction_retains_visible_and_later_versions() {
         let left = |compacted| {
-            let (mut versions, mut removed) = (example(), Vec::new());
+            let mut versions = example();
+            let mut removed = Vec::new();
             versions.compact(compacted, &mut removed);
             let left: Vec<i64> =
                 versions.with_versions(|versions| versions.iter().map(|meta| meta.revision.main).collect());
@@ -303,7 +304,8 @@ mod tests {
 
     #[test]
     fn compaction_after_a_delete_removes_the_key() {
-        let (mut versions, mut removed) = (KeyVersions::new(meta(2, 2, 1)), Vec::new());
+        let mut versions = KeyVersions::new(meta(2, 2, 1));
+        let mut removed = Vec::new();
         versions.push(meta(3, 0, 0));
         versions.compact(3, &mut removed);
         assert!(!versions.is_empty() && versions.readable_since(3, <[VersionMeta]>::is_empty));

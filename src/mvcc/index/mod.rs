@@ -47,7 +47,9 @@ impl Default for Index {
 impl Index {
     /// Builds an index from sorted, unique keys. All leaves except the last are full.
     pub fn from_sorted<'a>(keys: impl Iterator<Item = (&'a [u8], KeyVersions)>) -> Index {
-        let (mut keys, mut leaves, mut len) = (keys.peekable(), Vec::new(), 0);
+        let mut keys = keys.peekable();
+        let mut leaves = Vec::new();
+        let mut len = 0;
         while let Some((first, _)) = keys.peek() {
             let first = if len == 0 {
                 Key::default()
@@ -162,7 +164,8 @@ impl Index {
         (start, end): Bounds<'a>,
     ) -> impl Iterator<Item = (SplitKey<'a>, &'a mut KeyVersions)> {
         let (first, leaf) = self.leaf(lower_bound(&start));
-        let (first, from) = (first.clone(), keys_before(leaf, &start));
+        let first = first.clone();
+        let from = keys_before(leaf, &start);
         let leaves = self.leaves.range_mut(first..).enumerate();
         let leaves = leaves.take_while(move |(number, (lower, _))| *number == 0 || !is_beyond(lower, &end));
         leaves.flat_map(move |(number, (_, leaf))| {
@@ -290,7 +293,8 @@ mod tests {
             }
             assert_eq!(index.len(), model.len());
             assert_eq!(index.get(key).map(main), model.get(key).copied());
-            let (start, end) = (bound(&mut rng, &keys), bound(&mut rng, &keys));
+            let start = bound(&mut rng, &keys);
+            let end = bound(&mut rng, &keys);
             let within = |key: &Key| !is_before(key, &start);
             let from = model.iter().filter(|(key, _)| within(key));
             let upto = from.filter(|(key, _)| match end {

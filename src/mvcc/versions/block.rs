@@ -60,7 +60,8 @@ fn read_header(bytes: &mut Bytes) -> Result<(Revision, bool)> {
     if bytes.len() < HEADER_LEN {
         return Err(truncated());
     }
-    let (main, sub) = (bytes.get_i64_le(), bytes.get_u32_le());
+    let main = bytes.get_i64_le();
+    let sub = bytes.get_u32_le();
     Ok((Revision { main, sub }, bytes.get_u8() != 0))
 }
 
@@ -163,7 +164,8 @@ impl Block {
                 .slice(at)?
                 .split_at_checked(HEADER_LEN)
                 .ok_or_else(truncated)?;
-            let (main, sub) = (header.get_i64_le(), header.get_u32_le());
+            let main = header.get_i64_le();
+            let sub = header.get_u32_le();
             let pair =
                 pair::decode_ref(pair).ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
             Ok((Revision { main, sub }, pair))
@@ -171,7 +173,8 @@ impl Block {
     }
 
     pub fn find(&self, revision: Revision) -> Result<Option<Version>> {
-        let (mut low, mut high) = (0, self.len());
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             match read_header(&mut self.encoded(middle)?)?.0.cmp(&revision) {

@@ -216,7 +216,8 @@ mod tests {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
         let mut cache = ClockCache::for_pairs(40 << 10);
-        let (mut hits, mut lookups) = (0, 0);
+        let mut hits = 0;
+        let mut lookups = 0;
         for _ in 0..20_000 {
             let main = rng.random_range(2..200);
             match cache.get(revision(main)) {

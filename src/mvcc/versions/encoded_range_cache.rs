@@ -78,7 +78,8 @@ impl View {
 
     /// Appends one piece of a range that has `total` key-value pairs.
     fn encode_piece(&self, revisions: &[Revision], total: usize, out: &mut BytesMut) -> Result<()> {
-        let (mut at, mut encoded) = (0, 0);
+        let mut at = 0;
+        let mut encoded = 0;
         for segment in revisions.chunk_by(|_, next| !begins_segment(next)) {
             let end = at + segment.len();
             if end < revisions.len()
@@ -136,7 +137,8 @@ impl View {
             starts.push((range.end, out.len()));
         }
         for ends in starts.windows(2) {
-            let (versions, bytes) = (ends[0].0..ends[1].0, ends[0].1..ends[1].1);
+            let versions = ends[0].0..ends[1].0;
+            let bytes = ends[0].1..ends[1].1;
             self.insert_segment(&revisions[versions], &out[bytes]);
         }
         Ok(())

@@ -158,7 +158,8 @@ mod tests {
                     version: numbers[(at + 2) % numbers.len()],
                     lease: numbers[(at + 3) % numbers.len()],
                 };
-                let (mut alone, mut within) = (BytesMut::new(), BytesMut::new());
+                let mut alone = BytesMut::new();
+                let mut within = BytesMut::new();
                 encode(&pair, &mut alone);
                 assert_eq!(alone, pair.encode_to_vec());
                 let expected = KeyValueRef {

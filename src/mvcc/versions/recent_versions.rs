@@ -172,7 +172,8 @@ mod tests {
     /// Lookups return the same results as an ordered map, for commands with one to three changes.
     #[test]
     fn lookups_match_an_ordered_map() {
-        let (mut recent, mut model) = (RecentVersions::default(), BTreeMap::new());
+        let mut recent = RecentVersions::default();
+        let mut model = BTreeMap::new();
         let changes = |main: i64| 1 + (main * 7 % 5 % 3) as u32;
         let all = (10..60).flat_map(|main| (0..changes(main)).map(move |sub| revision(main, sub)));
         let probes: Vec<Revision> = (0..70)

@@ -38,9 +38,12 @@ impl PersistThread {
         failure: FatalErrorSignal,
         metrics: Arc<Metrics>,
     ) -> Self {
-        let (persister, wake) = (Arc::new(persister), Arc::<Notify>::default());
+        let persister = Arc::new(persister);
+        let wake = Arc::<Notify>::default();
         let thread = {
-            let (persister, wake, failure) = (persister.clone(), wake.clone(), failure.clone());
+            let persister = persister.clone();
+            let wake = wake.clone();
+            let failure = failure.clone();
             Thread::start("save", async move {
                 if let Err(error) = run(&persister, &defragmenter, &metrics, &wake).await {
                     report(&failure, &error);
@@ -137,7 +140,8 @@ fn collect_garbage_slice(
     let began = Instant::now();
     // Collect both versions and engine files. Otherwise the engine would keep growing until a long collection
     // ends.
-    let (versions, files) = (persister.gc_step(GC_SLICE)?, persister.collect_garbage()?);
+    let versions = persister.gc_step(GC_SLICE)?;
+    let files = persister.collect_garbage()?;
     let more = versions || files;
     metrics.versions_reclaimed.add(persister.take_reclaimed());
     if more {

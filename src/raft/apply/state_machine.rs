@@ -82,7 +82,8 @@ impl StateMachine {
             metrics: context.metrics.clone(),
             applier: Arc::new(Mutex::new(Applier::new(state, applied_meta, context))),
         };
-        let (applier, unfinished) = (machine.applier.clone(), machine.unfinished.clone());
+        let applier = machine.applier.clone();
+        let unfinished = machine.unfinished.clone();
         Thread::start("apply", async move {
             run(&applier, queue, &unfinished, &failure).await;
         })
@@ -183,7 +184,8 @@ async fn next_batch<S>(entries: &mut S, deadline: Deadline) -> io::Result<VecDeq
 where
     S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
 {
-    let (mut batch, mut bytes) = (VecDeque::new(), 0);
+    let mut batch = VecDeque::new();
+    let mut bytes = 0;
     while batch.len() < MAX_BATCH && bytes < MAX_BATCH_BYTES {
         let Some((entry, responder)) = entries.try_next().await? else {
             break;
@@ -235,7 +237,8 @@ impl RaftStateMachine<Types> for StateMachine {
     /// Writing a snapshot to a full disk would stop this member. Unless a peer needs the snapshot it is
     /// skipped, and the log is purged later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let (reader, snapshots) = (self.reader.clone(), self.snapshots.clone());
+        let reader = self.reader.clone();
+        let snapshots = self.snapshots.clone();
         let space = threads::spawn_blocking(move || {
             let (total, exclusive) = reader.snapshot_bytes();
             (total, exclusive, snapshots.has_space(total, exclusive))
@@ -271,7 +274,8 @@ impl RaftStateMachine<Types> for StateMachine {
             return Err(io::Error::other("the snapshot differs from its description"));
         }
         // The snapshot must be durable before it replaces the state, as the log before it is purged next.
-        let (snapshots, meta) = (self.snapshots.clone(), meta.clone());
+        let snapshots = self.snapshots.clone();
+        let meta = meta.clone();
         threads::spawn_blocking(move || snapshots.mark_installed(&file, &meta))
             .await
             .map_err(io::Error::other)??;
@@ -310,7 +314,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             last_log_id: applied_meta.applied,
             last_membership: applied_meta.membership,
         };
-        let (snapshots, started_at) = (self.snapshots.clone(), Instant::now());
+        let snapshots = self.snapshots.clone();
+        let started_at = Instant::now();
         let built = threads::spawn_blocking(move || snapshots.build(meta, source))
             .await
             .map_err(io::Error::other)?;

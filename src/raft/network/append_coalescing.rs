@@ -126,7 +126,8 @@ mod tests {
 
     #[tokio::test]
     async fn commit_index_is_sent_with_the_next_entries() {
-        let (leader, appended) = (Leader::new(), watch::Sender::new(1));
+        let leader = Leader::new();
+        let appended = watch::Sender::new(1);
         let asked = leader.clone();
         let requests = poll_fn(move |_| asked.lock().expect("no panic").request());
         let mut stream = Box::pin(delay_commit_updates(requests, appended.subscribe(), LONG));

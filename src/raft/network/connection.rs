@@ -122,7 +122,8 @@ impl PeerConnection {
         snapshot: &Snapshot,
         chunks: ReceiverStream<peer::SnapshotChunk>,
     ) -> Result<SnapshotResponse<Types>, Status> {
-        let (bytes, upto) = (snapshot.snapshot.size(), snapshot.meta.last_log_id);
+        let bytes = snapshot.snapshot.size();
+        let upto = snapshot.meta.last_log_id;
         tracing::info!(to = %self.node.name, bytes, ?upto, "sending a snapshot");
         let reply = self
             .client(ChannelKind::Snapshot)?
@@ -180,7 +181,8 @@ impl NetStreamAppend<Types> for PeerConnection {
             let replies = with_timeout(idle, client.append(requests))
                 .await
                 .map_err(|status| self.rpc_failed(status))?;
-            let (peers, id) = (self.peers.clone(), self.target);
+            let peers = self.peers.clone();
+            let id = self.target;
             let replies = replies.inspect_ok(move |reply| peers.record_position(id, reply.position));
             let replies = Box::pin(end_when_silent(replies, in_flight, idle));
             let replies = Box::pin(end_when_behind(replies, has_upto, self.peers.oldest_sent()));

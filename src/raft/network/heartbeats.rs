@@ -120,7 +120,8 @@ mod tests {
     #[tokio::test]
     async fn conflict_is_reported_only_for_the_same_log_id() {
         let heartbeats = Heartbeats::default();
-        let (old, new) = (new_log_id(1, 1, 5), new_log_id(1, 1, 9));
+        let old = new_log_id(1, 1, 5);
+        let new = new_log_id(1, 1, 9);
         let (answer_old, first) = heartbeat();
         assert!(heartbeats.exchange(Some(old), first).now_or_never().is_none());
         answer_old.send(conflict(old)).expect("it waits");

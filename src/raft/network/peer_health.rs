@@ -168,7 +168,8 @@ mod tests {
 
     #[test]
     fn link_changes_are_journaled_once_and_brief_outages_are_ignored() {
-        let (health, journal) = (PeerHealth::default(), Journal::default());
+        let health = PeerHealth::default();
+        let journal = Journal::default();
         let timeout = Status::unavailable("no answer in time");
         let lines = || -> Vec<String> {
             let records = journal.records_after(0, 99);

@@ -93,7 +93,8 @@ impl VoteEventRecorder {
         pre: bool,
         response: &VoteResponse<Types>,
     ) {
-        let (candidate, term) = (request.vote.leader_id.node_id, request.vote.leader_id.term);
+        let candidate = request.vote.leader_id.node_id;
+        let term = request.vote.leader_id.term;
         let granted = response.vote_granted;
         let refusal = (!granted).then(|| refusal(request, response));
         let event = ((term, pre), granted, refusal.as_ref().map(discriminant));
@@ -111,7 +112,8 @@ impl VoteEventRecorder {
 
 /// Derives the reason for a rejected vote.
 fn refusal(request: &VoteRequest<Types>, response: &VoteResponse<Types>) -> VoteRefusal {
-    let (asked, held) = (&request.vote.leader_id, &response.vote.leader_id);
+    let asked = &request.vote.leader_id;
+    let held = &response.vote.leader_id;
     if held.term > asked.term {
         return VoteRefusal::LaterTerm {
             voter_term: held.term,
@@ -164,7 +166,8 @@ mod tests {
 
     #[test]
     fn repeated_campaigns_with_the_same_result_are_journaled_once() {
-        let (recorder, journal) = (VoteEventRecorder::default(), Journal::default());
+        let recorder = VoteEventRecorder::default();
+        let journal = Journal::default();
         let timeout = Status::unavailable("no answer in time");
         for last in 10..13 {
             let asked = request(7, 2, 9);

@@ -265,7 +265,8 @@ mod tests {
 
     #[test]
     fn outcome_is_sent_once_the_entry_is_applied() {
-        let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
+        let proposals = ForwardedProposals::default();
+        let leader = leader_id(3, 1);
         let mut open = [7, 8, 9].map(|id| register(&proposals, id, leader));
         proposals.record_responses(
             leader,
@@ -286,7 +287,8 @@ mod tests {
     /// registered under.
     #[test]
     fn acknowledged_command_is_never_reported_as_not_proposed() {
-        let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
+        let proposals = ForwardedProposals::default();
+        let leader = leader_id(3, 1);
         let mut acknowledged = register(&proposals, 7, leader);
         proposals.record_responses(leader, [(7, Ok(reply()))]);
         proposals.applied(leader_id(4, 1), []);
@@ -297,7 +299,8 @@ mod tests {
 
     #[test]
     fn leader_reply_is_used_if_a_snapshot_hides_the_entry() {
-        let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
+        let proposals = ForwardedProposals::default();
+        let leader = leader_id(3, 1);
         let [mut before, mut behind, mut open] = [7, 8, 9].map(|id| register(&proposals, id, leader));
         proposals.record_responses(leader, [(7, Ok(reply()))]);
         proposals.snapshot_installed(Some(leader));
@@ -317,10 +320,8 @@ mod tests {
     #[test]
     fn later_leader_entry_resolves_pending_commands_as_not_proposed() {
         let proposals = ForwardedProposals::default();
-        let (lost, mut kept) = (
-            register(&proposals, 7, leader_id(3, 1)),
-            register(&proposals, 8, leader_id(3, 2)),
-        );
+        let lost = register(&proposals, 7, leader_id(3, 1));
+        let mut kept = register(&proposals, 8, leader_id(3, 2));
         let mut acknowledged = register(&proposals, 9, leader_id(3, 1));
         // Within a term the larger node id is the later leader, as in openraft.
         proposals.applied(leader_id(3, 2), [(9, reply())]);
@@ -334,7 +335,8 @@ mod tests {
     #[test]
     fn snapshot_leaves_unacknowledged_commands_pending() {
         let proposals = ForwardedProposals::default();
-        let (mut before, leader) = (register(&proposals, 7, leader_id(3, 1)), leader_id(4, 2));
+        let mut before = register(&proposals, 7, leader_id(3, 1));
+        let leader = leader_id(4, 2);
         proposals.snapshot_installed(Some(leader));
         let after = register(&proposals, 8, leader);
         proposals.applied(leader_id(5, 1), []);
@@ -346,7 +348,8 @@ mod tests {
     #[test]
     fn old_leader_response_does_not_resolve_a_later_attempt() {
         let proposals = ForwardedProposals::default();
-        let (first, second) = (leader_id(3, 1), leader_id(4, 2));
+        let first = leader_id(3, 1);
+        let second = leader_id(4, 2);
         let lost = register(&proposals, 7, first);
         proposals.applied(second, []);
         assert!(is_not_proposed(lost));
@@ -357,7 +360,8 @@ mod tests {
 
     #[test]
     fn cancelled_command_is_not_sent() {
-        let (proposals, leader) = (ForwardedProposals::default(), leader_id(3, 1));
+        let proposals = ForwardedProposals::default();
+        let leader = leader_id(3, 1);
         let (outcome_tx, outcome) = oneshot::channel();
         drop(outcome);
         assert!(!proposals.register(7, leader, outcome_tx));

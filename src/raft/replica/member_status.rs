@@ -141,7 +141,8 @@ impl Replica {
     pub fn member_status(&self) -> MemberStatus {
         let status = self.status();
         let metrics = self.raft().metrics().borrow_watched().clone();
-        let (counters, reader) = (self.metrics(), self.reader());
+        let counters = self.metrics();
+        let reader = self.reader();
         let index = |log_id: Option<crate::raft::LogId>| log_id.map_or(0, |log_id| log_id.index);
         let last = metrics.last_log_index.unwrap_or(0);
         let hex = |id: u64| format!("{id:x}");

@@ -218,7 +218,8 @@ impl Replica {
     pub async fn open(options: Options) -> Result<Replica, OpenError> {
         let failure = FatalErrorSignal::default();
         let recovery = {
-            let (options, failure) = (options.clone(), failure.clone());
+            let options = options.clone();
+            let failure = failure.clone();
             // Recovery time grows with the size of the state.
             threads::spawn_blocking(move || recover(&options, &failure))
         };

@@ -39,7 +39,8 @@ impl Replica {
         for command in commands {
             proposed.push(self.inner.batcher.propose(leader, command).await);
         }
-        let (mut results, mut committed) = (Vec::with_capacity(proposed.len()), None);
+        let mut results = Vec::with_capacity(proposed.len());
+        let mut committed = None;
         for proposed in proposed {
             let outcome = await_entry(proposed).await.map(|(entry, reply)| {
                 committed = committed.max(Some(entry));

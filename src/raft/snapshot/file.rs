@@ -211,7 +211,9 @@ async fn send_chunks(
     head: SnapshotHead,
     to: &Sender<SnapshotChunk>,
 ) -> io::Result<()> {
-    let (mut head, mut offset, mut encoder) = (Some(head), 0, FrameEncoder::default());
+    let mut head = Some(head);
+    let mut offset = 0;
+    let mut encoder = FrameEncoder::default();
     encoder.frame(&encode_head(&frames.meta))?;
     loop {
         let record = frames.next_placed_record()?;
@@ -273,7 +275,8 @@ mod tests {
     use crate::storage::fs::SimFs;
 
     fn written(frames: &[&[u8]]) -> (SimFs, PathBuf) {
-        let (fs, path) = (SimFs::default(), PathBuf::from("/s/file"));
+        let fs = SimFs::default();
+        let path = PathBuf::from("/s/file");
         let meta = SnapshotMeta {
             last_log_id: Some(new_log_id(2, 3, 4)),
             ..SnapshotMeta::default()

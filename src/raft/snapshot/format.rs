@@ -325,7 +325,8 @@ impl FrameReader {
             return Ok(None);
         }
         let mut head = self.read(FRAME_HEADER_LEN)?;
-        let (length, crc) = (head.get_u32_le(), head.get_u32_le());
+        let length = head.get_u32_le();
+        let crc = head.get_u32_le();
         if length == END_FRAME {
             return self.end(crc).map(|()| None);
         }

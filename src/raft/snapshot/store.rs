@@ -239,7 +239,8 @@ impl SnapshotStore {
     fn try_hard_link(&self) -> io::Result<bool> {
         let number = self.next_temp.fetch_add(1, Ordering::Relaxed);
         let path = |which: &str| self.dir.join(format!("{which}.{number}{TEMP_EXTENSION}"));
-        let (one, other) = (path("one"), path("other"));
+        let one = path("one");
+        let other = path("other");
         drop(self.fs.create(&one)?);
         let linked = self.fs.link(&one, &other);
         self.fs.remove(&one)?;

@@ -194,13 +194,15 @@ fn incomplete_snapshot_is_removed_at_startup() {
 /// The linked value files exist exactly as long as their snapshot.
 #[test]
 fn snapshot_always_has_its_value_files() {
-    let (fs, dir) = (SimFs::default(), PathBuf::from("/snapshots"));
+    let fs = SimFs::default();
+    let dir = PathBuf::from("/snapshots");
     fs.record();
     let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).expect("valid");
     let store = open(&fs);
     let (mut state, _) = State::open(super::memory(), Options::default()).expect("opened");
     let saver = state.persister();
-    let (mut sizes, mut readers) = (Vec::new(), Vec::new());
+    let mut sizes = Vec::new();
+    let mut readers = Vec::new();
     for index in 1..=4 {
         for key in 0..5 {
             let command = Command::decode(super::command(put(key, index as u32)).0).expect("a command");
@@ -253,7 +255,8 @@ fn snapshot_always_has_its_value_files() {
 #[test]
 fn value_files_created_during_a_build_are_not_linked() {
     let root = tempfile::tempdir().expect("a temporary directory");
-    let (engine, dir) = (root.path().join("engine"), root.path().join("snapshots"));
+    let engine = root.path().join("engine");
+    let dir = root.path().join("snapshots");
     let store = SnapshotStore::open(Arc::new(RealFs), &dir).expect("valid");
     let engine = open_engine(&engine, 1 << 20).expect("opened");
     let (mut state, _) = State::open(engine, Options::default()).expect("opened");

@@ -174,7 +174,8 @@ async fn attempt(
     }
     let (outcome_tx, outcome) = oneshot::channel();
     if member.forwarded_proposals.register(id, leader, outcome_tx) {
-        let (cluster, command) = (cluster.clone(), put_command(id, key));
+        let cluster = cluster.clone();
+        let command = put_command(id, key);
         // This continues if the requester cancels, like a request in a socket buffer.
         tokio::spawn(async move {
             tokio::time::sleep(delay).await;
@@ -215,7 +216,8 @@ async fn write_until_stopped(
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let (key, id) = (format!("{name}/{at}"), rng.random());
+        let key = format!("{name}/{at}");
+        let id = rng.random();
         loop {
             let delay = if rng.random_bool(0.2) {
                 rng.random_range(Duration::ZERO..ELECTION)
@@ -241,7 +243,8 @@ async fn write_until_stopped(
 async fn run_with_faults(seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let cluster = Arc::new(Cluster::start(ELECTION, true, false).await);
-    let (stop, counters) = (Arc::new(AtomicBool::new(false)), Arc::new(Counters::default()));
+    let stop = Arc::new(AtomicBool::new(false));
+    let counters = Arc::new(Counters::default());
     let writers: Vec<_> = (0..9)
         .map(|name| {
             let rng = StdRng::seed_from_u64(rng.random());
@@ -256,7 +259,8 @@ async fn run_with_faults(seed: u64) {
         })
         .collect();
     for _ in 0..12 {
-        let (a, b) = (rng.random_range(0..3), rng.random_range(1..3));
+        let a = rng.random_range(0..3);
+        let b = rng.random_range(1..3);
         match rng.random_range(0..3) {
             0 => cluster.network.link(a, (a + b) % 3, false),
             1 => cluster.network.silence(a, (a + b) % 3),

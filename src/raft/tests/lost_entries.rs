@@ -158,7 +158,8 @@ async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
             .and_then(|text| text.parse().ok())
             .unwrap_or(default)
     };
-    let (first, count) = (number("PONTOON_SEED", 1), number("PONTOON_TROUBLES", 5));
+    let first = number("PONTOON_SEED", 1);
+    let count = number("PONTOON_TROUBLES", 5);
     let mut all = 0;
     for seed in first..first + count {
         let (acknowledged, term) = run_with_faults(seed).await;

@@ -285,7 +285,8 @@ mod tests {
     #[test]
     fn token_with_wrong_signature_is_rejected() {
         let (_dir, jwt) = shared("1h");
-        let (other, _) = (tempfile::tempdir().expect("a directory"), ());
+        let other = tempfile::tempdir().expect("a directory");
+        let _ = ();
         let key = other.path().join("secret");
         std::fs::write(&key, b"another secret").expect("written");
         let other = Jwt::new(&format!("sign-method=HS256,priv-key={}", key.display())).expect("usable");

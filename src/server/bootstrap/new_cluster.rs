@@ -19,7 +19,8 @@ pub(super) fn check_can_bootstrap(
     config: &BootstrapConfig,
     peers: &DiscoveredPeers,
 ) -> Result<(), String> {
-    let (me, mine) = (&config.peer_info, identity.cluster_id());
+    let me = &config.peer_info;
+    let mine = identity.cluster_id();
     let is_met = |urls: &[String]| peers.named.values().any(|(url, _)| urls.contains(url));
     let members = config.members.iter();
     let missing: Vec<String> = members

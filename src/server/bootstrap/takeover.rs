@@ -86,7 +86,8 @@ fn describe(identity: &Identity, name: &str, etcd: &Takeover) -> DescribeReply {
 
 /// Makes one attempt to bootstrap the cluster. An error describes what this member is waiting for.
 pub(super) async fn step(replica: &Replica, config: &BootstrapConfig, etcd: &Takeover) -> Result<(), String> {
-    let (mut replies, mut missing) = (BTreeMap::new(), Vec::new());
+    let mut replies = BTreeMap::new();
+    let mut missing = Vec::new();
     for (id, member) in required_voters(etcd) {
         let reply = if id == etcd.member_id {
             Ok(describe(replica.identity(), &config.peer_info.name, etcd))

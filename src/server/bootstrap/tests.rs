@@ -78,7 +78,8 @@ fn objection(cluster_id: u64, replies: &[peer::IdentifyReply]) -> String {
 #[test]
 fn bootstrap_requires_all_members_and_no_conflict() {
     let mine = Identity::new(ME, 0, Box::new(|_| Ok(()))).bootstrap_cluster_id();
-    let (a, b) = (reply("a", ME), reply("b", 8));
+    let a = reply("a", ME);
+    let b = reply("b", 8);
     let of_cluster = |cluster_id| peer::IdentifyReply {
         cluster_id,
         ..b.clone()
@@ -256,7 +257,8 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
 
 #[test]
 fn quiet_period_restarts_after_objection() {
-    let (start, wait) = (Instant::now(), Duration::from_secs(2));
+    let start = Instant::now();
+    let wait = Duration::from_secs(2);
     let mut quiet_period = QuietPeriod::default();
     let mut at = |seconds, objection: Result<(), &str>| {
         let objection = objection.map_err(str::to_string);

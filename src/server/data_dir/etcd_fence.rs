@@ -68,7 +68,8 @@ pub(super) fn has_etcd_data(root: &Path) -> bool {
 }
 
 pub(super) fn raise(root: &Path) -> io::Result<()> {
-    let (snap, kept) = (root.join(SNAP_DIR), root.join(KEPT_SNAP_DIR));
+    let snap = root.join(SNAP_DIR);
+    let kept = root.join(KEPT_SNAP_DIR);
     if snap.is_file() {
         return Ok(());
     }

@@ -97,7 +97,8 @@ fn lock_database(root: &Path) -> anyhow::Result<File> {
 }
 
 fn convert(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyhow::Result<MemberFile> {
-    let (file, default_wal_dir) = (root.join(DATABASE), root.join(WAL_DIR));
+    let file = root.join(DATABASE);
+    let default_wal_dir = root.join(WAL_DIR);
     let mut wal_dirs = wal_dir.into_iter().chain([default_wal_dir.as_path()]);
     let Some(wal_dir) = wal_dirs.find(|dir| etcd_wal::exists(dir)) else {
         bail!(

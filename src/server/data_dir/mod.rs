@@ -179,7 +179,9 @@ impl DataDir {
     /// Returns the function that makes the cluster's id durable, for
     /// [`Identity`](crate::raft::identity::Identity).
     pub fn persist_cluster_id(&self) -> impl Fn(u64) -> io::Result<()> + Send + Sync + use<> {
-        let (path, member, fence) = (self.path.clone(), self.member.clone(), self.fence.clone());
+        let path = self.path.clone();
+        let member = self.member.clone();
+        let fence = self.fence.clone();
         move |cluster_id| {
             fence.raise()?;
             let mut member = member.lock().unwrap_or_else(PoisonError::into_inner);

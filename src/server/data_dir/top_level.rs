@@ -51,7 +51,8 @@ pub(super) fn update(root: &Path, own: &Path, member: &MemberFile) -> io::Result
 
 /// `owner`: the id of the member, if its state should be at the top level.
 fn update_state(root: &Path, own: &Path, owner: Option<&String>) -> io::Result<()> {
-    let (outer, inner) = (root.join(STATE), own.join(STATE));
+    let outer = root.join(STATE);
+    let inner = own.join(STATE);
     let target = Path::new("../..").join(STATE);
     let was_linked = std::fs::read_link(&inner).is_ok_and(|found| found == target);
     if was_linked {

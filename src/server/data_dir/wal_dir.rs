@@ -55,7 +55,9 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
 
 /// The target is relative if it is inside the data directory, so that the data directory can be moved.
 fn link_target(root: &Path, own: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
-    let (root, own, dir) = (root.canonicalize()?, own.canonicalize()?, dir.canonicalize()?);
+    let root = root.canonicalize()?;
+    let own = own.canonicalize()?;
+    let dir = dir.canonicalize()?;
     ensure!(
         !own.starts_with(&dir),
         "it contains the member's other files: choose a subdirectory"

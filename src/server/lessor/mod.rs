@@ -121,7 +121,8 @@ async fn run_query_batches(
         let Ok(slot) = slots.clone().acquire_owned().await else {
             return;
         };
-        let (replica, primary) = (replica.clone(), primary.clone());
+        let replica = replica.clone();
+        let primary = primary.clone();
         let batch = std::mem::take(&mut batch);
         tokio::spawn(async move {
             query_with_retries(&replica, &primary, batch).await;

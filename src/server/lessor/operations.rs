@@ -114,10 +114,12 @@ impl Server {
         if !self.reader().auth().enabled() {
             return Ok(ids);
         }
-        let (server, credentials) = (self.clone(), credentials.clone());
+        let server = self.clone();
+        let credentials = credentials.clone();
         let visible = async move {
             let caller = server.authenticator.identify(&credentials).await?;
-            let (auth, who) = (server.reader().auth(), caller.who());
+            let auth = server.reader().auth();
+            let who = caller.who();
             if auth.permit_root(&who).is_ok() {
                 return Ok(ids);
             }

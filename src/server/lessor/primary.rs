@@ -204,7 +204,8 @@ impl PrimaryLessor {
 
     /// Whether a lease is due, or this term has no clock yet.
     fn is_due(&self) -> bool {
-        let (clock, term) = (self.shared.lock(), self.replica.term());
+        let clock = self.shared.lock();
+        let term = self.replica.term();
         clock
             .as_ref()
             .is_none_or(|(clock, time)| clock.term() != term || clock.is_due(time.now()))

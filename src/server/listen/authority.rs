@@ -128,7 +128,8 @@ impl<S> AuthorityRewriter<S> {
             return false;
         };
         let length = usize::from(head[0]) << 16 | usize::from(head[1]) << 8 | usize::from(head[2]);
-        let (kind, flags) = (head[3], head[4]);
+        let kind = head[3];
+        let flags = head[4];
         if length > MAX_FRAME_LEN {
             // h2 will reject the frame.
             self.phase = Phase::Passthrough;
@@ -214,7 +215,8 @@ fn is_invalid(text: &[u8], is_huffman: bool) -> bool {
 }
 
 fn begins_with_bits(text: &[u8], beginning: &[u8], bits: usize) -> bool {
-    let (whole, rest) = (bits / 8, bits % 8);
+    let whole = bits / 8;
+    let rest = bits % 8;
     let differs = |a: u8, b: u8| (a ^ b) & !(0xff >> rest) != 0;
     text.starts_with(&beginning[..whole])
         && (rest == 0

@@ -103,7 +103,8 @@ fn options(tls: &Tls, urls: &[String], data_dir: &Path, port: &str) -> anyhow::R
 /// to it.
 fn auto_tls_dir(data_dir: &Path, port: &str) -> anyhow::Result<PathBuf> {
     let fixtures = data_dir.join("fixtures");
-    let (dir, old) = (fixtures.join(port), Path::new("tls").join(port));
+    let dir = fixtures.join(port);
+    let old = Path::new("tls").join(port);
     if !data_dir.join(&old).join("cert.pem").exists() {
         return Ok(dir);
     }

@@ -195,7 +195,9 @@ async fn accept_connections<B>(
             () = stopped(&mut stopping) => break,
             accepted = listener.accept() => match accepted {
                 Ok(stream) => {
-                    let (service, encryption, warnings) = (service.clone(), encryption.clone(), warnings.clone());
+                    let service = service.clone();
+                    let encryption = encryption.clone();
+                    let warnings = warnings.clone();
                     connections.spawn(async move {
                         let _permit = permit;
                         let opened = open_in_time(stream, &encryption, &warnings, &mut connection_stopping).await;

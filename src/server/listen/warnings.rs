@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn each_warning_kind_is_logged_once_per_interval() {
-        let (warnings, start) = (Warnings::default(), Instant::now());
+        let warnings = Warnings::default();
+        let start = Instant::now();
         assert_eq!(warnings.due_at("a", start), Some(0));
         assert_eq!(warnings.due_at("a", start), None);
         assert_eq!(warnings.due_at("b", start), Some(0));
@@ -57,7 +58,8 @@ mod tests {
 
     #[test]
     fn warning_kinds_are_bounded() {
-        let (warnings, start) = (Warnings::default(), Instant::now());
+        let warnings = Warnings::default();
+        let start = Instant::now();
         let logged = |at: Instant| {
             let kinds =
                 (0..100).filter(|kind: &u32| warnings.due_at(&format!("{kind} {at:?}"), at).is_some());

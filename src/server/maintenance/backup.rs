@@ -149,7 +149,8 @@ impl SpooledBackup {
         if length == 0 {
             return Ok(None);
         }
-        let (file, offset) = (self.file.clone(), self.sent);
+        let file = self.file.clone();
+        let offset = self.sent;
         let read = threads::spawn_blocking(move || {
             let mut chunk = BytesMut::zeroed(length);
             file.read_exact_at(&mut chunk, offset)?;

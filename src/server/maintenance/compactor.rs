@@ -131,7 +131,8 @@ mod tests {
     /// Returns the time and revision of each compaction, if the revision grows by one per second.
     fn compactions(retention: Retention, seconds: u64) -> Vec<(u64, i64)> {
         let mut schedule = Schedule::new(retention, Duration::ZERO);
-        let (mut now, mut found) = (Duration::ZERO, Vec::new());
+        let mut now = Duration::ZERO;
+        let mut found = Vec::new();
         while now.as_secs() < seconds {
             now += schedule.interval();
             if let Some(to) = schedule.tick(now, now.as_secs() as i64) {

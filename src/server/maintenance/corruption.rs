@@ -179,7 +179,9 @@ mod tests {
 
     #[test]
     fn minority_is_reported_corrupt_including_local_member() {
-        let (a, b, c) = (Some((1, -1)), Some((2, -1)), Some((3, -1)));
+        let a = Some((1, -1));
+        let b = Some((2, -1));
+        let c = Some((3, -1));
         assert_eq!(verdict(&[a, a, a]), Verdict::Consistent);
         assert_eq!(verdict(&[a]), Verdict::Consistent);
         assert_eq!(verdict(&[a, a, b]), Verdict::Corrupt(vec![3]));
@@ -189,7 +191,9 @@ mod tests {
 
     #[test]
     fn no_member_is_blamed_without_majority() {
-        let (a, b, c) = (Some((1, -1)), Some((2, -1)), Some((3, -1)));
+        let a = Some((1, -1));
+        let b = Some((2, -1));
+        let c = Some((3, -1));
         assert_eq!(verdict(&[a, b]), Verdict::NoMajority);
         assert_eq!(verdict(&[a, b, c]), Verdict::NoMajority);
         // One member is down, so neither checksum has a majority of the three.
@@ -199,7 +203,8 @@ mod tests {
 
     #[test]
     fn members_at_another_compacted_revision_are_not_compared() {
-        let (a, later) = (Some((1, -1)), Some((2, 5)));
+        let a = Some((1, -1));
+        let later = Some((2, 5));
         assert_eq!(verdict(&[a, later, later]), Verdict::Consistent);
         assert_eq!(verdict(&[a, a, later]), Verdict::Consistent);
     }

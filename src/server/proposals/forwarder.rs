@@ -43,7 +43,8 @@ pub(crate) struct PendingProposal {
 
 /// Forwards queued commands to the current leader, until the queue is closed.
 pub(crate) async fn run_forwarder(replica: Replica, mut queue: mpsc::Receiver<PendingProposal>) {
-    let (mut queued, mut in_use) = (Vec::new(), None);
+    let mut queued = Vec::new();
+    let mut in_use = None;
     while let Some(batch) = next_batch(&mut queue, &mut queued).await {
         match stream_to_leader(&replica, in_use.take()).await {
             Ok((stream, slot)) => {
@@ -266,7 +267,8 @@ mod tests {
             assert!(commands.try_send(pending).is_ok(), "there is room");
         }
         drop(commands);
-        let (mut queued, mut batches) = (Vec::new(), Vec::new());
+        let mut queued = Vec::new();
+        let mut batches = Vec::new();
         while let Some(batch) = next_batch(&mut queue, &mut queued).await {
             batches.push(batch.iter().map(|pending| pending.proposal.id).collect());
         }

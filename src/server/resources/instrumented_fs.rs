@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn slow_fsync_records_are_rate_limited() {
-        let (slow, journal) = (SlowSyncReporter::default(), Journal::default());
+        let slow = SlowSyncReporter::default();
+        let journal = Journal::default();
         for _ in 0..3 {
             slow.report(&journal, true, SLOW_SYNC);
         }

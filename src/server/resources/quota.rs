@@ -264,7 +264,8 @@ impl QuotaGuard {
     }
 
     fn log_disk_space(&self, space: DiskSpace, free_bytes: u64) {
-        let (data_dir, reserve_bytes) = (self.inner.limits.data_dir.display(), self.inner.limits.reserve);
+        let data_dir = self.inner.limits.data_dir.display();
+        let reserve_bytes = self.inner.limits.reserve;
         match space {
             DiskSpace::Enough => tracing::info!(%data_dir, free_bytes, "the disk has free space again"),
             DiskSpace::Low => {

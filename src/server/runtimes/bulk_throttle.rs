@@ -136,7 +136,8 @@ mod tests {
 
         /// Returns the percentage of a core that the reader gets in the next `ms` milliseconds.
         fn percent(&mut self, ms: u64, has_others: bool) -> u64 {
-            let (end, mut slices) = (self.now + Duration::from_millis(ms), 0);
+            let end = self.now + Duration::from_millis(ms);
+            let mut slices = 0;
             while self.now < end {
                 if has_others {
                     self.throttle.note_other_request();

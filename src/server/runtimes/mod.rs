@@ -227,11 +227,13 @@ mod tests {
                 async { tokio::time::timeout(Duration::from_secs(30), work.read(size, async {})).await };
             caller.block_on(read).is_ok()
         };
-        let (gate, begun) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+        let gate = Arc::new(RwLock::new(()));
+        let begun = Arc::new(AtomicUsize::new(0));
         let closed = gate.write().expect("no panic");
         let mut waiting = Vec::new();
         for _ in 0..READS {
-            let (gate, begun) = (gate.clone(), begun.clone());
+            let gate = gate.clone();
+            let begun = begun.clone();
             let mut read = Box::pin(work.read(ReadSize::Bulk, async move {
                 begun.fetch_add(1, Ordering::SeqCst);
                 drop(gate.read());
@@ -247,10 +249,8 @@ mod tests {
 
     #[tokio::test]
     async fn blocking_task_is_recorded_as_consensus_delay() {
-        let (consensus, metrics) = (
-            ConsensusRuntime::start().expect("a thread"),
-            Arc::<Metrics>::default(),
-        );
+        let consensus = ConsensusRuntime::start().expect("a thread");
+        let metrics = Arc::<Metrics>::default();
         consensus.measure_delays(metrics.clone());
         let hold = Duration::from_millis(300);
         consensus.handle().spawn(async move { std::thread::sleep(hold) });

@@ -130,7 +130,8 @@ impl<'a> FanOut<'a> {
     ) {
         let end = self.events.len().min(self.selected + MAX_SELECTED);
         while self.selected < end && self.matches.len() < MAX_SELECTED {
-            let (position, event) = (self.selected, &self.events[self.selected]);
+            let position = self.selected;
+            let event = &self.events[self.selected];
             self.selected += 1;
             let Some(kv) = &event.kv else { continue };
             // A newly created key has no previous value, even if it was deleted in the same revision.

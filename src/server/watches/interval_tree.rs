@@ -284,7 +284,8 @@ mod tests {
         let seed = 3;
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut index, mut all) = (WatcherIntervalTree::default(), BTreeMap::new());
+        let mut index = WatcherIntervalTree::default();
+        let mut all = BTreeMap::new();
         let key = |rng: &mut StdRng| {
             let length = rng.random_range(1..3);
             Bytes::from(

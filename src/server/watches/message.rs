@@ -173,7 +173,8 @@ impl EncodedHeader {
 /// Splits a watcher's events into messages of about `limit` bytes. All but the last are marked as fragments.
 pub fn fragments(revision: i64, watch_id: i64, events: Events, limit: usize) -> Vec<Message> {
     let mut fragments = Vec::new();
-    let (mut some, mut size) = (Events::new(), 0);
+    let mut some = Events::new();
+    let mut size = 0;
     for event in events {
         if size + event.len() > limit && !some.is_empty() {
             let full = std::mem::take(&mut some);
@@ -290,7 +291,8 @@ mod tests {
             answers.push((message, answer));
         }
         for (message, answer) in answers {
-            let (mut out, header) = (BytesMut::new(), Some(header));
+            let mut out = BytesMut::new();
+            let header = Some(header);
             message.encode(&EncodedHeader::new(&header.unwrap_or_default()), &mut out);
             assert_eq!(out, WatchResponse { header, ..answer }.encode_to_vec());
             assert!(out.len() <= message.encoded_len_at_most());

@@ -188,7 +188,8 @@ impl SendQueue {
             return Poll::Pending;
         }
         let was_full = inner.bytes >= inner.limit;
-        let (mut taken, mut size) = (Messages::new(), 0);
+        let mut taken = Messages::new();
+        let mut size = 0;
         while size < bytes
             && let Some(message) = inner.queue.pop()
         {

@@ -304,7 +304,8 @@ fn nearly_synced_watcher_does_not_wait_for_lagging_one() {
     world.deliver_all();
     // Versions in memory would all be read in one slice.
     world.saver.save().expect("saved");
-    let (far, near) = (world.open(), world.open());
+    let far = world.open();
+    let near = world.open();
     world.create(&far, watch("c", "", 2));
     world.create(&near, watch("b", "", last));
     for _ in 0..2 {
@@ -517,7 +518,8 @@ fn idle_watchers_get_progress_notifications() {
 #[test]
 fn slow_client_blocks_no_others_and_misses_no_events() {
     let mut world = World::new();
-    let (slow, quick) = (world.open(), world.open());
+    let slow = world.open();
+    let quick = world.open();
     for client in [&slow, &quick] {
         world.create(client, watch("", "\0", 0));
         world.create(client, watch("none", "", 0));

@@ -203,7 +203,8 @@ impl Auth {
         principal: &Principal<'_>,
         request: &DeleteRangeRequest,
     ) -> Result<(), Error> {
-        let (key, end) = (&request.key, &request.range_end);
+        let key = &request.key;
+        let end = &request.range_end;
         self.permit_keys(principal, Access::Write, key, end)?;
         if request.prev_kv {
             self.permit_keys(principal, Access::Read, key, end)

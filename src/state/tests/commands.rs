@@ -102,7 +102,8 @@ fn duplicate_and_unknown_lease_ids_are_rejected() {
         ],
     );
     let errors: Vec<_> = responses.into_iter().map(Result::err).collect();
-    let (unknown, taken) = (Some(Error::LeaseNotFound), Some(Error::LeaseExists));
+    let unknown = Some(Error::LeaseNotFound);
+    let taken = Some(Error::LeaseExists);
     assert_eq!(errors, [unknown, None, taken, None, None, unknown, unknown, None]);
 }
 
@@ -178,16 +179,14 @@ fn alarm_requests_behave_as_in_etcd() {
 
 #[test]
 fn alarms_reject_the_documented_commands() {
-    let (put, delete) = (
-        PutRequest {
-            key: Bytes::from_static(b"a"),
-            ..PutRequest::default()
-        },
-        DeleteRangeRequest {
-            key: Bytes::from_static(b"a"),
-            ..DeleteRangeRequest::default()
-        },
-    );
+    let put = PutRequest {
+        key: Bytes::from_static(b"a"),
+        ..PutRequest::default()
+    };
+    let delete = DeleteRangeRequest {
+        key: Bytes::from_static(b"a"),
+        ..DeleteRangeRequest::default()
+    };
     let txn = |request| {
         Op::Txn(TxnRequest {
             failure: vec![RequestOp {
@@ -218,7 +217,8 @@ fn alarms_reject_the_documented_commands() {
         let read = member.state.reader().range(&RangeRequest::default());
         (responses, read.is_ok())
     };
-    let (full, corrupt) = (Some(Error::NoSpace), Some(Error::Corrupt));
+    let full = Some(Error::NoSpace);
+    let corrupt = Some(Error::Corrupt);
     assert_eq!(
         refusals(AlarmType::Nospace),
         (vec![full, full, None, None, None], true)
@@ -229,7 +229,8 @@ fn alarms_reject_the_documented_commands() {
 
 #[test]
 fn skipping_the_response_does_not_change_the_effect() {
-    let (mut answered, mut other) = (Member::blank(), Member::blank());
+    let mut answered = Member::blank();
+    let mut other = Member::blank();
     let put = PutRequest {
         key: Bytes::from_static(b"a"),
         value: Bytes::from_static(b"1"),

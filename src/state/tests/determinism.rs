@@ -199,7 +199,8 @@ fn check_ranges(one: &Reader, other: &Reader, rng: &mut StdRng) {
 fn responses_do_not_depend_on_persistence_timing() {
     for seed in 0..30 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut steady, mut restarting) = (Member::blank(), Member::blank());
+        let mut steady = Member::blank();
+        let mut restarting = Member::blank();
         let mut log = Vec::new();
         for index in 1..=500 {
             let command = Command {
@@ -222,7 +223,8 @@ fn responses_do_not_depend_on_persistence_timing() {
                 _ => {}
             }
             if index % 50 == 0 {
-                let (one, other) = (steady.state.reader(), restarting.state.reader());
+                let one = steady.state.reader();
+                let other = restarting.state.reader();
                 assert_eq!(
                     leases_with_keys(&one),
                     leases_with_keys(&other),
@@ -250,7 +252,8 @@ fn rolled_back_commands_have_no_effect() {
     for seed in 0..20 {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut steady, mut limited) = (Member::blank(), Member::blank());
+        let mut steady = Member::blank();
+        let mut limited = Member::blank();
         let mut log = Vec::new();
         for index in 1..=500 {
             let op = Some(op(&mut rng, &steady.state, index));
@@ -278,7 +281,8 @@ fn rolled_back_commands_have_no_effect() {
                 limited.persister.save().expect("saved");
             }
             let totals = |member: &Member| {
-                let (reader, store) = (member.state.reader(), &member.state.store);
+                let reader = member.state.reader();
+                let store = &member.state.store;
                 let sizes = (
                     store.logical_bytes(),
                     store.unsaved_bytes(),
@@ -297,7 +301,8 @@ fn rolled_back_commands_have_no_effect() {
 /// Restores corrupt records directly, bypassing the checksums of the snapshot file.
 #[test]
 fn damaged_snapshot_records_do_not_panic() {
-    let (mut rng, mut member) = (StdRng::seed_from_u64(1), Member::blank());
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut member = Member::blank();
     for index in 1..=40 {
         let op = Some(op(&mut rng, &member.state, index));
         member.apply(index, &Command { header: None, op });

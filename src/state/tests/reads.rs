@@ -235,7 +235,8 @@ fn read_fails_when_its_budget_is_exhausted() {
 fn bulk_read_returns_pieces_and_allows_writes_between_them() {
     let (member, all) = with_values(3000, 500);
     let expected = member.state.reader().range(&all).expect("readable").kvs;
-    let (store, pauses) = (member.state.store.clone(), Arc::new(AtomicUsize::new(0)));
+    let store = member.state.store.clone();
+    let pauses = Arc::new(AtomicUsize::new(0));
     let counted = pauses.clone();
     let overwrite = move || {
         let mut write = store.write();

@@ -78,7 +78,8 @@ impl Engine for MemoryEngine {
             return Ok(Vec::new());
         }
         let file = targets.fs.create(&(targets.of)(EXPORT_FILE))?;
-        let (mut exported, mut at) = (Vec::new(), 0);
+        let mut exported = Vec::new();
+        let mut at = 0;
         for (key, value) in pairs {
             file.write_at(at, &value)?;
             let pointer = ValuePointer::new(EXPORT_FILE, at as u32, &value)?;

@@ -558,7 +558,8 @@ impl File for SimFile {
 pub fn crash_states(ops: &[Op], from: &Disk, choices: usize, mut check: impl FnMut(Disk, u64)) -> u64 {
     let mut durable = from.clone();
     let mut pending: Vec<Op> = Vec::new();
-    let (mut count, mut mark) = (0, 0);
+    let mut count = 0;
+    let mut mark = 0;
     for op in ops {
         match op {
             Op::Mark { mark: value } => mark = *value,

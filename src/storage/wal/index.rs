@@ -96,7 +96,8 @@ impl Index {
     /// Finds the longest suffix of the log within `max_entries` and `max_bytes`. Returns its first index and
     /// its size in bytes.
     pub(super) fn newest(&self, max_entries: u64, max_bytes: u64) -> (u64, u64) {
-        let (mut from, mut bytes) = (self.next(), 0);
+        let mut from = self.next();
+        let mut bytes = 0;
         for slot in self.slots.iter().rev().take(max_entries as usize) {
             let length = slot.location.map_or(0, |location| u64::from(location.length));
             if bytes + length > max_bytes {

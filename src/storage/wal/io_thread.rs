@@ -124,7 +124,8 @@ impl IoThread {
 
     /// Writes and syncs the records of `jobs`, then passes the result to their callbacks.
     fn commit(&mut self, shared: &Shared, jobs: Vec<Job>) -> io::Result<()> {
-        let (mut records, mut callbacks) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut callbacks = Vec::new();
         for job in jobs {
             records.extend(job.records);
             callbacks.extend(job.done);
@@ -179,7 +180,8 @@ impl IoThread {
 
     fn write_batch(&mut self, shared: &Shared, records: &[(Record, u64)]) -> io::Result<()> {
         let mut batch = Batch::default();
-        let (mut chain, mut at) = (self.tail.chain, self.tail.at);
+        let mut chain = self.tail.chain;
+        let mut at = self.tail.at;
         self.put(
             &mut batch,
             &Record::Sync(self.tail.durable),
@@ -221,7 +223,9 @@ impl IoThread {
         let before = *chain;
         *chain = record.encode(&mut batch.bytes, before, self.log, *at);
         if let Record::Entry(index, _) = record {
-            let (segment, offset, length) = (at.segment, at.offset, record.len() as u32);
+            let segment = at.segment;
+            let offset = at.offset;
+            let length = record.len() as u32;
             batch.locations.push((
                 *index,
                 append,
@@ -299,11 +303,9 @@ impl IoThread {
     }
 
     fn preallocate(&mut self) -> io::Result<()> {
-        let (fs, path, size) = (
-            self.fs.clone(),
-            self.dir.join(SPARE_FILE),
-            self.options.segment_bytes,
-        );
+        let fs = self.fs.clone();
+        let path = self.dir.join(SPARE_FILE);
+        let size = self.options.segment_bytes;
         let make = move || create_zero_filled(&*fs, &path, size).map(drop);
         self.spare.start("wal-spare", make)
     }
@@ -335,7 +337,8 @@ impl IoThread {
             count = removed.len(),
             "removing purged segments of the log"
         );
-        let (fs, dir) = (self.fs.clone(), self.dir.clone());
+        let fs = self.fs.clone();
+        let dir = self.dir.clone();
         let remove = move || remove_segments(&*fs, &dir, &removed);
         self.removal.start("wal-removal", remove)
     }

@@ -247,7 +247,8 @@ impl Wal {
         if !cached.is_empty() {
             return Ok(cached);
         }
-        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
         for index in from..to {
             let Some(entry) = self.read_one(index)? else { break };
             bytes += entry.len();

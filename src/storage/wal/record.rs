@@ -97,7 +97,9 @@ impl Record {
             return Err("a record is truncated");
         }
         let mut header = &bytes[..RECORD_HEADER_LEN];
-        let (crc, length, kind) = (header.get_u32_le(), header.get_u32_le() as usize, header.get_u8());
+        let crc = header.get_u32_le();
+        let length = header.get_u32_le() as usize;
+        let kind = header.get_u8();
         let end = RECORD_HEADER_LEN + length;
         if bytes.len() < end {
             return Err("a record is longer than its segment");
@@ -331,13 +333,11 @@ mod tests {
 
     #[test]
     fn damaged_records_do_not_panic() {
-        let (mut records, at) = (
-            BytesMut::new(),
-            LogPosition {
-                segment: 3,
-                offset: 0,
-            },
-        );
+        let mut records = BytesMut::new();
+        let at = LogPosition {
+            segment: 3,
+            offset: 0,
+        };
         let mut chain = 17;
         for record in [
             Record::Entry(9, Bytes::from_static(b"entry")),

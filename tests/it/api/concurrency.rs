@@ -191,7 +191,8 @@ async fn waiter_fails_when_its_lease_is_revoked() {
     let other = Party::with_lease(&cluster, 0, 0xb).await;
     owner.lock("job").await.expect("the lock");
     let leader = owner.campaign("post", "me").await.expect("leads");
-    let (locking, campaigning) = (other.locking("job"), other.campaigning("post", "you"));
+    let locking = other.locking("job");
+    let campaigning = other.campaigning("post", "you");
     await_key(&cluster, "job/b", true).await;
     await_key(&cluster, "post/b", true).await;
     Leases::new(&cluster.members[0].client_url)
@@ -260,7 +261,8 @@ async fn observers_see_each_leader_in_order() {
 async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (here, there) = ((leader + 1) % 3, (leader + 2) % 3);
+    let here = (leader + 1) % 3;
+    let there = (leader + 2) % 3;
     let mut owner = Party::with_lease(&cluster, here, 0xa).await;
     let other = Party::with_lease(&cluster, there, 0xb).await;
     owner.lock("job").await.expect("the lock");
@@ -284,7 +286,8 @@ async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
 async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (silent, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let silent = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let mut first = Party::with_lease(&cluster, other, 0xa).await;
     let second = Party::with_lease(&cluster, silent, 0xb).await;
     let third = Party::with_lease(&cluster, leader, 0xc).await;

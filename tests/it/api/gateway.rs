@@ -190,10 +190,8 @@ async fn json_responses_match_etcd() {
     let etcd = Etcd::start(&binary).await;
     let ours = &cluster.members[0].client_url;
     for (path, body) in SCRIPT {
-        let (real, own) = (
-            post(&etcd.endpoint, path, body).await,
-            post(ours, path, body).await,
-        );
+        let real = post(&etcd.endpoint, path, body).await;
+        let own = post(ours, path, body).await;
         let kind = |answer: &Answer| answer.header("content-type").map(ToString::to_string);
         assert_eq!(kind(&own), kind(&real), "{path} {body}");
         for name in [
@@ -219,10 +217,8 @@ async fn json_responses_match_etcd() {
         ("POST", "/health"),
         ("POST", "/version"),
     ] {
-        let (real, own) = (
-            ask(&etcd.endpoint, method, path, &[], b"").await,
-            ask(ours, method, path, &[], b"").await,
-        );
+        let real = ask(&etcd.endpoint, method, path, &[], b"").await;
+        let own = ask(ours, method, path, &[], b"").await;
         assert_eq!(
             (own.status, own.text()),
             (real.status, real.text()),

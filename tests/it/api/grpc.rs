@@ -197,7 +197,8 @@ async fn server_enforces_client_deadlines() {
 async fn writes_over_the_in_flight_limit_are_rejected_and_not_applied() {
     let cluster = Cluster::start_with(1, &["--max-in-flight", "1"]).await;
     let client = cluster.client(0);
-    let (mut made, mut refused) = (0, 0);
+    let mut made = 0;
+    let mut refused = 0;
     let mut round = 0;
     // On an idle machine, the first round is enough.
     while made == 0 || refused == 0 {

@@ -74,7 +74,8 @@ async fn lease_lifecycle_is_the_same_on_every_member() {
     for member in 0..3 {
         let mut here = leases(&cluster, member);
         let mut elsewhere = leases(&cluster, (member + 1) % 3);
-        let (mut client, mut other) = (cluster.client(member), cluster.client((member + 1) % 3));
+        let mut client = cluster.client(member);
+        let mut other = cluster.client((member + 1) % 3);
         let granted = here.grant(0, 1000).await.expect("a grant");
         assert!(granted.id > 0 && granted.ttl == 1000, "{granted:?}");
         let id = granted.id;
@@ -122,7 +123,8 @@ fn plain(header: Option<ResponseHeader>) -> i64 {
 
 /// Makes a fixed series of calls and returns the responses.
 async fn script(endpoint: &str) -> Vec<String> {
-    let (mut leases, mut client) = (Leases::new(endpoint), Client::new(endpoint));
+    let mut leases = Leases::new(endpoint);
+    let mut client = Client::new(endpoint);
     let mut said = Vec::new();
     let mut say = |what: &str, answer: String| said.push(format!("{what}: {answer}"));
     for (id, ttl) in [
@@ -215,7 +217,8 @@ async fn responses_match_etcd() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expiry_deletes_all_keys_in_one_revision() {
     let cluster = Cluster::start(3).await;
-    let (mut leases, mut client) = (leases(&cluster, 0), cluster.client(1));
+    let mut leases = leases(&cluster, 0);
+    let mut client = cluster.client(1);
     let began = Instant::now();
     leases.grant(7, 2).await.expect("a grant");
     for key in ["k/1", "k/2", "k/3"] {
@@ -336,7 +339,8 @@ async fn remaining_ttl_survives_failover_and_restart() {
         Some(left(&cluster).await).filter(|left| *left <= 56)
     })
     .await;
-    let (leader, bound) = (cluster.leader().await, seen + 3);
+    let leader = cluster.leader().await;
+    let bound = seen + 3;
     cluster.kill(leader);
     let after_kill = left(&cluster).await;
     assert!(
@@ -416,7 +420,8 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_lease_ends_early_under_member_faults() {
-    let (seed, faults) = (from_env("PONTOON_SEED", 1), from_env("PONTOON_LEASE_FAULTS", 3));
+    let seed = from_env("PONTOON_SEED", 1);
+    let faults = from_env("PONTOON_LEASE_FAULTS", 3);
     println!("PONTOON_SEED={seed} PONTOON_LEASE_FAULTS={faults}");
     let mut rng = StdRng::seed_from_u64(seed);
     let flags = ["--snapshot-count", "100", "--lease-checkpoint-interval", "1s"];
@@ -510,7 +515,8 @@ async fn many_leases_live() {
         async move { client.grant(id, 10_000 + id).await.expect("a grant").id }
     });
     let granted: Vec<i64> = grants.buffered(256).collect().await;
-    let (granting, after) = (began.elapsed(), memory(&cluster, leader));
+    let granting = began.elapsed();
+    let after = memory(&cluster, leader);
     println!(
         "{count} leases granted in {granting:?}; the leader's memory grew from {before} to {after} KiB, {} bytes a lease",
         after.saturating_sub(before) * 1024 / count as u64

@@ -289,7 +289,8 @@ async fn fragment(cluster: &Cluster, rounds: usize) {
 async fn defragmentation_under_load_shrinks_files_and_loses_nothing() {
     let mut cluster = Cluster::start(1).await;
     fragment(&cluster, 400).await;
-    let (stop, acknowledged) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+    let stop = Arc::new(AtomicBool::new(false));
+    let acknowledged = Arc::new(AtomicUsize::new(0));
     let writer = tokio::spawn(write_on(cluster.client(0), stop.clone(), acknowledged.clone()));
     let before = state_bytes(&cluster, 0);
     for _ in 0..3 {

@@ -101,7 +101,8 @@ async fn events_of_one_revision_arrive_in_one_message() {
     let mut past = open(&cluster, 0).await;
     past.create(watch_all(1)).await;
     for stream in [&mut live, &mut past] {
-        let (mut last, mut messages) = (1, 0);
+        let mut last = 1;
+        let mut messages = 0;
         while last < 41 {
             let response = stream.next().await.expect("a response");
             let revisions: Vec<i64> = response.events.iter().map(revision).collect();
@@ -318,7 +319,8 @@ async fn large_revision_is_fragmented_on_request() {
         prev_kv: true,
         ..watch_all(0)
     };
-    let (mut whole, mut cut) = (open(&cluster, 0).await, open(&cluster, 0).await);
+    let mut whole = open(&cluster, 0).await;
+    let mut cut = open(&cluster, 0).await;
     whole.create(create(false)).await;
     cut.create(create(true)).await;
     client.call(Request::Delete(all)).await.expect("a delete");
@@ -592,7 +594,8 @@ async fn ten_thousand_watchers_each_get_their_events() {
 async fn require_leader_requests_fail_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (alone, others) = ((leader + 1) % 3, [leader, (leader + 2) % 3]);
+    let alone = (leader + 1) % 3;
+    let others = [leader, (leader + 2) % 3];
     let endpoint = cluster.members[alone].client_url.clone();
     let require = || WatchStream::open_with(&endpoint, &[("hasleader", "true")]);
     let mut patient = open(&cluster, alone).await;

@@ -229,7 +229,8 @@ async fn check_time_claims(url: &str, is_etcd: bool) {
     .await;
     guard_at(client.clone()).await;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    let (past, future) = (now.as_secs() - 10, now.as_secs() + 3600);
+    let past = now.as_secs() - 10;
+    let future = now.as_secs() + 3600;
     for (name, value, is_valid) in [
         ("exp", json!(future), true),
         ("exp", json!(future as f64 + 0.5), true),

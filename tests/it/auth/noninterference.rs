@@ -332,10 +332,8 @@ async fn no_page_names_them(url: &str, token: &str, hidden: &[String]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hidden_data_does_not_affect_responses() {
-    let (seed, requests) = (
-        from_env("PONTOON_SEED", 1),
-        from_env("PONTOON_REQUESTS", REQUESTS),
-    );
+    let seed = from_env("PONTOON_SEED", 1);
+    let requests = from_env("PONTOON_REQUESTS", REQUESTS);
     let first = transcript(0, seed, requests).await;
     let second = transcript(1, seed, requests).await;
     for (first, second) in first.iter().zip(&second) {

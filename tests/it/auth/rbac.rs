@@ -412,7 +412,8 @@ async fn unknown_tokens_do_not_block_other_requests() {
     let unknown = format!("x.{}", u64::MAX);
     let waiting: Vec<_> = (0..100)
         .map(|_| {
-            let (mut kv, request) = (kv(&cluster, 0), with(Some(&unknown), reads()));
+            let mut kv = kv(&cluster, 0);
+            let request = with(Some(&unknown), reads());
             tokio::spawn(async move { kv.txn(request).await })
         })
         .collect();
@@ -446,7 +447,9 @@ async fn token_expiry_is_transparent_to_clients() {
         };
         Client::with(&endpoints, options).expect("addresses")
     };
-    let (owner, waiter, watcher) = (alice(), alice(), alice());
+    let owner = alice();
+    let waiter = alice();
+    let watcher = alice();
     let lock = || LockRequest {
         name: "a".into(),
         lease: 0,
@@ -539,7 +542,8 @@ async fn password_change_fails_a_waiting_lock_call() {
             name: "a".into(),
             lease: 0,
         };
-        let (request, mut client) = (with(Some(token), request), LockClient::new(channel(endpoint)));
+        let request = with(Some(token), request);
+        let mut client = LockClient::new(channel(endpoint));
         async move { client.lock(request).await }
     };
     let held = lock(&root).await.expect("the lock").into_inner();

@@ -136,7 +136,8 @@ async fn public_key_authenticates_instead_of_a_password() {
         let line = shell.says("ssh-keygen", &["-l", "-f", &format!("{name}.pub")]);
         line.split(' ').nth(1).expect("a fingerprint").to_string()
     };
-    let (laptop, token) = (fingerprint("laptop"), fingerprint("token"));
+    let laptop = fingerprint("laptop");
+    let token = fingerprint("token");
     assert_eq!(
         listed,
         format!("{laptop} alice@laptop (ssh-ed25519)\n{token} alice@laptop (ecdsa-sha2-nistp256)")

@@ -127,7 +127,8 @@ async fn a_slow_kill_command_does_not_inflate_the_failover_time() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
     let kill = format!("sleep 5; {}; sleep 5", scripts.kill());
-    let (endpoints, restart) = (endpoints_of(&cluster), scripts.restart());
+    let endpoints = endpoints_of(&cluster);
+    let restart = scripts.restart();
     let args = [
         &["kill-leader", "--endpoints", &endpoints][..],
         &["--kill-with", &kill, "--restart-with", &restart],
@@ -206,7 +207,8 @@ async fn another_cluster_is_broken_by_commands() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
     let endpoints = endpoints_of(&cluster);
-    let (kill, restart) = (scripts.kill(), scripts.restart());
+    let kill = scripts.kill();
+    let restart = scripts.restart();
     let broken = [
         &["kill-leader", "--times", "2", "--endpoints", &endpoints][..],
         &["--kill-with", &kill, "--restart-with", &restart],

@@ -392,7 +392,8 @@ async fn watch_and_mirror_fail_over_to_another_member() {
         endpoints: endpoints.split_once(',').expect("three").1.to_string(),
     };
     for at in 2..6 {
-        let (key, value) = (format!("from/{at}"), at.to_string());
+        let key = format!("from/{at}");
+        let value = at.to_string();
         // The outcome of a put is unknown while there is no leader, so a retry may produce a second event.
         let put = || others.code(&["put", &key, &value]) == Some(0);
         assert!(eventually(put), "{key} can't be put");
@@ -464,7 +465,8 @@ async fn lock_is_released_however_its_holder_exits() {
 async fn lock_survives_a_paused_member_and_reports_lease_loss() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
-    let (mut silent, mut others) = (Pontoon::of(&cluster), Pontoon::of(&cluster));
+    let mut silent = Pontoon::of(&cluster);
+    let mut others = Pontoon::of(&cluster);
     let urls: Vec<&str> = (0..3)
         .map(|at| &*cluster.members[(follower + at) % 3].client_url)
         .collect();

@@ -94,7 +94,8 @@ async fn a_sick_leader_is_diagnosed_with_advice() {
         ("disk", "hung", "ok", "check the disk"),
     ] {
         let sick = playground.leader().await;
-        let (name, healthy) = (format!("node{sick}"), playground.url(sick % 3 + 1));
+        let name = format!("node{sick}");
+        let healthy = playground.url(sick % 3 + 1);
         playground.set(sick, device, mode).await;
         let (findings, code) = wait_for(PATIENCE, mode, || async {
             // A hung disk only shows once there is something to sync.

@@ -52,7 +52,8 @@ async fn a_dead_leader_is_lost_and_followed_with_every_vote_told() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let through = (leader + 1) % 3;
-    let (dead, survivor) = (id(&cluster, leader).await, id(&cluster, through).await);
+    let dead = id(&cluster, leader).await;
+    let survivor = id(&cluster, through).await;
     let before = events(&cluster, through);
     for member in 0..3 {
         let name = &cluster.members[member].name;

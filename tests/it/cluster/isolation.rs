@@ -67,7 +67,8 @@ async fn term(cluster: &Cluster) -> u64 {
 async fn large_requests_do_not_trigger_an_election() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (mut client, url) = (cluster.client(leader), &cluster.members[leader].client_url);
+    let mut client = cluster.client(leader);
+    let url = &cluster.members[leader].client_url;
     fill(&client, KEYS).await;
     let before = term(&cluster).await;
 
@@ -116,14 +117,16 @@ async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     const MEGABYTES: usize = 250;
     let cluster = Cluster::start_with(3, &["--election-timeout", "3000"]).await;
     let leader = cluster.leader().await;
-    let (mut client, value) = (cluster.client(leader), "v".repeat(1 << 20));
+    let mut client = cluster.client(leader);
+    let value = "v".repeat(1 << 20);
     for number in 0..MEGABYTES {
         client
             .put(&format!("{number:03}"), &value)
             .await
             .expect("written");
     }
-    let (term_before, peak_before) = (term(&cluster).await, memory_mib(&cluster, leader, "VmHWM"));
+    let term_before = term(&cluster).await;
+    let peak_before = memory_mib(&cluster, leader, "VmHWM");
     let deleted = cluster
         .client((leader + 1) % 3)
         .call(delete_everything(true))
@@ -233,7 +236,8 @@ async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
         .await
         .expect("deleted");
 
-    let (began, mut longest_wait) = (Instant::now(), Duration::ZERO);
+    let began = Instant::now();
+    let mut longest_wait = Duration::ZERO;
     // The counter increases when the events are queued.
     let is_queued = async || {
         let metrics = http::get(url, "/metrics").await.text();
@@ -292,7 +296,8 @@ async fn consensus_stalls(url: &str) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn few_large_values_are_returned_intact_by_every_api() {
     let cluster = Cluster::start(1).await;
-    let (mut client, url) = (cluster.client(0), &cluster.members[0].client_url);
+    let mut client = cluster.client(0);
+    let url = &cluster.members[0].client_url;
     let values: Vec<String> = ('a'..'u')
         .map(|letter| letter.to_string().repeat(1_000_000))
         .collect();
@@ -319,7 +324,8 @@ async fn few_large_values_are_returned_intact_by_every_api() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_read_completes_while_roles_keep_changing() {
     let cluster = Cluster::start(1).await;
-    let (mut client, url) = (cluster.client(0), &cluster.members[0].client_url);
+    let mut client = cluster.client(0);
+    let url = &cluster.members[0].client_url;
     fill(&client, 40_000).await;
     let change = async {
         for name in 0..u64::MAX {
@@ -456,7 +462,8 @@ async fn connection_attempts_to_a_dead_member_are_rate_limited() {
         TcpListener::bind(&address).await.ok()
     })
     .await;
-    let (mut calls, end) = (0, Instant::now() + Duration::from_secs(3));
+    let mut calls = 0;
+    let end = Instant::now() + Duration::from_secs(3);
     while Instant::now() < end {
         client.put("key", "value").await.expect("two are enough");
         // Accept each connection and close it immediately.
@@ -504,7 +511,8 @@ fn size_of(dir: &Path) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_usage_stays_close_to_the_stored_data() {
     let cluster = Cluster::start(3).await;
-    let (leader, slow) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let slow = cluster.follower().await;
     let mut client = cluster.client(leader);
     cluster.set_link(slow, Link::Hold);
     let value = "v".repeat(1 << 20);

@@ -139,7 +139,8 @@ async fn it_can_be_looked_after(cluster: &Cluster) {
     assert!(cluster.status(LEARNER).await.expect("a status").is_learner);
     let mut client = MaintenanceClient::new(channel(url));
     let snapshot = client.snapshot(SnapshotRequest {}).await.expect("a stream");
-    let (mut snapshot, mut bytes) = (snapshot.into_inner(), 0);
+    let mut snapshot = snapshot.into_inner();
+    let mut bytes = 0;
     while let Some(piece) = snapshot.message().await.expect("a piece") {
         bytes += piece.blob.len();
     }

@@ -167,7 +167,8 @@ async fn damage_in_the_applied_state_costs_at_most_one_restart() {
         let file = sled_files(&data_dir.join("state")).pop().expect("sled's file");
         let mut bytes = std::fs::read(&file).expect("readable");
         let used = bytes.iter().rposition(|byte| *byte != 0).expect("it has data");
-        let (at, bit) = (rng.random_range(0..=used), rng.random_range(0..8));
+        let at = rng.random_range(0..=used);
+        let bit = rng.random_range(0..8);
         println!("seed {seed}: bit {bit} of byte {at}");
         bytes[at] ^= 1 << bit;
         std::fs::write(&file, bytes).expect("writable");

@@ -158,7 +158,8 @@ impl Side {
 
     /// Picks a revision, usually near the compacted or the latest revision.
     fn somewhere(&self, rng: &mut StdRng) -> i64 {
-        let (compacted, written) = (self.known.compacted.load(SeqCst), self.known.written.load(SeqCst));
+        let compacted = self.known.compacted.load(SeqCst);
+        let written = self.known.written.load(SeqCst);
         let near = match rng.random_range(0..5) {
             0 | 1 => compacted,
             2 => written,
@@ -168,7 +169,8 @@ impl Side {
     }
 
     async fn compact(&self, number: usize, seed: u64) -> Tally {
-        let (mut client, mut rng) = (self.client(number), StdRng::seed_from_u64(seed));
+        let mut client = self.client(number);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut tally = Tally::new();
         while !self.known.is_over.load(SeqCst) {
             let revision = self.somewhere(&mut rng).min(self.history.last() - UNTOUCHED);
@@ -176,7 +178,8 @@ impl Side {
                 revision,
                 physical: rng.random_bool(0.2),
             };
-            let (compacted, written) = (self.known.compacted.load(SeqCst), self.known.written.load(SeqCst));
+            let compacted = self.known.compacted.load(SeqCst);
+            let written = self.known.written.load(SeqCst);
             self.known.asked_to_compact.fetch_max(revision, SeqCst);
             let answer = client.ask(Request::Compact(request)).await;
             let what = || format!("{}: compaction at {revision}: {answer:?}", self.name);
@@ -197,7 +200,8 @@ impl Side {
     }
 
     async fn read(&self, number: usize, seed: u64) -> Tally {
-        let (mut client, mut rng) = (self.client(number), StdRng::seed_from_u64(seed));
+        let mut client = self.client(number);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut tally = Tally::new();
         while !self.known.is_over.load(SeqCst) {
             let revision = self.somewhere(&mut rng);
@@ -207,7 +211,8 @@ impl Side {
                 serializable,
                 ..everything()
             };
-            let (compacted, written) = (self.known.compacted.load(SeqCst), self.known.written.load(SeqCst));
+            let compacted = self.known.compacted.load(SeqCst);
+            let written = self.known.written.load(SeqCst);
             let answer = client.ask(Request::Range(request)).await;
             let what = || format!("{}: range at {revision}: {answer:?}", self.name);
             let kind = kind(&answer);
@@ -312,7 +317,9 @@ impl Side {
         for number in 0..3_usize {
             let seed = seed.wrapping_mul(100).wrapping_add(number as u64);
             let side = |_| self.clone();
-            let (compactor, reader, watcher) = (side(0), side(1), side(2));
+            let compactor = side(0);
+            let reader = side(1);
+            let watcher = side(2);
             if number < 2 {
                 let task = async move { ("compact", compactor.compact(number, seed).await) };
                 tasks.push(tokio::spawn(task));

@@ -204,7 +204,8 @@ async fn etcd_disaster_recovery_procedure_works() {
         .map(|at| format!("m{}={}", at + 1, machine.peer_url(at)))
         .collect();
     for member in 0..3 {
-        let (name, own) = (format!("m{}", member + 1), machine.peer_url(member));
+        let name = format!("m{}", member + 1);
+        let own = machine.peer_url(member);
         let restore = [
             "snapshot",
             "restore",

@@ -461,7 +461,9 @@ fn normalised(said: &str, base: i64, all_numbers: bool) -> String {
         }
     }
     let is_word = |c: char| c.is_alphanumeric() || matches!(c, '_' | '.');
-    let (mut out, mut name, mut rest) = (String::new(), String::new(), text.as_str());
+    let mut out = String::new();
+    let mut name = String::new();
+    let mut rest = text.as_str();
     while let Some(first) = rest.chars().next() {
         let end = rest.find(|c| is_word(c) != is_word(first)).unwrap_or(rest.len());
         let (token, behind) = rest.split_at(end);
@@ -514,7 +516,8 @@ fn compare(endpoint: &str) {
         let ctl = Ctl { program, endpoint };
         [ctl.play(), ctl.play_streams()].concat()
     };
-    let (theirs, ours) = (play("etcdctl"), play(BINARY));
+    let theirs = play("etcdctl");
+    let ours = play(BINARY);
     assert_eq!(theirs.len(), ours.len());
     let differ = theirs
         .iter()

@@ -183,7 +183,8 @@ async fn watch_events_match_etcd() {
         println!("no etcd on this machine: nothing to compare with");
         return;
     };
-    let (cluster, etcd) = (Cluster::start(1).await, Etcd::start(&binary).await);
+    let cluster = Cluster::start(1).await;
+    let etcd = Etcd::start(&binary).await;
     // This watcher is never canceled and receives every event.
     let all = WatchCreateRequest {
         watch_id: 1000,

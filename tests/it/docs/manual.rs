@@ -380,7 +380,8 @@ fn follow(page: &Path) {
         let Ok(said) = std::fs::read(printed(number)) else {
             break;
         };
-        let (said, text) = (String::from_utf8_lossy(&said), &step.text);
+        let said = String::from_utf8_lossy(&said);
+        let text = &step.text;
         let is_last = !printed(number + 1).exists();
         let went_on = !is_last || ended.is_some_and(|status| status.success());
         assert!(went_on, "{page}: {ended:?}\n{text}\n{said}");
@@ -409,11 +410,13 @@ async fn manual_pages_produce_the_documented_output() {
 
 /// Returns all Markdown files in the repository.
 fn documents() -> Vec<PathBuf> {
-    let (mut found, mut dirs) = (Vec::new(), vec![root().to_path_buf()]);
+    let mut found = Vec::new();
+    let mut dirs = vec![root().to_path_buf()];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(&dir).expect("a directory") {
             let entry = entry.expect("an entry");
-            let (path, name) = (entry.path(), entry.file_name());
+            let path = entry.path();
+            let name = entry.file_name();
             // Skip build output and hidden tool directories.
             let is_ours = name != "target" && !name.to_string_lossy().starts_with('.');
             if is_ours && entry.file_type().expect("a type").is_dir() {

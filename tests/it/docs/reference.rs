@@ -35,7 +35,8 @@ fn read(path: &str) -> String {
 pub fn methods() -> BTreeMap<String, String> {
     let mut methods = BTreeMap::new();
     for file in ["rpc", "v3lock", "v3election"] {
-        let (mut package, mut service) = (String::new(), String::new());
+        let mut package = String::new();
+        let mut service = String::new();
         for line in read(&format!("proto/etcd/{file}.proto")).lines() {
             let mut words = line.split([' ', ';', '(', '{']).filter(|word| !word.is_empty());
             match (words.next(), words.next()) {
@@ -145,7 +146,8 @@ async fn methods_require_a_token_when_auth_is_enabled() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_method_is_served_as_documented() {
-    let (methods, claims) = (methods(), claims());
+    let methods = methods();
+    let claims = claims();
     let named: BTreeSet<_> = claims.keys().collect();
     assert_eq!(named, methods.keys().collect(), "the table (left) and the protos");
     let cluster = Cluster::start(1).await;
@@ -211,7 +213,8 @@ fn every_setting_is_documented_with_its_default() {
 
 #[test]
 fn configurable_limits_are_documented_with_their_defaults() {
-    let (rows, defaults) = (table(LIMITS, "| what |"), defaults());
+    let rows = table(LIMITS, "| what |");
+    let defaults = defaults();
     assert!(rows.len() > 10, "{LIMITS} has only {rows:?}");
     for row in rows {
         let Some(name) = row[2].strip_prefix("`--") else {
@@ -376,7 +379,8 @@ async fn pages_of_the_reference_match_the_generated_output() {
     })
     .await;
     for (page, input) in [("settings", ""), ("commands", ""), ("metrics", &metrics)] {
-        let (name, printed) = (format!("docs/reference/{page}.md"), printed(page, input));
+        let name = format!("docs/reference/{page}.md");
+        let printed = printed(page, input);
         if std::env::var_os("PONTOON_REFERENCE").is_some() {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&name);
             std::fs::write(path, &printed).expect("written");
@@ -398,7 +402,8 @@ async fn pages_of_the_reference_match_the_generated_output() {
 fn gateway() -> BTreeMap<String, Vec<String>> {
     let mut paths: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for file in ["rpc", "v3lock", "v3election"] {
-        let (mut service, mut method) = (String::new(), String::new());
+        let mut service = String::new();
+        let mut method = String::new();
         for line in read(&format!("proto/etcd/{file}.proto")).lines() {
             let mut words = line.split([' ', '(', '{']).filter(|word| !word.is_empty());
             match (words.next(), words.next()) {

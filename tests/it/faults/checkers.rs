@@ -411,7 +411,8 @@ fn read_changes(changes: &str) -> Past {
 fn read_operation(line: &str, past: &Past) -> Operation {
     let words: Vec<&str> = line.split_whitespace().collect();
     let (start, end) = words[0].split_once("..").expect("start..end");
-    let (start, mut end) = (start.parse().expect("a time"), end.parse().expect("a time"));
+    let start = start.parse().expect("a time");
+    let mut end = end.parse().expect("a time");
     let (request, said) = read_request(&words[1..]);
     let outcome = match said {
         ["?"] => Outcome::Unknown,

@@ -75,7 +75,8 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> u6
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_under_load_lose_nothing() {
-    let (seed, kills) = (from_env("PONTOON_SEED", 1), from_env("PONTOON_KILLS", KILLS));
+    let seed = from_env("PONTOON_SEED", 1);
+    let kills = from_env("PONTOON_KILLS", KILLS);
     // A small snapshot count, so that the run includes snapshots, log purges and catch-up from a snapshot.
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "300"]).await;
     let endpoints: Vec<String> = cluster
@@ -147,7 +148,8 @@ pub async fn members_are_equal(cluster: &Cluster, revision: i64) {
         };
         let what = format!("{} to reach revision {revision}", cluster.members[member].name);
         let held = wait_for(PATIENCE, &what, || {
-            let (mut client, request) = (cluster.client(member), Request::Range(request.clone()));
+            let mut client = cluster.client(member);
+            let request = Request::Range(request.clone());
             async move { client.call(request).await.ok().map(Response::strip) }
         })
         .await;

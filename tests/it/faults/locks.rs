@@ -110,10 +110,8 @@ async fn history(client: &Client) -> LockHistory {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_has_one_holder_under_member_faults() {
-    let (seed, seconds) = (
-        from_env("PONTOON_SEED", 1),
-        from_env("PONTOON_LOCK_SECONDS", SECONDS),
-    );
+    let seed = from_env("PONTOON_SEED", 1);
+    let seconds = from_env("PONTOON_LOCK_SECONDS", SECONDS);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(3).await;
     let endpoints: Vec<String> = cluster

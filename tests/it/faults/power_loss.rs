@@ -57,7 +57,8 @@ async fn power_cuts_lose_no_acknowledged_write() {
     ];
     let powered = PoweredCluster::start(MEMBERS, &flags).await;
     let mut run = Run::start(powered, seed).await;
-    let (began, mut cuts) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut cuts = 0;
     let is_finished = |cuts| match wanted_cuts {
         // A slow machine still gets each kind of cut.
         0 => cuts >= 4 && began.elapsed() >= DEFAULT_DURATION,
@@ -111,7 +112,8 @@ impl Run {
     async fn start(powered: PoweredCluster, seed: u64) -> Run {
         let members = powered.cluster.members.iter();
         let urls: Vec<String> = members.map(|member| member.client_url.clone()).collect();
-        let (mut tasks, counts) = (JoinSet::new(), Arc::<Counts>::default());
+        let mut tasks = JoinSet::new();
+        let counts = Arc::<Counts>::default();
         let mut rng = StdRng::seed_from_u64(seed);
         let mut writers = Vec::new();
         for number in 1..=WRITERS {
@@ -336,7 +338,8 @@ impl Writer {
     }
 
     async fn step(&mut self) {
-        let (first, id) = (self.rng.random_range(0..MEMBERS), self.lease);
+        let first = self.rng.random_range(0..MEMBERS);
+        let id = self.lease;
         if !self.is_lease_granted {
             let grant = |mut leases: Leases| async move {
                 or_repeated(leases.grant(id, 100_000).await, Code::FailedPrecondition)
@@ -360,7 +363,8 @@ impl Writer {
         let from = self.rng.random_range(0..KEYS_PER_WRITER);
         let until = from + self.rng.random_range(1..=3);
         if self.rng.random_bool(0.15) {
-            let (key, range_end) = (self.key(from), self.key(until));
+            let key = self.key(from);
+            let range_end = self.key(until);
             self.model
                 .retain(|stored, _| !(&key..&range_end).contains(&stored));
             let prev_kv = self.rng.random();
@@ -371,7 +375,8 @@ impl Writer {
             })];
         }
         let put = |number| {
-            let (key, value) = (self.key(number), self.value());
+            let key = self.key(number);
+            let value = self.value();
             let lease = if self.rng.random_bool(0.2) { self.lease } else { 0 };
             self.model.insert(key.clone(), (value.clone(), lease));
             Op::RequestPut(PutRequest {
@@ -448,7 +453,9 @@ async fn maintain(urls: Vec<String>, counts: Arc<Counts>, seed: u64) {
     loop {
         sleep(Duration::from_millis(rng.random_range(50..400))).await;
         let url = &urls[rng.random_range(0..urls.len())];
-        let (lag, physical, defragments) = (rng.random_range(0..20), rng.random(), rng.random_bool(0.3));
+        let lag = rng.random_range(0..20);
+        let physical = rng.random();
+        let defragments = rng.random_bool(0.3);
         let round = async {
             let mut client = Client::new(url);
             let lease = Leases::new(url).grant(0, 2).await?.id;

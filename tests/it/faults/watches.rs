@@ -25,7 +25,8 @@ const CLIENTS: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_receive_the_full_history_through_kills_and_pauses() {
-    let (seed, kills) = (from_env("PONTOON_SEED", 2), from_env("PONTOON_KILLS", KILLS));
+    let seed = from_env("PONTOON_SEED", 2);
+    let kills = from_env("PONTOON_KILLS", KILLS);
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "300"]).await;
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, CLIENTS, seed);
@@ -42,7 +43,8 @@ async fn watchers_receive_the_full_history_through_kills_and_pauses() {
         (Observer::start(at(&[2, 1, 0]), few.clone()), true),
     ];
     let mut rng = StdRng::seed_from_u64(seed);
-    let (mut killed, mut round) = (0, 0);
+    let mut killed = 0;
+    let mut round = 0;
     while killed < kills {
         tokio::time::sleep(Duration::from_millis(rng.random_range(200..800))).await;
         let writes = Tally::of(&workload.recorder.operations()).writes;

@@ -76,7 +76,8 @@ impl Pair {
     /// Asserts that the target has the source's key-value pairs as of `revision`, with the leased keys in the
     /// same creation order.
     async fn assert_imported(&self, revision: i64) {
-        let (source, target) = (pairs(&self.from, revision).await, pairs(&self.to, 0).await);
+        let source = pairs(&self.from, revision).await;
+        let target = pairs(&self.to, 0).await;
         let content = |kv: &KeyValue| (kv.key.clone(), kv.value.clone(), kv.lease);
         assert!(
             source.iter().map(content).eq(target.iter().map(content)),
@@ -89,7 +90,8 @@ impl Pair {
             .collect();
         leased.sort_by_key(|(kv, _)| kv.create_revision);
         for pair in leased.windows(2) {
-            let (older, newer) = (pair[0].1, pair[1].1);
+            let older = pair[0].1;
+            let newer = pair[1].1;
             assert!(
                 older.create_revision < newer.create_revision,
                 "{older:?} must be older than {newer:?}"
@@ -256,7 +258,8 @@ async fn key_is_never_written_without_its_lease_even_if_the_lease_is_gone() {
 
 /// Writes hot keys, leased keys, transactions and deletes until it is dropped.
 async fn write_randomly(endpoint: &str, seed: u64) {
-    let (mut client, mut random) = (Client::new(endpoint), StdRng::seed_from_u64(seed));
+    let mut client = Client::new(endpoint);
+    let mut random = StdRng::seed_from_u64(seed);
     loop {
         let number = random.random_range(0..300);
         let value = random.random::<u64>().to_string();

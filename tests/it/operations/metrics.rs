@@ -301,7 +301,8 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
     let ids = ids(&cluster).await;
     for member in 0..3 {
         for other in (0..3).filter(|other| *other != member) {
-            let (me, it) = (&ids[member], &ids[other]);
+            let me = &ids[member];
+            let it = &ids[other];
             for name in [
                 format!("etcd_network_peer_sent_bytes_total{{To=\"{it}\"}}"),
                 format!("etcd_network_peer_received_bytes_total{{From=\"{it}\"}}"),
@@ -319,10 +320,8 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
         "etcd_network_peer_received_bytes_total{{From=\"{}\"}}",
         ids[leader]
     );
-    let (sent, received) = (
-        page(&cluster, leader).await[&to],
-        page(&cluster, gone).await[&from],
-    );
+    let sent = page(&cluster, leader).await[&to];
+    let received = page(&cluster, gone).await[&from];
     let value = "x".repeat(100_000);
     for _ in 0..5 {
         cluster.client(leader).put("key", &value).await.expect("a put");
@@ -331,7 +330,8 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
     await_sample(&cluster, gone, &from, |now| now > received + 500_000.0).await;
 
     cluster.kill(gone);
-    let (me, it) = (&ids[leader], &ids[gone]);
+    let me = &ids[leader];
+    let it = &ids[gone];
     let pair = format!("{{Local=\"{me}\",Remote=\"{it}\"}}");
     let active = format!("etcd_network_active_peers{pair}");
     await_sample(&cluster, leader, &active, |active| active < 0.5).await;

@@ -546,12 +546,10 @@ async fn faults_are_for_whoever_has_the_token_and_comes_from_a_members_page() {
     let right = format!("Bearer {}", playground.token());
     // The test's own client always says that it asks localhost, so the connection is made by hand.
     let code = |host: &str, token: &str, origin: &str| {
-        let (control, host, token, origin) = (
-            host_of(&control),
-            host.to_string(),
-            token.to_string(),
-            origin.to_string(),
-        );
+        let control = host_of(&control);
+        let host = host.to_string();
+        let token = token.to_string();
+        let origin = origin.to_string();
         async move {
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
             let mut stream = tokio::net::TcpStream::connect(control).await.expect("connected");
@@ -627,10 +625,8 @@ async fn a_member_that_others_reach_refuses_to_be_a_playground() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_is_protected_can_be_left_out_and_may_ask_the_other_members() {
     let mut cluster = Cluster::start_with(2, &["--cors", "http://elsewhere.example"]).await;
-    let (url, other) = (
-        cluster.members[0].client_url.clone(),
-        cluster.members[1].client_url.clone(),
-    );
+    let url = cluster.members[0].client_url.clone();
+    let other = cluster.members[1].client_url.clone();
     let page = get(&url, "/").await;
     assert_eq!(
         (page.status, page.header("content-type")),

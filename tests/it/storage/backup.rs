@@ -200,7 +200,8 @@ async fn hash(endpoint: &str, revision: i64) -> u32 {
 /// Spawns clients that write until `stop` is set.
 fn load(cluster: &Cluster, stop: &Arc<AtomicBool>) -> Vec<JoinHandle<()>> {
     let write = |member: usize| {
-        let (mut client, stop) = (cluster.client(member), stop.clone());
+        let mut client = cluster.client(member);
+        let stop = stop.clone();
         tokio::spawn(async move {
             let mut number = 0u64;
             while !stop.load(Ordering::Relaxed) {
@@ -356,7 +357,8 @@ async fn etcd_snapshot_restores_into_a_cluster_unchanged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_restored_member_suffices_and_different_backups_are_rejected() {
     let dir = memory_dir();
-    let (file, later) = (dir.path().join("backup"), dir.path().join("later"));
+    let file = dir.path().join("backup");
+    let later = dir.path().join("later");
     let revision = {
         let cluster = Cluster::start(1).await;
         let endpoint = &cluster.members[0].client_url;
@@ -401,7 +403,8 @@ async fn one_restored_member_suffices_and_different_backups_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bump_revision_raises_and_compacts_the_revision() {
     let dir = memory_dir();
-    let (file, again) = (dir.path().join("backup"), dir.path().join("again"));
+    let file = dir.path().join("backup");
+    let again = dir.path().join("again");
     let (pairs, revision) = {
         let cluster = Cluster::start(1).await;
         let endpoint = &cluster.members[0].client_url;
@@ -620,7 +623,8 @@ async fn import_copies_and_follows_a_live_etcd_until_cutover() {
     };
     let cluster = Cluster::start(1).await;
     let etcd = Etcd::start(&binary).await;
-    let (from, to) = (&etcd.endpoint, &cluster.members[0].client_url);
+    let from = &etcd.endpoint;
+    let to = &cluster.members[0].client_url;
     fill(from).await;
     let import = ["import", "--from", from, "--to", to, "--until-caught-up"];
     let said = says(&import);
@@ -694,7 +698,8 @@ async fn import_fails_over_to_another_member() {
     };
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (silent, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let silent = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let etcd = Etcd::start(&binary).await;
     fill(&etcd.endpoint).await;
     // List the member to be paused first, so that the import uses it.

@@ -28,7 +28,8 @@ async fn revoked_certificate_is_rejected() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
-    let (of_clients, of_peers) = (dir.path().join("clients.crl"), dir.path().join("peers.crl"));
+    let of_clients = dir.path().join("clients.crl");
+    let of_peers = dir.path().join("peers.crl");
     // etcd users have CRLs in both PEM and DER format.
     let revoke_client = |names: &[&str]| std::fs::write(&of_clients, ours.revoke(names).pem().expect("PEM"));
     let revoke_peer = |names: &[&str]| std::fs::write(&of_peers, ours.revoke(names).der());
@@ -42,7 +43,9 @@ async fn revoked_certificate_is_rejected() {
     let addresses = Addresses::choose(1);
     let _running = start(&addresses, dir.path(), &ours.sign("member"), &lists);
 
-    let (sound, lost, stolen) = (ours.sign("sound"), ours.sign("lost"), ours.sign("stolen"));
+    let sound = ours.sign("sound");
+    let lost = ours.sign("lost");
+    let stolen = ours.sign("stolen");
     for url in [&addresses.clients[0], &addresses.peers[0]] {
         let_in(url, sound.clone()).await;
         let_in(url, stolen.clone()).await;
@@ -64,7 +67,9 @@ async fn revocation_fails_closed() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
     let ours = Authority::new(dir.path(), "ours");
-    let (member, alice, bob) = (ours.sign("member"), ours.sign("alice"), ours.sign("bob"));
+    let member = ours.sign("member");
+    let alice = ours.sign("alice");
+    let bob = ours.sign("bob");
     let list = dir.path().join("clients.crl");
     // Every version has the same modification time, as after `cp -p`.
     let replace = |content: &[u8]| {
@@ -102,11 +107,10 @@ async fn revocation_fails_closed() {
 async fn later_crls_apply_to_their_own_ca_only() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
-    let (first, second) = (
-        Authority::new(dir.path(), "first"),
-        Authority::new(dir.path(), "second"),
-    );
-    let (ca, list) = (dir.path().join("both.pem"), dir.path().join("both.crl"));
+    let first = Authority::new(dir.path(), "first");
+    let second = Authority::new(dir.path(), "second");
+    let ca = dir.path().join("both.pem");
+    let list = dir.path().join("both.crl");
     let cas = [first.ca(), second.ca()].map(|file| std::fs::read(file).expect("a CA"));
     std::fs::write(&ca, cas.concat()).expect("written");
     let lists = [first.revoke(&[]), second.revoke(&["alice"])].map(|list| list.pem().expect("PEM"));
@@ -156,7 +160,8 @@ async fn peer_address_must_match_its_certificate() {
     let member = ours.sign("member");
     let elsewhere = ours.sign_for("elsewhere", &["127.0.0.2"]);
     let addresses = Addresses::choose(1);
-    let (client, peer) = (&addresses.clients[0], &addresses.peers[0]);
+    let client = &addresses.clients[0];
+    let peer = &addresses.peers[0];
 
     let running = start(&addresses, dir.path(), &member, &[]);
     for (name, hosts) in [

@@ -117,10 +117,8 @@ async fn trusted_leaf_cannot_sign_for_peers_or_servers() {
 async fn client_trusts_system_cas_without_cacert() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
-    let (company, other) = (
-        Authority::new(dir.path(), "company"),
-        Authority::new(dir.path(), "other"),
-    );
+    let company = Authority::new(dir.path(), "company");
+    let other = Authority::new(dir.path(), "other");
     let server = company.sign("server");
     let addresses = Addresses::with_plain_peers();
     let url = &addresses.clients[0];

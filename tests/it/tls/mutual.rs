@@ -25,11 +25,10 @@ async fn lock(channel: &Channel) -> Result<(), Status> {
 async fn mutual_tls_accepts_only_certificates_from_the_trusted_ca() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
-    let (ours, theirs) = (
-        Authority::new(dir.path(), "ours"),
-        Authority::new(dir.path(), "theirs"),
-    );
-    let (server, peer) = (ours.sign("server"), ours.sign("peer"));
+    let ours = Authority::new(dir.path(), "ours");
+    let theirs = Authority::new(dir.path(), "theirs");
+    let server = ours.sign("server");
+    let peer = ours.sign("peer");
     let flags = [
         ["--cert-file", text(&server.cert)],
         ["--key-file", text(&server.key)],

@@ -42,7 +42,8 @@ async fn url_scheme_selects_tls_for_each_listener() {
     let ours = Authority::new(dir.path(), "ours");
     let files = ours.sign("server");
     let url = |scheme: &str| format!("{scheme}://127.0.0.1:{}", free_port());
-    let (clients, metrics) = ([url("http"), url("https")], [url("http"), url("https")]);
+    let clients = [url("http"), url("https")];
+    let metrics = [url("http"), url("https")];
     let mut addresses = Addresses::choose(1);
     addresses.clients[0] = clients.join(",");
     let mut flags = [flags_of("", &files), flags_of("peer-", &files)].concat();
@@ -117,11 +118,10 @@ async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
     let files = Authority::new(dir.path(), "ours").sign("member");
     let chosen = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
     let another = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
-    let (tls12, tls13) = (protocol("", "TLS1.2", &[]), protocol("TLS1.3", "", &[]));
-    let (with_chosen, with_another) = (
-        protocol("", "TLS1.2", &[chosen]),
-        protocol("", "TLS1.2", &[another]),
-    );
+    let tls12 = protocol("", "TLS1.2", &[]);
+    let tls13 = protocol("TLS1.3", "", &[]);
+    let with_chosen = protocol("", "TLS1.2", &[chosen]);
+    let with_another = protocol("", "TLS1.2", &[another]);
     let cases = [
         (
             vec!["--tls-min-version=TLS1.3".to_string()],

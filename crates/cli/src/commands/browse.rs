@@ -183,13 +183,15 @@ impl TreeNode {
 
 async fn tree(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
     let prefix = bytes(matches, "prefix");
-    let (limit, depth) = (int(matches, "limit"), int(matches, "depth"));
+    let limit = int(matches, "limit");
+    let depth = int(matches, "depth");
     let depth = usize::try_from(depth)
         .ok()
         .filter(|depth| *depth > 0)
         .unwrap_or(usize::MAX);
     let mut pages = KeyPages::of(context, prefix.clone());
-    let (mut root, mut count) = (TreeNode::default(), 0);
+    let mut root = TreeNode::default();
+    let mut count = 0;
     loop {
         let (keys, more) = pages.next().await?;
         count += keys.len();

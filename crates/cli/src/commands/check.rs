@@ -158,7 +158,8 @@ fn verdict(times: &LatencyStats, rate: u32, elapsed: Duration) -> (bool, String)
     let slowest = times.slowest.as_secs_f64();
     let deviation = times.deviation();
     let enough_throughput = throughput >= f64::from(rate) * MIN_RATE_FRACTION;
-    let (low_latency, low_stddev) = (times.slowest < MAX_LATENCY, deviation < MAX_STDDEV);
+    let low_latency = times.slowest < MAX_LATENCY;
+    let low_stddev = deviation < MAX_STDDEV;
     let mut report = if enough_throughput {
         format!("PASS: Throughput is {throughput:.0} writes/s\n")
     } else {
@@ -189,7 +190,8 @@ async fn perf(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comma
     let mut writers = tokio::task::JoinSet::new();
     for number in 0..load.clients {
         let client = Client::with(context.client.endpoints(), context.options.clone())?;
-        let (prefix, is_interrupted) = (scratch.prefix.clone(), is_interrupted.clone());
+        let prefix = scratch.prefix.clone();
+        let is_interrupted = is_interrupted.clone();
         writers.spawn(async move {
             let mut times = LatencyStats::default();
             for turn in 0_u32.. {

@@ -68,7 +68,8 @@ fn exit_code(failed: bool) -> ExitCode {
 }
 
 async fn status(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let (mut responses, mut failed) = (Vec::new(), false);
+    let mut responses = Vec::new();
+    let mut failed = false;
     for endpoint in endpoints(context, matches).await? {
         match context.client.of(&endpoint)?.status().await {
             Ok(response) => responses.push(EndpointStatus { endpoint, response }),
@@ -86,7 +87,8 @@ async fn status(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Com
 }
 
 async fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let (mut responses, mut failed) = (Vec::new(), false);
+    let mut responses = Vec::new();
+    let mut failed = false;
     let revision = int(matches, "rev");
     for endpoint in endpoints(context, matches).await? {
         match context
@@ -108,7 +110,8 @@ async fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
 }
 
 async fn health(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let (mut responses, mut healthy) = (Vec::new(), true);
+    let mut responses = Vec::new();
+    let mut healthy = true;
     for endpoint in endpoints(context, matches).await? {
         let started = Instant::now();
         let error = check_health(&context.client.of(&endpoint)?)

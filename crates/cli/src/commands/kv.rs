@@ -164,7 +164,8 @@ pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
             )));
         }
     };
-    let (keys_only, count_only) = (matches.get_flag("keys-only"), matches.get_flag("count-only"));
+    let keys_only = matches.get_flag("keys-only");
+    let count_only = matches.get_flag("count-only");
     if keys_only && count_only {
         return Err(CommandError::bad_arguments(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
@@ -246,7 +247,8 @@ pub fn put_request(
     matches: &ArgMatches,
     stdin: impl FnOnce() -> Result<Bytes, CommandError>,
 ) -> Result<PutRequest, CommandError> {
-    let (ignore_value, ignore_lease) = (matches.get_flag("ignore-value"), matches.get_flag("ignore-lease"));
+    let ignore_value = matches.get_flag("ignore-value");
+    let ignore_lease = matches.get_flag("ignore-lease");
     let value = match optional_bytes(matches, "value") {
         Some(_) if ignore_value => {
             return Err(CommandError::bad_arguments(

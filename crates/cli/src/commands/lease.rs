@@ -91,7 +91,8 @@ async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandEr
 }
 
 async fn time_to_live(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let (id, keys) = (id(matches)?, matches.get_flag("keys"));
+    let id = id(matches)?;
+    let keys = matches.get_flag("keys");
     let response = context
         .client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys })
@@ -122,7 +123,8 @@ async fn list(context: &Context) -> Result<(), CommandError> {
 }
 
 async fn keep_alive(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let (id, once) = (id(matches)?, matches.get_flag("once"));
+    let id = id(matches)?;
+    let once = matches.get_flag("once");
     loop {
         let response = match context.client.lease_keep_alive_once(id).await {
             Ok(response) => response,

@@ -6,7 +6,8 @@
 //! ```
 
 pub fn split(line: &[u8]) -> Vec<Vec<u8>> {
-    let (mut words, mut rest) = (Vec::new(), line);
+    let mut words = Vec::new();
+    let mut rest = line;
     while let Some((word, after)) = split_first_word(rest, b"") {
         words.push(word);
         rest = after;

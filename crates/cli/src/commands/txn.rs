@@ -108,7 +108,8 @@ fn parse_compare(line: &[u8]) -> Result<Compare, CommandError> {
     let malformed = || malformed_input("comparison", line);
     let text = line.trim_ascii();
     let open = text.iter().position(|byte| *byte == b'(').ok_or_else(malformed)?;
-    let (target, rest) = (&text[..open], &text[open + 1..]);
+    let target = &text[..open];
+    let rest = &text[open + 1..];
     let (key, rest) = shell_words::split_first_word(rest, b")").ok_or_else(malformed)?;
     let rest = rest.trim_ascii_start().strip_prefix(b")").ok_or_else(malformed)?;
     let (result, operand) = parse_operator(rest.trim_ascii_start()).ok_or_else(malformed)?;

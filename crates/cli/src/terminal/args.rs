@@ -115,7 +115,8 @@ pub fn key_range_args(command: Command, what: &'static str) -> Command {
 
 /// Reads the arguments of [`key_range_args`].
 pub fn key_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
-    let (prefix, from_key) = (matches.get_flag("prefix"), matches.get_flag("from-key"));
+    let prefix = matches.get_flag("prefix");
+    let from_key = matches.get_flag("from-key");
     if prefix && from_key {
         return Err(CommandError::bad_arguments(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one",
@@ -196,7 +197,9 @@ fn has_long_flag(command: &Command, name: &str) -> bool {
 pub fn accept_bool_flag_values(command: &Command, given: Vec<OsString>) -> Vec<OsString> {
     let mut verb = command;
     let mut flags = bool_flags(command);
-    let (mut rewritten, mut verbatim, mut arguments) = (Vec::new(), false, 0);
+    let mut rewritten = Vec::new();
+    let mut verbatim = false;
+    let mut arguments = 0;
     for arg in given {
         let word = arg.to_string_lossy().into_owned();
         if let Some(sub) = verb.find_subcommand(&word) {

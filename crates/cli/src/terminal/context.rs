@@ -204,7 +204,8 @@ impl Settings<'_> {
 
     /// The key to authenticate with, if `--identity` is set or the command is `login-proof`.
     fn identity(&self) -> Result<Option<Identity>, CommandError> {
-        let (key, user) = (self.get("identity"), self.get("user"));
+        let key = self.get("identity");
+        let user = self.get("user");
         let to_prove = self.verb.try_get_one::<String>(LOGIN_PROOF_USER).ok().flatten();
         let user = to_prove.cloned().unwrap_or(user);
         let key = match (key.is_empty(), to_prove) {

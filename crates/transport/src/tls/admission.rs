@@ -119,7 +119,8 @@ impl Names {
 
 /// Whether a name in a certificate matches a DNS name. `*.` matches any number of labels, as in etcd.
 fn name_matches(name: &str, of_the_address: &str) -> bool {
-    let (name, named) = (name.to_lowercase(), of_the_address.to_lowercase());
+    let name = name.to_lowercase();
+    let named = of_the_address.to_lowercase();
     let named = named.trim_end_matches('.');
     match name.strip_prefix('*') {
         Some(domain) if domain.starts_with('.') => named.ends_with(domain),

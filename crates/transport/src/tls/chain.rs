@@ -210,7 +210,8 @@ fn check_ca(
     }
     if check_dates(ca, now).is_err() {
         let validity = ca.x509.validity();
-        let (from, to) = (validity.not_before, validity.not_after);
+        let from = validity.not_before;
+        let to = validity.not_after;
         return refuse!("CA {ca} is only valid from {from} to {to}; renew it, or correct the clock");
     }
     for extension in ca.extensions() {
@@ -245,7 +246,8 @@ fn check_dates(certificate: &Certificate<'_>, time: UnixTime) -> Result<(), Refu
         UnixTime::since_unix_epoch(Duration::from_secs(seconds))
     };
     let validity = certificate.x509.validity();
-    let (not_before, not_after) = (unix(validity.not_before), unix(validity.not_after));
+    let not_before = unix(validity.not_before);
+    let not_after = unix(validity.not_after);
     if time < not_before {
         return Err(CertificateError::NotValidYetContext { time, not_before });
     }

@@ -105,7 +105,8 @@ fn is_comparable(name: &GeneralName<'_>) -> bool {
 fn contains(base: &GeneralName<'_>, name: &GeneralName<'_>) -> bool {
     match (base, name) {
         (GeneralName::DNSName(domain), GeneralName::DNSName(name)) => {
-            let (domain, name) = (domain.to_ascii_lowercase(), name.to_ascii_lowercase());
+            let domain = domain.to_ascii_lowercase();
+            let name = name.to_ascii_lowercase();
             // A leading dot excludes the domain itself.
             let is_at_label = |rest: &str| rest.is_empty() || rest.ends_with('.') || domain.starts_with('.');
             domain.is_empty() || name.strip_suffix(&domain).is_some_and(is_at_label)

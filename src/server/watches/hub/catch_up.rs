@@ -115,7 +115,8 @@ impl Hub {
                 continue;
             };
             if watcher.filter.next < read.compacted {
-                let (stream, id) = (watcher.stream, watcher.id);
+                let stream = watcher.stream;
+                let id = watcher.id;
                 if let Some(queue) = registry.remove(stream, id) {
                     let response = WatchResponse {
                         compact_revision: read.compacted.max(1),

@@ -147,7 +147,8 @@ impl Watcher {
             batch.first,
             self.last_sent
         );
-        let (events, last) = (batch.events.len() as u64, batch.last);
+        let events = batch.events.len() as u64;
+        let last = batch.last;
         let offered = if self.fragment {
             self.queue
                 .offer(fragments(revision, self.id, batch.events, fragment_bytes))

@@ -117,7 +117,8 @@ async fn nearly_full_disk_rejects_writes_but_member_keeps_running() {
     let mut maintenance = MaintenanceClient::new(channel(&member.client_url()));
     let what = "writes to go on once the alarm is cleared";
     wait_for(PATIENCE, what, || {
-        let (mut maintenance, mut client) = (maintenance.clone(), client.clone());
+        let mut maintenance = maintenance.clone();
+        let mut client = client.clone();
         async move {
             let alarms = maintenance
                 .alarm(AlarmRequest::default())
@@ -175,7 +176,8 @@ async fn cluster_keeps_serving_when_one_disk_is_full() {
     let mut client = cluster.client(1);
     for number in 0..300 {
         wait_for(PATIENCE, "a put", || {
-            let (mut client, value) = (client.clone(), value.clone());
+            let mut client = client.clone();
+            let value = value.clone();
             // The leader may be transferring leadership.
             async move { client.put(&format!("key {number}"), &value).await.ok() }
         })

@@ -137,10 +137,8 @@ async fn malformed_messages_are_rejected_on_both_ports() {
     ];
     let mut cluster = Cluster::start(1).await;
     keep(&cluster).await;
-    let (clients, peers) = (
-        cluster.members[0].client_url.clone(),
-        cluster.members[0].listen_peer_url.clone(),
-    );
+    let clients = cluster.members[0].client_url.clone();
+    let peers = cluster.members[0].listen_peer_url.clone();
     let kv = KV.map(|method| (&clients, format!("/etcdserverpb.KV/{method}")));
     let peer = PEER.map(|method| (&peers, format!("/pontoon.peer.Peer/{method}")));
     let mut rng = StdRng::seed_from_u64(8);

@@ -27,10 +27,8 @@ fn first_line(args: &[&str]) -> String {
 async fn both_sides_report_why_a_connection_failed() {
     let _machine = machine().await;
     let dir = TempDir::new().expect("a directory");
-    let (ours, theirs) = (
-        Authority::new(dir.path(), "ours"),
-        Authority::new(dir.path(), "theirs"),
-    );
+    let ours = Authority::new(dir.path(), "ours");
+    let theirs = Authority::new(dir.path(), "theirs");
     let mut addresses = Addresses::choose(1);
     let encrypted = addresses.clients[0].clone();
     let plain = format!("http://127.0.0.1:{}", free_port());
@@ -38,10 +36,12 @@ async fn both_sides_report_why_a_connection_failed() {
     let mut flags = flags_of("", &ours.sign("server"));
     flags.extend(["--client-cert-auth", "--peer-auto-tls"].map(str::to_string));
     let member = addresses.start(0, dir.path(), &flags);
-    let (good, bad) = (ours.sign("client"), theirs.sign("client"));
+    let good = ours.sign("client");
+    let bad = theirs.sign("client");
     let_in(&encrypted, good.clone()).await;
 
-    let (ca, foreign_ca) = (text(&good.ca), text(&bad.ca));
+    let ca = text(&good.ca);
+    let foreign_ca = text(&bad.ca);
     let in_the_clear = encrypted.replace("https", "http");
     let encrypted_to_plain = plain.replace("http", "https");
     let by_another_name = encrypted.replace("127.0.0.1", "localhost");

@@ -168,7 +168,9 @@ async fn removed_members_exit_and_log_the_reason() {
     let leader = cluster.leader().await;
     let others: Vec<usize> = all.iter().copied().filter(|member| *member != leader).collect();
     // Remove a follower, then a stopped member that finds out when it restarts, then the leader.
-    let (follower, absent, witness) = (others[0], others[1], others[2]);
+    let follower = others[0];
+    let absent = others[1];
+    let witness = others[2];
     let id = id_of(&cluster, follower).await;
     remove(&cluster, witness, id).await.expect("removed");
     assert_eq!(cluster.ends(follower).await.code(), Some(REMOVED));

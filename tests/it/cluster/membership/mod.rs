@@ -155,7 +155,8 @@ async fn invalid_changes_fail_with_etcd_errors() {
     const NOT_FOUND: &str = "etcdserver: member not found";
     const BAD: &str = "etcdserver: given member URLs are invalid";
     let cluster = Cluster::start(1).await;
-    let (me, mine) = (id_of(&cluster, 0).await, cluster.members[0].peer_url.clone());
+    let me = id_of(&cluster, 0).await;
+    let mine = cluster.members[0].peer_url.clone();
     for bad in ["", "127.0.0.1:1", "http://127.0.0.1", "ftp://127.0.0.1:1"] {
         refused(add(&cluster, 0, bad, false).await, Code::InvalidArgument, BAD);
         refused(update(&cluster, 0, me, bad).await, Code::InvalidArgument, BAD);
@@ -229,7 +230,8 @@ async fn invalid_changes_fail_with_etcd_errors() {
 async fn change_that_risks_the_quorum_is_rejected() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (down, up) = ((leader + 1) % 3, (leader + 2) % 3);
+    let down = (leader + 1) % 3;
+    let up = (leader + 2) % 3;
     let ids = [
         id_of(&cluster, 0).await,
         id_of(&cluster, 1).await,

@@ -202,10 +202,8 @@ async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
     cluster.client(0).put("key", "before").await.expect("a put");
     for (learner, then) in [(false, "n1 n2"), (true, "n1 n2 n3(learner)")] {
         let new = cluster.one_more().await;
-        let (name, url) = (
-            cluster.members[new].name.clone(),
-            cluster.members[new].peer_url.clone(),
-        );
+        let name = cluster.members[new].name.clone();
+        let url = cluster.members[new].peer_url.clone();
         let Some((id, flags)) = etcdctl_member_add(&cluster, &name, &url, learner) else {
             return;
         };

@@ -184,7 +184,8 @@ async fn restarted_cluster_does_not_wait_for_the_election_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_follower_does_not_depose_the_leader() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
-    let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+    let leader = cluster.leader().await;
+    let follower = cluster.follower().await;
     let term = cluster.status(leader).await.expect("its status").raft_term;
     for _ in 0..3 {
         cluster.kill(follower);

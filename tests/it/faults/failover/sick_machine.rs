@@ -158,7 +158,8 @@ async fn transfer_to_a_distant_voter_is_not_overturned() {
         (near, distant),
         (distant, near),
     ] {
-        let (from, to) = (format!("node{from}"), format!("node{to}"));
+        let from = format!("node{from}");
+        let to = format!("node{to}");
         playground
             .act(json!({"act": "link", "from": from, "to": to, "mode": "slow", "ms": 100}))
             .await;

@@ -138,7 +138,8 @@ impl History {
     }
 
     async fn step(&mut self) {
-        let (site, rng) = (&mut self.site, &mut self.rng);
+        let site = &mut self.site;
+        let rng = &mut self.rng;
         let size = site.nodes.len();
         let learner = site.nodes.iter().position(|node| node.is_learner);
         let voter = *site.running_voters().choose(rng).expect("a voter");
@@ -177,7 +178,8 @@ impl History {
     }
 
     async fn restore(&mut self) {
-        let (site, size) = (&mut self.site, self.rng.random_range(1..=3));
+        let site = &mut self.site;
+        let size = self.rng.random_range(1..=3);
         println!("  restore to {size} members");
         let file = site.save();
         site.replace_nodes(size);

@@ -46,7 +46,8 @@ async fn removed_member_joins_again_after_member_dir_is_wiped() {
 async fn member_dir_carries_the_data_when_it_is_moved() {
     let mut site = pontoon(1).await;
     site.kill(0);
-    let (member, aside) = (site.nodes[0].data_dir.join("member"), site.path("aside"));
+    let member = site.nodes[0].data_dir.join("member");
+    let aside = site.path("aside");
     fs::rename(&member, &aside).expect("moved");
     site.start_pontoon(0);
     site.all_serve("k", "").await;
@@ -68,11 +69,13 @@ async fn restore_into_member_dir_replaces_the_data() {
     };
     site.start_pontoon(0);
     site.put("k", "backed up").await;
-    let (file, root) = (site.save(), site.nodes[0].data_dir.clone());
+    let file = site.save();
+    let root = site.nodes[0].data_dir.clone();
     site.stop_all().await;
     site.start_etcd(0);
     site.fails_with(0, "not a directory").await;
-    let (ours, etcds) = (PathBuf::from(BINARY), site.etcdutl());
+    let ours = PathBuf::from(BINARY);
+    let etcds = site.etcdutl();
     for (tool, into) in [(&ours, ""), (&etcds, ""), (&ours, "new"), (&etcds, "new")] {
         site.start_pontoon(0);
         site.put("k", "spoiled").await;

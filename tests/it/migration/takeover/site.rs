@@ -116,7 +116,8 @@ impl Site {
     fn push_node(&mut self) {
         let url = || format!("http://127.0.0.1:{}", free_port());
         self.created += 1;
-        let (name, peer_urls) = (format!("n{}", self.created), [url(), url()]);
+        let name = format!("n{}", self.created);
+        let peer_urls = [url(), url()];
         self.nodes.push(Node {
             data_dir: self.path(&name),
             log: self.path(&format!("{name}.log")),
@@ -295,7 +296,8 @@ impl Site {
 
     pub async fn members(&self) -> Vec<Member> {
         // A linearizable read first, as etcd 3.4 has no linearizable member list.
-        let (mut client, mut cluster) = (Client::new(self.endpoint()), self.cluster());
+        let mut client = Client::new(self.endpoint());
+        let mut cluster = self.cluster();
         let list = retry("member list", async || {
             client.get("k").await?;
             cluster.member_list(MemberListRequest::default()).await

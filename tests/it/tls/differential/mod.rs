@@ -270,7 +270,8 @@ fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<
             ..server.clone()
         });
     }
-    let (ca, list) = (dir.join("trusted.pem"), dir.join("revoked.crl"));
+    let ca = dir.join("trusted.pem");
+    let list = dir.join("revoked.crl");
     std::fs::write(&ca, trusted).expect("written");
     // The CRL is from an unrelated CA, because etcd compares only serial numbers.
     let issuer = variations::ca();
@@ -323,7 +324,8 @@ async fn admission_and_user_match_etcd() {
         println!("skipped the comparison: no etcd on this machine");
     }
     for binary in binaries {
-        let (addresses, data) = (Addresses::with_plain_peers(), memory_dir());
+        let addresses = Addresses::with_plain_peers();
+        let data = memory_dir();
         let _etcd = addresses.start_etcd(&binary, data.path(), &flags);
         let theirs = outcomes(&addresses.clients[0], &root, &clients).await;
         let is_old = go_version(&binary) < 26;

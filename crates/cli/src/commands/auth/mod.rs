@@ -336,10 +336,8 @@ async fn run_role(context: &Context, action: &str, matches: &ArgMatches) -> Resu
 fn revoked_message(key: &[u8], range_end: &[u8], role: &str) -> Vec<u8> {
     let what = if range_end.is_empty() { "key" } else { "range" };
     let range = range_name(key, range_end);
-    let (head, tail) = (
-        format!("Permission of {what} "),
-        format!(" is revoked from role {role}\n"),
-    );
+    let head = format!("Permission of {what} ");
+    let tail = format!(" is revoked from role {role}\n");
     [head.as_bytes(), &range, tail.as_bytes()].concat()
 }
 
@@ -355,7 +353,8 @@ fn permission_type(text: &str) -> Result<Type, CommandError> {
 }
 
 fn permission_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
-    let (key, end) = (bytes(matches, "key"), optional_bytes(matches, "endkey"));
+    let key = bytes(matches, "key");
+    let end = optional_bytes(matches, "endkey");
     match (matches.get_flag("prefix"), matches.get_flag("from-key"), end) {
         (true, true, _) => Err(CommandError::bad_arguments(
             "--from-key and --prefix flags are mutually exclusive",

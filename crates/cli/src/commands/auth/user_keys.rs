@@ -92,7 +92,8 @@ pub async fn add(context: &Context, user: &str, keys: Vec<PublicKey>) -> Result<
 
 /// Revokes a key, identified by its fingerprint or its file.
 pub async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let (user, wanted) = (text(matches, "username"), text(matches, "public-key"));
+    let user = text(matches, "username");
+    let wanted = text(matches, "public-key");
     let keys = if wanted.starts_with("SHA256:") {
         let known = list_keys(context, user).await?.keys;
         let key = known.into_iter().find(|key| fingerprint(key) == wanted);

@@ -167,7 +167,10 @@ mod tests {
     /// The first string literal inside the parentheses that `source` begins with. Each `{…}` is replaced by
     /// an X.
     fn first_text(source: &str) -> Option<String> {
-        let (mut depth, mut text, mut in_text, mut in_place) = (0, String::new(), false, false);
+        let mut depth = 0;
+        let mut text = String::new();
+        let mut in_text = false;
+        let mut in_place = false;
         let mut letters = source.chars();
         while let Some(letter) = letters.next() {
             match letter {
@@ -192,7 +195,9 @@ mod tests {
 
     #[test]
     fn every_status_message_has_an_explanation() {
-        let (mut dirs, mut unknown, mut known) = (vec!["src/api".into(), "src/http".into()], Vec::new(), 0);
+        let mut dirs = vec!["src/api".into(), "src/http".into()];
+        let mut unknown = Vec::new();
+        let mut known = 0;
         while let Some(dir) = dirs.pop() {
             for entry in std::fs::read_dir::<std::path::PathBuf>(dir).expect("a directory") {
                 let path = entry.expect("an entry").path();

@@ -113,7 +113,8 @@ async fn campaign(context: &Context, name: Bytes, value: Bytes) -> Result<ExitCo
 }
 
 async fn lock(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let (name, ttl) = (bytes(matches, "name"), int(matches, "ttl"));
+    let name = bytes(matches, "name");
+    let ttl = int(matches, "ttl");
     let command = matches.get_many::<OsString>("exec").unwrap_or_default().cloned();
     let command: Vec<OsString> = command.collect();
     let mut signals = Signals::listen()?;

@@ -53,7 +53,8 @@ pub async fn wait_for_turn(
     let joined = retry(report, || client.txn(join.clone())).await?;
     let joined_at = revision(joined.header.as_ref());
     let mut found = first_pairs(&joined);
-    let (first, own) = (found.pop().flatten(), found.pop().flatten());
+    let first = found.pop().flatten();
+    let own = found.pop().flatten();
     let created = own.map_or(joined_at, |own| own.create_revision);
     if first.is_none_or(|first| first.create_revision == created) {
         let revision = joined_at;

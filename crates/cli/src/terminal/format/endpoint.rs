@@ -194,7 +194,8 @@ impl Printable for PerEndpoint<EndpointHealth> {
 /// A size as etcdctl prints it: decimal units, two digits.
 pub fn size(bytes: i64) -> String {
     let units = ["B", "kB", "MB", "GB", "TB"];
-    let (mut value, mut unit) = (bytes as f64, 0);
+    let mut value = bytes as f64;
+    let mut unit = 0;
     while value >= 1000.0 && unit + 1 < units.len() {
         value /= 1000.0;
         unit += 1;

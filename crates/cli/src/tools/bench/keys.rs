@@ -224,7 +224,8 @@ mod tests {
     fn values_have_the_requested_length() {
         let values = ValuePool::new(300, 1);
         let mut generator = generator(Distribution::Uniform, 0);
-        let (one, other) = (generator.value(&values), generator.value(&values));
+        let one = generator.value(&values);
+        let other = generator.value(&values);
         assert_eq!((one.len(), other.len()), (300, 300));
         assert_ne!(one, other);
         assert!(generator.value(&ValuePool::new(0, 1)).is_empty());

@@ -77,7 +77,8 @@ impl<'a> Load<'a> {
         progress.show("warming up");
         tokio::time::sleep_until(interval.from.into()).await;
         let own = [std::process::id()];
-        let (own_before, before) = (Usage::read_all(&own)?, Usage::read_all(&plan.pids)?);
+        let own_before = Usage::read_all(&own)?;
+        let before = Usage::read_all(&plan.pids)?;
         self.measure(&mut progress, timeout).await;
         let elapsed = interval.until.unwrap_or_else(Instant::now) - interval.from;
         let own = usage_since(&own, &own_before);
@@ -122,7 +123,8 @@ impl<'a> Load<'a> {
     /// Operations that started in time may end later. Those that do not end within the timeout count as errors.
     async fn await_stragglers(&mut self, timeout: Duration) {
         let _ = tokio::time::timeout(timeout + GRACE, join_all(&mut self.clients)).await;
-        let (from, now) = (self.schedule.interval.from, Instant::now());
+        let from = self.schedule.interval.from;
+        let now = Instant::now();
         for _ in 0..self.clients.len() {
             let lost = Outcome::Failed(Code::DeadlineExceeded);
             lock(&self.workers.workers[0].stats).record(&self.schedule.interval, from, now, lost);
@@ -168,7 +170,8 @@ async fn prepare_client<'a>(
     let worker = workers.for_client(number);
     // The clients of a worker start with different connections.
     let first = number as usize / workers.workers.len();
-    let (shared, connections) = (shared.clone(), worker.connections.clone());
+    let shared = shared.clone();
+    let connections = worker.connections.clone();
     let ready = async move {
         let client = Client::new(shared, &connections, first, generator).await;
         client.prepared().await.map_err(failed)

@@ -189,7 +189,8 @@ fn length(matches: &ArgMatches) -> Result<Length, CommandError> {
 
 fn space(matches: &ArgMatches) -> Result<KeySpace, CommandError> {
     let prefix = Bytes::from(text(matches, "key-prefix").to_string());
-    let (key_size, keys) = (size(matches, "key-size"), number(matches, "key-space"));
+    let key_size = size(matches, "key-size");
+    let keys = number(matches, "key-space");
     KeySpace::new(prefix, key_size, keys).ok_or_else(|| {
         let reason = format!("--key-size {key_size} is too small for the prefix and {keys} distinct keys");
         CommandError::bad_arguments(reason)
@@ -234,7 +235,8 @@ mod tests {
         let workload = |line: &str| plan(line).expect("good options").workload;
         assert_eq!(workload("mixed --reads 50"), Workload::Mixed { reads: 50 });
         assert_eq!(workload("range --keys 10"), Workload::Range { keys: 10 });
-        let (watchers, streams) = (7, 7);
+        let watchers = 7;
+        let streams = 7;
         assert_eq!(
             workload("watch --watchers 7"),
             Workload::Watch { watchers, streams }

@@ -133,7 +133,8 @@ mod tests {
     fn statistics_of_threads_add_up() {
         let from = Instant::now();
         let interval = Interval { from, until: None };
-        let (mut one, mut other) = (LoadStats::default(), LoadStats::default());
+        let mut one = LoadStats::default();
+        let mut other = LoadStats::default();
         for ms in 1..=100 {
             let part = if ms % 2 == 0 { &mut one } else { &mut other };
             part.record(&interval, from, from + ms * MS, Outcome::Done);

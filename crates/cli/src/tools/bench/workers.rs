@@ -46,7 +46,8 @@ impl Workers {
             for index in 0..per_worker {
                 // Evenly across all workers.
                 let at = (number * per_worker + index) % endpoints.len() as u64;
-                let (options, handle) = (context.options.clone(), worker.handle.clone());
+                let options = context.options.clone();
+                let handle = worker.handle.clone();
                 let connection =
                     SharedConnection::open(options, &endpoints[at as usize], token.as_ref(), handle);
                 worker.connections.push(connection.await?);

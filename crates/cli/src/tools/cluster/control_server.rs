@@ -218,7 +218,8 @@ async fn execute(cluster: &LocalCluster, command: ControlRequest) -> anyhow::Res
                 mode,
                 delay: Duration::from_millis(ms.min(MAX_DELAY_MS)),
             };
-            let (from, to) = (cluster.index_of(&from)?, cluster.index_of(&to)?);
+            let from = cluster.index_of(&from)?;
+            let to = cluster.index_of(&to)?;
             anyhow::ensure!(cluster.links.set(from, to, link), "there is no such link");
             return Ok("done".to_string());
         }

@@ -335,7 +335,8 @@ mod tests {
         );
         links.set_running(0, true);
         links.set_running(1, true);
-        let (mut asks, mut answers) = (dial(&links, 0, 1).await, dial(&links, 1, 0).await);
+        let mut asks = dial(&links, 0, 1).await;
+        let mut answers = dial(&links, 1, 0).await;
         asks.write_u8(1).await.expect("sent");
         assert_eq!(answer(&mut asks).await, 2);
 
@@ -372,7 +373,8 @@ mod tests {
         links.set_running(0, true);
         links.set_running(1, true);
         for (firewall, from, to) in [(Firewall::Outbound, 0, 1), (Firewall::Inbound, 1, 0)] {
-            let (mut blocked, mut open) = (dial(&links, from, to).await, dial(&links, to, from).await);
+            let mut blocked = dial(&links, from, to).await;
+            let mut open = dial(&links, to, from).await;
             links.set_firewall(0, firewall);
             blocked.write_u8(1).await.expect("sent");
             open.write_u8(10).await.expect("sent");

@@ -95,7 +95,8 @@ impl LocalCluster {
 }
 
 fn arguments(member: &Member, all: &str) -> Vec<String> {
-    let (client_url, peer_url) = (member.client_url(), member.peer_url());
+    let client_url = member.client_url();
+    let peer_url = member.peer_url();
     let data_dir = member.data_dir.to_string_lossy();
     let pairs: [(&str, &str); 10] = [
         ("--name", &member.name),

@@ -209,8 +209,12 @@ fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
         .iter()
         .map(|member| format!("127.0.0.1:{}", member.client_port));
     let ports: Vec<String> = ports.collect();
-    let (first, last, all) = (&ports[0], &ports[count - 1], ports.join(","));
-    let (page, token, pid) = (members[0].client_url(), &cluster.token, members[0].pid.display());
+    let first = &ports[0];
+    let last = &ports[count - 1];
+    let all = ports.join(",");
+    let page = members[0].client_url();
+    let token = &cluster.token;
+    let pid = members[0].pid.display();
     let dir = dir.display();
     format!(
         "A cluster of {count} is ready. Everything it keeps is in {dir}.\n\n\

@@ -284,10 +284,8 @@ fn versions(cluster: &ClusterView) -> Option<Finding> {
 
 fn clocks(cluster: &ClusterView) -> Option<Finding> {
     let ahead = || answering(cluster).filter_map(|(member, _)| Some((member, member.metrics.clock_ahead_s?)));
-    let (most, least) = (
-        ahead().map(|(_, ahead)| ahead).max()?,
-        ahead().map(|(_, ahead)| ahead).min()?,
-    );
+    let most = ahead().map(|(_, ahead)| ahead).max()?;
+    let least = ahead().map(|(_, ahead)| ahead).min()?;
     Some(
         if !(most - least > MAX_CLOCK_DIFFERENCE_S
             || most > MAX_CLOCK_DIFFERENCE_S
@@ -495,7 +493,8 @@ mod tests {
     fn a_problem_that_several_members_report_is_one_finding() {
         let mut cluster = healthy_cluster();
         let problem = |kind: &str| serde_json::json!({"member": "1", "problem": kind, "says": kind});
-        let (blocked, slow) = (problem("inbound-blocked"), problem("slow-log"));
+        let blocked = problem("inbound-blocked");
+        let slow = problem("slow-log");
         set_figures(&mut cluster, 1, serde_json::json!({"problems": [blocked, slow]}));
         set_figures(&mut cluster, 2, serde_json::json!({"problems": [blocked]}));
         let expected =

@@ -83,7 +83,8 @@ fn time_syncs(dir: &Path) -> io::Result<Vec<Duration>> {
     // Like the log, this allocates the space first, so that the syncs write only data.
     file.write_all(&vec![0; SYNC_COUNT * RECORD_BYTES])?;
     file.sync_all()?;
-    let (began, mut took) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut took = Vec::new();
     for number in 0..SYNC_COUNT {
         let start = Instant::now();
         file.write_all_at(&[1; RECORD_BYTES], (number * RECORD_BYTES) as u64)?;
@@ -99,10 +100,8 @@ fn time_syncs(dir: &Path) -> io::Result<Vec<Duration>> {
 
 fn rate_syncs(dir: &Path, took: Vec<Duration>) -> Finding {
     let at = |percent: usize| took.get((took.len() * percent / 100).min(took.len().saturating_sub(1)));
-    let (median, slow) = (
-        at(50).copied().unwrap_or_default(),
-        at(99).copied().unwrap_or_default(),
-    );
+    let median = at(50).copied().unwrap_or_default();
+    let slow = at(99).copied().unwrap_or_default();
     let found = format!(
         "{}: a sync takes {median:.1?}, 99 of 100 take at most {slow:.1?} ({} tried)",
         dir.display(),

@@ -113,7 +113,8 @@ impl JournalEvent {
     /// The reverse of [`JournalEvent::json`]; None if this is not an event.
     pub fn parse(json: Value) -> Option<JournalEvent> {
         let text = |field: &str| json[field].as_str().map(str::to_string);
-        let (member, name) = (text("member")?, text("name")?);
+        let member = text("member")?;
+        let name = text("name")?;
         let at = json["at"].as_u64()?;
         text("says")?;
         Some(JournalEvent {

@@ -151,7 +151,8 @@ impl Migration {
     /// Validates source and target, and prints a summary. Returns how to handle keys that only the target
     /// has.
     async fn check(&self, matches: &ArgMatches) -> Result<ExtraKeys, CommandError> {
-        let (from, to) = (self.source.status().await?, self.target.status().await?);
+        let from = self.source.status().await?;
+        let to = self.target.status().await?;
         let cluster = |header: &Option<pontoon_proto::pb::etcdserverpb::ResponseHeader>| {
             header.as_ref().map(|header| header.cluster_id)
         };
@@ -160,7 +161,8 @@ impl Migration {
                 "--from and --to are the same cluster",
             ));
         }
-        let (source_keys, target_keys) = (count(&self.source, 0).await?, count(&self.target, 0).await?);
+        let source_keys = count(&self.source, 0).await?;
+        let target_keys = count(&self.target, 0).await?;
         output::error_line(format!(
             "from {} (version {}, {source_keys} keys) to {} ({target_keys} keys)",
             self.source.endpoints().join(","),

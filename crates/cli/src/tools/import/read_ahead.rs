@@ -51,7 +51,8 @@ pub async fn read_ahead<T>(mut watcher: Watcher<'_>, consume: impl AsyncFnOnce(B
 impl Backlog {
     /// Waits for a response, and returns its events and those of further buffered responses. Cancel-safe.
     pub async fn take(&mut self) -> Result<Vec<Event>, WatchError> {
-        let (mut events, mut bytes) = (Vec::new(), 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
         let mut next = self.receiver.recv().await;
         while let Some(item) = next {
             let (mut more, permit) = item?;

@@ -68,7 +68,8 @@ fn read_keys(sender: &mpsc::Sender<Key>) {
 }
 
 fn parse_keys(bytes: &[u8]) -> Vec<Key> {
-    let (mut keys, mut rest) = (Vec::new(), bytes);
+    let mut keys = Vec::new();
+    let mut rest = bytes;
     while let Some((first, after)) = rest.split_first() {
         rest = after;
         keys.extend(match first {

@@ -69,10 +69,8 @@ impl View {
             }
         }
         self.problems.extend(alive().filter_map(|member| {
-            let (name, reason) = (
-                member["name"].as_str()?,
-                member["figures"]["unavailable"].as_str()?,
-            );
+            let name = member["name"].as_str()?;
+            let reason = member["figures"]["unavailable"].as_str()?;
             Some(format!("{name} cannot serve: {reason}"))
         }));
         let here = members.iter().find(|member| member["here"] == true);

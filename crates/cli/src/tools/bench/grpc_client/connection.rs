@@ -142,7 +142,8 @@ async fn connect(
     endpoint: &str,
     worker: &Handle,
 ) -> Result<ActiveConnection, ClientError> {
-    let (options, endpoint) = (options.clone(), endpoint.to_string());
+    let options = options.clone();
+    let endpoint = endpoint.to_string();
     // On the worker's runtime, as a socket belongs to the runtime that created it.
     let result = worker.spawn(async move {
         let stream = options.dial(&endpoint).await?;

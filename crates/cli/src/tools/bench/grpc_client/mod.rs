@@ -314,7 +314,8 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address").to_string();
         tokio::spawn(async move {
-            let (mut script, mut waiting) = (script.into_iter(), Vec::new());
+            let mut script = script.into_iter();
+            let mut waiting = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {
                 let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
                 while let Some(Ok((_, call))) = connection.accept().await {

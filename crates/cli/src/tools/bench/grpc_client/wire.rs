@@ -182,7 +182,8 @@ fn skip(bytes: u64) -> Expecting {
 
 /// The wire type of a key, and whether it is the wanted field. The wanted field must be length-delimited.
 fn split_key(key: u64, wanted: u64) -> Result<(u64, bool), Status> {
-    let (field, kind) = (key >> 3, key & 7);
+    let field = key >> 3;
+    let kind = key & 7;
     let is_wanted = field == wanted;
     if field == 0 || (is_wanted && kind != 2) {
         Err(malformed())
@@ -326,7 +327,9 @@ mod tests {
         let messages = [&b"one"[..], b"", &[7; 300], b"four"];
         let stream = framed(&messages);
         for size in 1..stream.len() {
-            let (mut decoder, mut found, mut message) = (MessageDecoder::default(), Vec::new(), Vec::new());
+            let mut decoder = MessageDecoder::default();
+            let mut found = Vec::new();
+            let mut message = Vec::new();
             for mut chunk in stream.chunks(size) {
                 while !chunk.is_empty() {
                     if decoder.decode(&mut chunk, &mut message).expect("well formed") {
