@@ -17,6 +17,7 @@ pub mod order;
 pub mod playground;
 pub mod power;
 pub mod process;
+pub mod programs;
 pub mod proxy;
 pub mod rpc;
 pub mod small_disk;
