@@ -1,9 +1,6 @@
-"""Small line charts as SVG text: panels in a grid, each with a line for each system over the same few points.
+"""Small line charts over time, as SVG text: panels in a grid.
 
-Whoever reads one should need no legend and no table: lines are named at their end, and each point tells its value. Where
-two labels would meet, the upper line's go above and the lower line's below. Lines over time have more points than could be
-labelled: they have none, and tell their last value behind their name. All is drawn on a white sheet of its own, so that it
-reads the same in light and dark pages.
+Each line ends with its name and last value, so no legend is needed. The background is white, for both light and dark pages.
 """
 
 import itertools
@@ -11,9 +8,8 @@ import math
 from collections import namedtuple
 from xml.sax.saxutils import escape
 
-# `lines`: a list of (x, y) for each name. `ticks`: a text for each x. `is_log`: how x is drawn; y begins at zero.
-# `is_dense`: whether lines have too many points to show each.
-Panel = namedtuple("Panel", "title unit lines ticks is_log is_dense", defaults=[False])
+# `lines`: a list of (x, y) for each name. `ticks`: a text for each x. y begins at zero.
+Panel = namedtuple("Panel", "title unit lines ticks")
 
 SHEET = 960
 COLUMNS = 2
@@ -24,9 +20,8 @@ HEAD = 54
 ABOVE, BELOW, LEFT, RIGHT = 46, 30, 50, 66
 # Between the frame and the first and last point.
 INSET = 14
-# Height of a label, and how far it is from its point.
+# Height of a label.
 TEXT = 11
-AWAY = 8
 
 NAMES = {"pontoon": "Pontoon"}
 # Colours as in the project's other pictures.
@@ -34,10 +29,8 @@ STYLE = """
     text { fill: #1a1f28; font-size: 11px; } .quiet { fill: #5a6474; } .m { text-anchor: middle; } .e { text-anchor: end; }
     .head { font-size: 16px; font-weight: 700; } .title { font-size: 13px; font-weight: 700; }
     .name { font-size: 12px; font-weight: 700; } .grid { stroke: #e6e9ee; } .axis { stroke: #9aa3b0; }
-    .line { fill: none; stroke-width: 2; } .dot { stroke: #fff; stroke-width: 1.5; }
-    .value { paint-order: stroke; stroke: #fff; stroke-width: 3px; stroke-linejoin: round; }
-    .line.pontoon { stroke: #1d5fd0; } .dot.pontoon, text.pontoon { fill: #1d5fd0; }
-    .line.etcd { stroke: #a65e17; } .dot.etcd, text.etcd { fill: #a65e17; }
+    .line { fill: none; stroke-width: 2; }
+    .line.pontoon { stroke: #1d5fd0; } text.pontoon { fill: #1d5fd0; }
 """
 # For lines with other names, in pictures that have such: colours, and dashes for those who do not see them.
 OTHERS = (("#1d5fd0", "none"), ("#a65e17", "7 2"), ("#2f7d4f", "2 2"))
@@ -69,7 +62,6 @@ class Frame:
     def __init__(self, panel, left, top):
         self.left, self.right = left + LEFT, left + PANEL - RIGHT
         self.top, self.bottom = top + ABOVE, top + PANEL_HEIGHT - BELOW
-        self.is_log = panel.is_log
         self.xs = sorted(panel.ticks)
         points = [point for line in panel.lines.values() for point in line]
         within = [*self.xs, *(x for x, _ in points)]
@@ -80,9 +72,7 @@ class Frame:
         self.highest = highest * 1.16 or 1
 
     def x(self, value):
-        place = math.log if self.is_log else float
-        first, last = place(self.first), place(self.last)
-        share = (place(value) - first) / (last - first) if last > first else 0.5
+        share = (value - self.first) / (self.last - self.first) if self.last > self.first else 0.5
         return self.left + INSET + share * (self.right - self.left - 2 * INSET)
 
     def y(self, value):
@@ -110,42 +100,10 @@ def scales(panel, frame):
 
 
 def lines(panel, frame):
-    """The lines and their points: dots for one system, squares for the other, for those who do not see the colours."""
+    """The lines."""
     for name, line in panel.lines.items():
         points = [(frame.x(x), frame.y(y)) for x, y in line]
         yield tag("polyline", points=" ".join("%.1f,%.1f" % point for point in points), class_="line " + name)
-        for x, y in points if not panel.is_dense else ():
-            if name == "pontoon":
-                yield tag("circle", cx=x, cy=y, r=4, class_="dot " + name)
-            else:
-                yield tag("rect", x=x - 3.5, y=y - 3.5, width=7, height=7, class_="dot " + name)
-
-
-def label_heights(points, bottom):
-    """Where the labels of points with the same x go, given from the upper one to the lower one: each label's base line."""
-    above = [y - AWAY for y in points]
-    if len(points) < 2:
-        return above
-    upper, lower = points[0], points[-1]
-    below = lower + AWAY + TEXT - 3
-    if below < bottom - 2:
-        return [above[0], below]
-    # No room between the lower point and the axis: both go above, the lower one's first.
-    is_close = lower - upper < AWAY + TEXT + 6
-    last = above[0] if is_close else above[-1]
-    return [min(above[0], last - TEXT), last]
-
-
-def labels(panel, frame):
-    """The values of all points."""
-    for at in frame.xs if not panel.is_dense else ():
-        here = [(frame.y(y), name, y) for name, line in panel.lines.items() for x, y in line if x == at]
-        here.sort()
-        # The last ones end where the names of the lines begin.
-        is_last, shift = at == frame.xs[-1], 6
-        for (_, name, value), y in zip(here, label_heights([y for y, _, _ in here], frame.bottom)):
-            kind = "value %s %s" % ("e" if is_last else "m", name)
-            yield tag("text", short(value), x=frame.x(at) + (shift if is_last else 0), y=y, class_=kind)
 
 
 def apart(heights, least, bottom):
@@ -169,8 +127,6 @@ def apart(heights, least, bottom):
 def name_of(panel, name):
     """How a line is called at its end."""
     said = NAMES.get(name, name)
-    if not panel.is_dense:
-        return said
     value = short(panel.lines[name][-1][1])
     # A line that is alone is what the title says.
     return value if len(panel.lines) == 1 else "%s %s" % (said, value)
@@ -188,7 +144,7 @@ def drawn(panel, left, top):
     yield tag("text", panel.title, x=left + 14, y=top + 18, class_="title")
     yield tag("text", panel.unit, x=left + 14, y=top + 33, class_="quiet")
     frame = Frame(panel, left, top)
-    for part in (scales, lines, labels, names):
+    for part in (scales, lines, names):
         yield from part(panel, frame)
 
 

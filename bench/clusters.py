@@ -235,9 +235,9 @@ def etcd_version(binary):
 def find_pontoon(given):
     if given:
         return given
-    build = ["cargo", "build", "--profile", "dist", "--bin", "pontoon"]
+    build = ["cargo", "build", "--release", "--bin", "pontoon"]
     subprocess.run(build, cwd=ROOT, check=True, stdout=sys.stderr)
-    return str(Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "dist" / "pontoon")
+    return str(Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release" / "pontoon")
 
 
 def pontoon_version(binary):

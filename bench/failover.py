@@ -190,7 +190,7 @@ def parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("mode", nargs="?", default="faults", choices=["faults", "compose", "stability"], help="[faults]")
-    add("--pontoon", metavar="FILE", help="the binary [built with the profile dist]")
+    add("--pontoon", metavar="FILE", help="the binary [built with --release]")
     add("--etcd", metavar="FILE", help="the binary [3.5 on the path, or 3.5.1 from PyPI]")
     add(
         "--stores",

@@ -149,7 +149,7 @@ def beside_one_request(measurement: Measurement) -> Iterator[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pontoon", metavar="FILE", help="the binary [built with the profile dist]")
+    parser.add_argument("--pontoon", metavar="FILE", help="the binary [built with --release]")
     parser.add_argument("--repetitions", type=int, default=15, metavar="N", help="runs of which a p99 is the median [15]")
     parser.add_argument("--seconds", type=float, default=5, metavar="S", help="how long each run measures [5]")
     given = parser.parse_args()

@@ -223,7 +223,7 @@ def measure(pontoon: str, case: Case, size: int) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pontoon", metavar="FILE", help="the binary [built with the profile dist]")
+    parser.add_argument("--pontoon", metavar="FILE", help="the binary [built with --release]")
     parser.add_argument("--only", default="", metavar="TEXT", help="the rows with this in their name [all]")
     given = parser.parse_args()
     end_with_signals()

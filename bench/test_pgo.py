@@ -10,7 +10,7 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from test_scale import load
+from test_compare import load
 
 import clusters
 
@@ -79,7 +79,7 @@ class Building(unittest.TestCase):
         flags = options["env"]["CARGO_ENCODED_RUSTFLAGS"].split("\x1f")
         self.assertEqual(flags, ["-Ctarget-cpu=native", "-Cprofile-use=a place", "-Cmore"])
         self.assertIn("--target some-host", " ".join(map(str, command)))
-        self.assertEqual(built, Path("there/some-host/dist/pontoon"))
+        self.assertEqual(built, Path("there/some-host/release/pontoon"))
 
     def test_a_command_that_fails_ends_it(self):
         with self.assertRaisesRegex(clusters.Failed, "exit 3"):

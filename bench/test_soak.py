@@ -16,7 +16,7 @@ import xml.dom.minidom
 from pathlib import Path
 from unittest import mock
 
-from test_scale import load
+from test_compare import load
 
 import charts
 import clusters
@@ -272,7 +272,7 @@ class Names(unittest.TestCase):
 
     def test_a_line_alone_tells_its_value(self):
         lines = {"pontoon": [(0, 1), (1, 4.5)]}
-        panel = charts.Panel("p99", "ms", lines, {0: "0", 1: "1"}, False, True)
+        panel = charts.Panel("p99", "ms", lines, {0: "0", 1: "1"})
         sheet = charts.picture("t", "b", [panel])
         self.assertTrue(re.search(r'class="name pontoon">4.5<', sheet))
 
@@ -286,6 +286,18 @@ class OnDisk(unittest.TestCase):
             self.assertGreaterEqual(alone, 100_000)
             os.link(str(one), str(Path(directory) / "two"))
             self.assertEqual(processes.on_disk(directory), alone)
+
+
+class Scales(unittest.TestCase):
+    def test_scales_have_round_numbers(self):
+        self.assertEqual(charts.ticks(61_121), [0, 20_000, 40_000, 60_000])
+        self.assertEqual(charts.ticks(4), [0, 1, 2, 3, 4])
+        self.assertEqual(charts.ticks(0), [0])
+        self.assertEqual([charts.short(tick) for tick in charts.ticks(0.9)], ["0", "0.25", "0.5", "0.75"])
+
+    def test_values_have_three_digits(self):
+        said = [charts.short(value) for value in (0.123, 1.234, 57.49, 382.4, 9_542, 9_999, 25_005, 999_700)]
+        self.assertEqual(said, ["0.12", "1.23", "57.5", "382", "9,542", "10k", "25k", "1M"])
 
 
 if __name__ == "__main__":
