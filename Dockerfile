@@ -4,20 +4,26 @@ ARG RUNTIME=debian:bookworm-slim
 
 FROM ${BUILDER} AS build
 LABEL pontoon.stage=build
-ARG PROFILE=dist
+ARG PROFILE=release
 # Set to 1 for profile-guided optimization (bench/pgo), which triples the build time.
 ARG PGO=0
 WORKDIR /src
 # Build the dependencies first, without our sources, so that they are rebuilt only when Cargo.lock changes.
 COPY Cargo.toml Cargo.lock ./
-RUN mkdir src && touch src/lib.rs && echo 'fn main() {}' | tee src/main.rs > build.rs \
+COPY crates/cli/Cargo.toml crates/cli/
+COPY crates/client/Cargo.toml crates/client/
+COPY crates/proto/Cargo.toml crates/proto/
+COPY crates/transport/Cargo.toml crates/transport/
+RUN for crate in . crates/*; do mkdir $crate/src && touch $crate/src/lib.rs; done \
+    && echo 'fn main() {}' | tee src/main.rs > crates/proto/build.rs \
     && if [ ${PGO} = 1 ]; then cargo fetch --locked; else cargo build --locked --profile ${PROFILE} --bin pontoon; fi
-COPY build.rs ./
 COPY proto proto
+COPY crates crates
 COPY src src
+COPY examples examples
 COPY bench bench
 # The `dev` profile builds into `debug`.
-RUN touch build.rs src/lib.rs src/main.rs \
+RUN touch crates/proto/build.rs crates/*/src/lib.rs src/lib.rs src/main.rs \
     && mkdir -p /out \
     && if [ ${PGO} = 1 ]; then \
         { ! command -v rustup >/dev/null || rustup component add llvm-tools; } \

@@ -19,7 +19,7 @@ services:
     build:
       context: .
       args:
-        PROFILE: ${PONTOON_PROFILE:-dist}
+        PROFILE: ${PONTOON_PROFILE:-release}
         PGO: ${PONTOON_PGO:-0}
     hostname: node1
     environment:

@@ -16,6 +16,12 @@ esac
 docker image inspect debian:bookworm-slim >/dev/null 2>&1 || docker pull -q debian:bookworm-slim >/dev/null 2>&1 ||
     scripts/standin-images.sh
 
+source=$(mktemp -d)
+tar -xzf "$packages"/pontoon-*-source.tar.gz -C "$source" --strip-components 1
+cargo tree --locked --manifest-path "$source/Cargo.toml" >/dev/null
+rm -rf "$source"
+echo "the source archive holds the whole workspace"
+
 containers=()
 finish() { [ ${#containers[@]} = 0 ] || docker rm -f "${containers[@]}" >/dev/null; }
 trap finish EXIT

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Makes everything that a release offers, in dist/: for each architecture an archive with one static binary, a Debian
-package and a container image; the source as a crate; a list of what is inside (CycloneDX), and checksums.
+"""Builds the files of a release in dist/: for each architecture, an archive with a static binary, a Debian package and
+a container image; and the source archive, a CycloneDX bill of materials, and checksums.
 
-Needs cargo and dpkg-deb. An architecture whose toolchain is missing is left out, and named.
+Needs cargo, git and dpkg-deb. An architecture whose toolchain is missing is skipped with a message.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 MAINTAINER = "Pontoon <pontoon@localhost>"
-# The user of images: "nobody" everywhere.
+# The user ID of "nobody", which the image runs as.
 NOBODY = 65534
 STATIC = ["-C", "target-feature=+crt-static", "-C", "strip=symbols"]
 
 
 @dataclass(frozen=True)
 class Architecture:
-    """A processor, by the names that it has for Rust, Debian and Docker."""
+    """A CPU architecture, with its names in Rust and in Debian and Docker."""
 
     rust: str
     debian: str
@@ -49,7 +49,7 @@ ARCHITECTURES = [
 
 
 def run(*command: str | Path, env: dict[str, str] | None = None) -> str:
-    """Runs a command in the project, and returns what it prints."""
+    """Runs a command in the repository root and returns its output."""
     done = subprocess.run(
         [str(part) for part in command],
         cwd=ROOT,
@@ -62,7 +62,7 @@ def run(*command: str | Path, env: dict[str, str] | None = None) -> str:
 
 
 def missing_tool(architecture: Architecture) -> str | None:
-    """What is needed to build for an architecture, and is not here."""
+    """Returns a tool that is needed for this architecture but not installed."""
     library = Path(run("rustc", "--print", "sysroot").strip()) / "lib/rustlib" / architecture.target
     if not library.exists():
         return f"rustup target add {architecture.target}"
@@ -72,12 +72,12 @@ def missing_tool(architecture: Architecture) -> str | None:
 
 
 def build(architecture: Architecture, profile: str) -> Path:
-    """A binary that needs nothing but a kernel."""
+    """Builds a static binary."""
     is_native = architecture.rust == os.uname().machine
     target = [] if is_native else ["--target", architecture.target]
     variable = f"CARGO_TARGET_{architecture.target.upper().replace('-', '_')}_LINKER"
     env = {} if is_native else {variable: architecture.linker}
-    command = ["cargo", "rustc", "--locked", "--profile", profile, "--bin", "pontoon", *target]
+    command = ["cargo", "rustc", "--locked", "--profile", profile, "-p", "pontoon", "--bin", "pontoon", *target]
     run(*command, "--", *STATIC, env=env)
     metadata = json.loads(run("cargo", "metadata", "--locked", "--no-deps", "--format-version", "1"))
     directory = Path(metadata["target_directory"])
@@ -87,7 +87,7 @@ def build(architecture: Architecture, profile: str) -> Path:
 
 
 def documents(binary: Path, directory: Path) -> None:
-    """Man pages and completion scripts, which a binary prints of itself."""
+    """Generates the man pages and completion scripts."""
     run(binary, "man", directory / "man")
     for shell, name in [("bash", "pontoon"), ("zsh", "_pontoon"), ("fish", "pontoon.fish")]:
         (directory / shell).mkdir(parents=True)
@@ -95,7 +95,7 @@ def documents(binary: Path, directory: Path) -> None:
 
 
 def archive(binary: Path, documented: Path, output: Path) -> None:
-    """The binary with its documents, for any Linux."""
+    """Writes the archive with the binary and its documentation."""
     name = output.name.removesuffix(".tar.gz")
     with tarfile.open(output, "w:gz", compresslevel=6) as tar:
         tar.add(binary, f"{name}/pontoon")
@@ -106,7 +106,7 @@ def archive(binary: Path, documented: Path, output: Path) -> None:
 
 
 def install(source: Path, target: Path, mode: int = 0o644) -> None:
-    """Copies a file, with the directories that it needs."""
+    """Copies a file, creating its parent directories."""
     target.parent.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(source, target)
     target.chmod(mode)
@@ -119,7 +119,7 @@ def install_text(text: str, target: Path, mode: int = 0o644) -> None:
 
 
 def debian_files(binary: Path, documented: Path, tree: Path) -> None:
-    """What the package installs."""
+    """Lays out the files that the package installs."""
     systemd = ROOT / "deploy/systemd"
     install(binary, tree / "usr/bin/pontoon", 0o755)
     install(systemd / "pontoon-backup", tree / "usr/bin/pontoon-backup", 0o755)
@@ -164,7 +164,7 @@ def entry(name: str, kind: bytes, mode: int, owner: int = 0, link: str = "") -> 
 
 
 def image_layer(binary: Path) -> bytes:
-    """The files of the image: the binary by its three names, and a directory for its data."""
+    """Returns the image layer: the binary, its etcd and etcdctl links, and the data directory."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
         for directory in ["etc", "usr", "usr/local", "usr/local/bin", "var", "var/lib"]:
@@ -184,8 +184,8 @@ def image_layer(binary: Path) -> bytes:
 
 
 def image(binary: Path, version: str, architecture: Architecture, output: Path) -> None:
-    """Images for `docker load`, with nothing in them but the binary. One runs as nobody. The other one takes the place of
-    etcd's in manifests, and so runs as root, whose files the keys and data there are."""
+    """Writes two images for `docker load` that contain only the binary. One runs as nobody. The other replaces etcd's
+    image in existing manifests, so it runs as root, which owns the keys and data there."""
     layer = image_layer(binary)
     images = {f"pontoon:{version}": f"{NOBODY}:{NOBODY}", f"pontoon/etcd:{version}": ""}
     configs = {tag: json.dumps(image_config(architecture, user, layer)).encode() for tag, user in images.items()}
@@ -217,8 +217,8 @@ def image_config(architecture: Architecture, user: str, layer: bytes) -> dict[st
     }
 
 
-def inside(metadata: dict[str, Any]) -> list[dict[str, Any]]:
-    """The packages that the binary is made of: not those that only build or test it."""
+def linked_packages(metadata: dict[str, Any]) -> list[dict[str, Any]]:
+    """Returns the packages that are linked into the binary, without build and test dependencies."""
     nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
     found: set[str] = set()
     rest = [metadata["resolve"]["root"]]
@@ -244,7 +244,7 @@ def bill_of_materials(version: str, output: Path) -> None:
             "purl": f"pkg:cargo/{package['name']}@{package['version']}",
             "licenses": [{"expression": (package["license"] or "NOASSERTION").replace("/", " OR ")}],
         }
-        for package in inside(json.loads(run(*command)))
+        for package in linked_packages(json.loads(run(*command)))
     ]
     document = {
         "bomFormat": "CycloneDX",
@@ -256,11 +256,9 @@ def bill_of_materials(version: str, output: Path) -> None:
     output.write_text(json.dumps(document, indent=1) + "\n")
 
 
-def crate(version: str, output: Path) -> None:
-    """The source, as `cargo install --path` takes it once it is unpacked."""
-    run("cargo", "package", "--locked", "--no-verify", "--allow-dirty", "--quiet")
-    metadata = json.loads(run("cargo", "metadata", "--locked", "--no-deps", "--format-version", "1"))
-    shutil.copy(Path(metadata["target_directory"]) / "package" / f"pontoon-{version}.crate", output)
+def source_archive(version: str, output: Path) -> None:
+    """Archives the last commit. Unlike a .crate file, this holds the whole workspace."""
+    run("git", "archive", f"--prefix=pontoon-{version}/", "--output", output, "HEAD")
 
 
 def checksums(directory: Path) -> None:
@@ -271,12 +269,12 @@ def checksums(directory: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0] if __doc__ else None)
-    parser.add_argument("--profile", default="dist", help="of cargo; dev is quick to try the packages [dist]")
-    parser.add_argument("--output", type=Path, default=ROOT / "dist", help="emptied first [dist]")
+    parser.add_argument("--profile", default="release", help="Cargo profile; dev builds faster [release]")
+    parser.add_argument("--output", type=Path, default=ROOT / "dist", help="output directory, which is emptied first [dist]")
     names = [architecture.rust for architecture in ARCHITECTURES]
-    parser.add_argument("--only", choices=names, help="one architecture")
+    parser.add_argument("--only", choices=names, help="build for only this architecture")
     options = parser.parse_args()
-    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["package"]["version"]
+    version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     output: Path = options.output.absolute()
     shutil.rmtree(output, ignore_errors=True)
     output.mkdir(parents=True)
@@ -288,19 +286,19 @@ def main() -> None:
             if options.only not in (None, architecture.rust):
                 continue
             if missing := missing_tool(architecture):
-                print(f"{architecture.rust} is left out: it needs {missing}")
+                print(f"{architecture.rust} is skipped: it needs {missing}")
                 continue
             binary = build(architecture, options.profile)
             if documented is None:
                 documented = Path(work) / "documents"
-                # Only this machine's binary can be asked for them.
+                # Only a native binary can generate them.
                 documents(binary if architecture in native else build(native[0], options.profile), documented)
             stem = f"pontoon-{version}-linux-{architecture.rust}"
             archive(binary, documented, output / f"{stem}.tar.gz")
             image(binary, version, architecture, output / f"{stem}-image.tar.gz")
             package = output / f"pontoon_{version}_{architecture.debian}.deb"
             debian_package(binary, documented, version, architecture, package)
-    crate(version, output / f"pontoon-{version}.crate")
+    source_archive(version, output / f"pontoon-{version}-source.tar.gz")
     bill_of_materials(version, output / f"pontoon-{version}.cdx.json")
     checksums(output)
     for file in sorted(output.iterdir()):

@@ -51,7 +51,7 @@ if [ -n "$missing_rust" ]; then
     # At the same place as here, as cargo knows what is built by the path of its source.
     cp -a "$cargo_home/registry" "$rust/$cargo_home/"
     if [ -d target/debug/.fingerprint ]; then
-        tar -C target/debug --exclude 'pontoon-*' --exclude 'libpontoon-*' --exclude 'it-*' -c .fingerprint build deps |
+        tar -C target/debug --exclude 'pontoon*' --exclude 'libpontoon*' --exclude 'it-*' -c .fingerprint build deps |
             tar -C "$rust/src/target/debug" -x
     fi
     tar -C "$rust" -c . | docker import \
