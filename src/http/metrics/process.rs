@@ -41,6 +41,11 @@ fn build(page: &mut MetricsText, server: &Server) {
         "version",
         env!("CARGO_PKG_VERSION"),
     );
+    page.gauge(
+        "pontoon_build_optimized",
+        "Whether this is an optimized (release) build.",
+        u8::from(!cfg!(debug_assertions)),
+    );
 }
 
 fn feature_gates(page: &mut MetricsText, options: &HttpOptions) {
