@@ -1,7 +1,7 @@
 //! Runs each seed in its own process, in which the seed determines all randomness (`entropy.c`). A failing
 //! run is shrunk: it is repeated with fewer faults and clients for as long as it still fails.
 //!
-//! `docs/internals/simulation.md` lists the environment variables that select the runs.
+//! `docs/internals/simulation.md` explains how to select the runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use super::world::World;
 use crate::testing::injected_bugs::{InjectedBug, inject};
 
 /// Regression seeds, each with the bug that it found. They run every time.
-const FAILED: [u64; 3] = [
+const REGRESSION_SEEDS: [u64; 3] = [
     // After a partition, the leader kept trying to send a member entries that were already purged.
     2_886_188_303,
     // Receiving the same snapshot twice deleted the files of the first copy.
@@ -50,18 +50,18 @@ struct Run {
 }
 
 /// The outcome of a run.
-struct Ended {
+struct Outcome {
     has_passed: bool,
-    story: String,
+    trace: String,
 }
 
 /// Compiles the library that makes a process deterministic. A C compiler is available, as the dependencies
 /// need one.
 fn entropy() -> (TempDir, PathBuf) {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let source = dir.path().join("entropy.c");
     let library = dir.path().join("entropy.so");
-    std::fs::write(&source, include_str!("entropy.c")).expect("written");
+    std::fs::write(&source, include_str!("entropy.c")).unwrap();
     let mut compiler = Command::new("cc");
     compiler
         .args(["-shared", "-fPIC", "-O1", "-o"])
@@ -79,68 +79,85 @@ impl Run {
         }
     }
 
-    /// The environment variables that reproduce this run.
-    fn variables(&self) -> Vec<(&'static str, String)> {
-        let mut variables = vec![("PONTOON_SEED", self.seed.to_string())];
-        let omitted = self.omitted.to_string();
-        variables.extend((!omitted.is_empty()).then_some(("PONTOON_OMIT", omitted)));
-        variables.extend(
-            self.injected_bug
-                .map(|fault| ("PONTOON_INJECTED_BUG", format!("{fault:?}"))),
-        );
-        variables
+    /// The command that reproduces this run.
+    fn replay_command(&self) -> String {
+        format!(
+            "just replay {} '{}' '{}'",
+            self.seed,
+            self.bug_name(),
+            self.omitted
+        )
     }
 
-    fn execute(&self, entropy: &Path) -> Ended {
+    fn bug_name(&self) -> String {
+        self.injected_bug
+            .map(|bug| format!("{bug:?}"))
+            .unwrap_or_default()
+    }
+
+    /// Takes the omissions and the injected bug from the environment.
+    fn from_env(seed: u64) -> Run {
+        let text = |name| std::env::var(name).unwrap_or_default();
+        let bug = Some(text("PONTOON_INJECTED_BUG")).filter(|name| !name.is_empty());
+        Run {
+            seed,
+            omitted: Omissions::parse(&text("PONTOON_OMIT")),
+            injected_bug: bug.map(|name| injected_bug(&name)),
+        }
+    }
+
+    fn execute(&self, entropy: &Path) -> Outcome {
         let memory = Path::new(MEMORY);
         let dir = if memory.is_dir() {
             tempfile::tempdir_in(memory)
         } else {
             tempfile::tempdir()
         };
-        let dir = dir.expect("a directory");
-        let output = dir.path().join("story");
-        let file = std::fs::File::create(&output).expect("created");
-        let mut process = Command::new(std::env::current_exe().expect("this program"))
-            .args(["--ignored", "--exact", "simulation::runner::one_run"])
+        let dir = dir.unwrap();
+        let output = dir.path().join("trace");
+        let file = std::fs::File::create(&output).unwrap();
+        let mut process = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", "simulation::runner::one_seed_passes_all_checks"])
             .args(["--nocapture", "--test-threads", "1"])
-            .envs(self.variables())
+            .env("PONTOON_SEED", self.seed.to_string())
+            .env("PONTOON_OMIT", self.omitted.to_string())
+            .env("PONTOON_INJECTED_BUG", self.bug_name())
             .env("PONTOON_ENTROPY", self.seed.to_string())
             .env("LD_PRELOAD", entropy)
             .current_dir(dir.path())
             .stdin(Stdio::null())
-            .stderr(file.try_clone().expect("open"))
+            .stderr(file.try_clone().unwrap())
             .stdout(file)
             .spawn()
-            .expect("it starts");
+            .unwrap();
         let began = Instant::now();
         let status = loop {
-            match process.try_wait().expect("a child") {
+            match process.try_wait().unwrap() {
                 Some(status) => break Some(status),
                 None if began.elapsed() > RUN_LIMIT => {
-                    process.kill().expect("a child");
-                    process.wait().expect("a child");
+                    process.kill().unwrap();
+                    process.wait().unwrap();
                     break None;
                 }
                 None => std::thread::sleep(Duration::from_millis(5)),
             }
         };
-        let story = String::from_utf8_lossy(&std::fs::read(&output).expect("written")).into_owned();
-        let lines = story
+        let trace = String::from_utf8_lossy(&std::fs::read(&output).unwrap()).into_owned();
+        let lines = trace
             .lines()
             .filter(|line| !line.starts_with("running") && !line.is_empty());
-        let mut story: Vec<&str> = lines.collect();
+        let mut trace: Vec<&str> = lines.collect();
         if status.is_none() {
-            story.push("broken: the run stands still");
+            trace.push("broken: the run timed out");
         }
-        Ended {
+        Outcome {
             has_passed: status.is_some_and(|status| status.success()),
-            story: story.join("\n"),
+            trace: trace.join("\n"),
         }
     }
 
     /// Removes the faults and clients without which the run still fails.
-    fn shrunk(self, entropy: &Path) -> Run {
+    fn shrink(self, entropy: &Path) -> Run {
         let faults = Plan::new(self.seed, &Omissions::default()).faults;
         let kinds = Clients::ALL.into_iter().map(Omissions::clients);
         let faults = faults.iter().map(|fault| Omissions::fault(fault.number));
@@ -162,46 +179,43 @@ fn run_all(
     entropy: &Path,
     max_failures: usize,
     next: impl Fn() -> Option<Run> + Sync,
-) -> (Vec<(Run, Ended)>, Vec<String>) {
+) -> (Vec<(Run, Outcome)>, Vec<String>) {
     let failed = Mutex::new(Vec::new());
     let passed = Mutex::new(Vec::new());
-    let is_enough = || failed.lock().expect("no panic").len() >= max_failures;
+    let has_enough_failures = || failed.lock().unwrap().len() >= max_failures;
     let work = || {
-        while let Some(run) = next().filter(|_| !is_enough()) {
-            let ended = run.execute(entropy);
-            if ended.has_passed {
-                let summary = ended.story.lines().find(|line| line.starts_with("passed"));
+        while let Some(run) = next().filter(|_| !has_enough_failures()) {
+            let outcome = run.execute(entropy);
+            if outcome.has_passed {
+                let summary = outcome.trace.lines().find(|line| line.starts_with("passed"));
                 let summary = summary.unwrap_or_default().to_string();
-                passed.lock().expect("no panic").push(summary);
+                passed.lock().unwrap().push(summary);
             } else {
                 // Print immediately, as the remaining runs may take another hour.
                 let bug = run
                     .injected_bug
                     .map(|fault| format!(" with {fault:?}"))
                     .unwrap_or_default();
-                println!("seed {}{bug}: {}", run.seed, reason(&ended));
-                failed.lock().expect("no panic").push((run, ended));
+                println!("seed {}{bug}: {}", run.seed, reason(&outcome));
+                failed.lock().unwrap().push((run, outcome));
             }
         }
     };
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     std::thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(work))));
-    (
-        failed.into_inner().expect("no panic"),
-        passed.into_inner().expect("no panic"),
-    )
+    (failed.into_inner().unwrap(), passed.into_inner().unwrap())
 }
 
 /// A one-line reason for the failure.
-fn reason(ended: &Ended) -> &str {
-    let lines = &mut ended.story.lines();
+fn reason(outcome: &Outcome) -> &str {
+    let lines = &mut outcome.trace.lines();
     lines
         .rfind(|line| line.starts_with("broken"))
-        .unwrap_or("it ended early")
+        .unwrap_or("the run exited early")
 }
 
 /// Prints the percentage of runs that included each fault.
-fn print_shares(passed: &[String]) {
+fn print_fault_coverage(passed: &[String]) {
     let mut shares: BTreeMap<&str, usize> = BTreeMap::new();
     for summary in passed {
         let kinds: BTreeSet<&str> = summary.split_whitespace().skip(2).collect();
@@ -210,14 +224,18 @@ fn print_shares(passed: &[String]) {
             .for_each(|kind| *shares.entry(kind).or_default() += 1);
     }
     for (kind, count) in shares {
-        println!("{kind}: {:.0} %", 100.0 * count as f64 / passed.len() as f64);
+        println!("{kind}: {:.0}%", 100.0 * count as f64 / passed.len() as f64);
     }
 }
 
-/// One run, in the process that [`Run::execute`] starts.
+/// Runs one seed. This is also the entry point of the processes that [`Run::execute`] starts.
 #[test]
-#[ignore = "the other tests here start it, in an environment of its own"]
-fn one_run() {
+fn one_seed_passes_all_checks() {
+    if std::env::var_os("PONTOON_ENTROPY").is_none() {
+        let (_dir, entropy) = entropy();
+        let outcome = Run::of(1).execute(&entropy);
+        return assert!(outcome.has_passed, "{}", outcome.trace);
+    }
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         println!("broken: {panic}");
@@ -225,15 +243,11 @@ fn one_run() {
         // A panic would abort a real member's process too.
         std::process::exit(101);
     }));
-    if let Ok(name) = std::env::var("PONTOON_INJECTED_BUG") {
-        inject(injected_bug(&name));
+    let run = Run::from_env(number("PONTOON_SEED").unwrap());
+    if let Some(bug) = run.injected_bug {
+        inject(bug);
     }
-    let omitted = std::env::var("PONTOON_OMIT").unwrap_or_default();
-    let plan = Plan::new(
-        number("PONTOON_SEED").expect("a seed"),
-        &Omissions::parse(&omitted),
-    );
-    if let Err(broken) = World::run(plan) {
+    if let Err(broken) = World::run(Plan::new(run.seed, &run.omitted)) {
         println!("broken: {broken}");
         std::process::exit(1);
     }
@@ -247,31 +261,25 @@ fn injected_bug(name: &str) -> InjectedBug {
 }
 
 #[test]
+#[ignore = "slow"]
 fn same_seed_gives_identical_trace() {
     let (_dir, entropy) = entropy();
-    let stories = [(); 2].map(|()| Run::of(4).execute(&entropy).story);
-    assert!(stories[0].contains("all members serve"), "{}", stories[0]);
-    assert_eq!(stories[0], stories[1]);
+    let traces = [(); 2].map(|()| Run::of(4).execute(&entropy).trace);
+    assert!(traces[0].contains("all members serve"), "{}", traces[0]);
+    assert_eq!(traces[0], traces[1]);
 }
 
 #[test]
-fn simulated_clusters_keep_their_promises() {
+#[ignore = "slow"]
+fn simulated_clusters_pass_all_checks() {
     let (_dir, entropy) = entropy();
-    let omitted = Omissions::parse(&std::env::var("PONTOON_OMIT").unwrap_or_default());
-    let named = std::env::var("PONTOON_INJECTED_BUG").ok();
-    let injected_bug = named.map(|name| injected_bug(&name));
-    let run = |seed| Run {
-        seed,
-        omitted: omitted.clone(),
-        injected_bug,
-    };
+    let run = Run::from_env;
     let first = number("PONTOON_SEED");
-    let count = number("PONTOON_SEEDS");
     let seconds = number("PONTOON_SIMULATION_SECONDS");
-    if let (Some(seed), None, None) = (first, count, seconds) {
-        let ended = run(seed).execute(&entropy);
-        println!("{}", ended.story);
-        assert!(ended.has_passed, "seed {seed} fails");
+    if let (Some(seed), None) = (first, seconds) {
+        let outcome = run(seed).execute(&entropy);
+        println!("{}", outcome.trace);
+        assert!(outcome.has_passed, "seed {seed} fails");
         return;
     }
     let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
@@ -280,25 +288,20 @@ fn simulated_clusters_keep_their_promises() {
     let start = first.unwrap_or(1);
     let next = || {
         let at = taken.fetch_add(1, Ordering::Relaxed);
-        let is_due = match count {
-            Some(count) => at < count,
-            None => began.elapsed() < Duration::from_secs(seconds),
-        };
-        let again = FAILED.get(at as usize).filter(|_| first.is_none());
+        let is_due = began.elapsed() < Duration::from_secs(seconds);
+        let again = REGRESSION_SEEDS.get(at as usize).filter(|_| first.is_none());
         again.copied().or(is_due.then_some(start + at)).map(run)
     };
     let (failed, passed) = run_all(&entropy, MAX_FAILURES, next);
     let took = began.elapsed().as_secs();
     println!("{} runs passed in {took} s, from seed {start} on", passed.len());
-    print_shares(&passed);
+    print_fault_coverage(&passed);
     if let Some((run, _)) = failed.into_iter().next() {
-        let smallest = run.shrunk(&entropy);
-        let variables = smallest.variables().into_iter();
-        let variables: Vec<String> = variables.map(|(name, value)| format!("{name}={value}")).collect();
+        let smallest = run.shrink(&entropy);
         panic!(
-            "{}\n\nto repeat it: {} cargo test simulated_clusters -- --nocapture",
-            smallest.execute(&entropy).story,
-            variables.join(" ")
+            "{}\n\nto replay it: {}",
+            smallest.execute(&entropy).trace,
+            smallest.replay_command()
         );
     }
 }
@@ -336,6 +339,7 @@ const FOUND_BY: [(InjectedBug, u64); 26] = [
 /// Any change to the server's timing changes what a seed does. So if a seed no longer finds its bug, the test
 /// searches for a new seed and prints it. Keeping [`FOUND_BY`] current only saves that search.
 #[test]
+#[ignore = "slow"]
 fn injected_bugs_are_found() {
     let (_dir, entropy) = entropy();
     let run = |injected_bug, seed| Run {
@@ -344,7 +348,7 @@ fn injected_bugs_are_found() {
         ..Run::default()
     };
     let runs = Mutex::new(FOUND_BY.map(|(fault, seed)| run(fault, seed)).into_iter());
-    let (failed, _) = run_all(&entropy, usize::MAX, || runs.lock().expect("no panic").next());
+    let (failed, _) = run_all(&entropy, usize::MAX, || runs.lock().unwrap().next());
     let is_missed = |fault: &InjectedBug| failed.iter().all(|(run, _)| run.injected_bug != Some(*fault));
     for fault in InjectedBug::ALL.into_iter().filter(is_missed) {
         let seed = AtomicU64::new(1);

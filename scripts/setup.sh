@@ -1,0 +1,39 @@
+#!/usr/bin/env bash
+# Installs the programs that `just check` and `just test-extended` need, except Rust and Docker.
+# Debian packages are installed system-wide, and everything else in target/tools.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+tools=$PWD/target/tools
+PATH=$tools/bin:$PATH
+
+packages=(
+    etcd-server etcd-client            # the reference implementation
+    golang-go golang-etcd-server-dev   # etcd's Go client
+    protobuf-compiler libprotobuf-dev  # builds the etcd-client crate
+    chromium chromium-driver           # drives the web page
+    e2fsprogs iproute2 nftables strace # fault injection
+    bsdutils curl openssh-client openssl python3-venv shellcheck
+)
+if ! dpkg -s "${packages[@]}" >/dev/null 2>&1; then
+    sudo=()
+    [ "$(id -u)" = 0 ] || sudo=(sudo)
+    "${sudo[@]}" apt-get update -q >/dev/null
+    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive \
+        apt-get install -yq --no-install-recommends "${packages[@]}" >/dev/null
+fi
+
+mkdir -p "$tools/bin"
+python3 -m venv "$tools/python"
+"$tools/python/bin/pip" install -q --no-input mypy==1.18.2 ruff==0.14.0
+ln -sf "$tools"/python/bin/{mypy,ruff} "$tools/bin/"
+
+# conda-forge has prebuilt binaries. Building them from source takes several minutes.
+for tool in just cargo-deny; do
+    if command -v "$tool" >/dev/null; then
+        continue
+    elif command -v micromamba >/dev/null && micromamba create -qy -p "$tools/$tool" -c conda-forge "$tool"; then
+        ln -sf "$tools/$tool/bin/$tool" "$tools/bin/"
+    else
+        cargo install --locked --root "$tools" "$tool"
+    fi
+done
