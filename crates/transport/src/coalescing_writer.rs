@@ -162,15 +162,15 @@ mod tests {
 
     #[tokio::test]
     async fn small_writes_are_coalesced_with_next_large_write() {
-        let mut gathered = narrow(usize::MAX);
+        let mut writer = narrow(usize::MAX);
         for part in [&b"head"[..], b"body"] {
-            gathered.write_all(part).await.expect("room");
+            writer.write_all(part).await.unwrap();
         }
-        assert!(gathered.inner.writes.is_empty());
-        gathered.flush().await.expect("written");
-        gathered.write_all(b"head").await.expect("room");
-        gathered.write_all(&[7; 3 * MAX_HELD]).await.expect("written");
-        assert_eq!(gathered.inner.writes, [8, 4 + 3 * MAX_HELD]);
+        assert!(writer.inner.writes.is_empty());
+        writer.flush().await.unwrap();
+        writer.write_all(b"head").await.unwrap();
+        writer.write_all(&[7; 3 * MAX_HELD]).await.unwrap();
+        assert_eq!(writer.inner.writes, [8, 4 + 3 * MAX_HELD]);
     }
 
     #[tokio::test]
@@ -189,31 +189,28 @@ mod tests {
             700,
         ];
         for most in [1, 7, MAX_HELD - 1, MAX_HELD + 3, usize::MAX] {
-            let mut gathered = narrow(most);
+            let mut writer = narrow(most);
             let mut sent = Vec::new();
             for (number, size) in sizes.iter().enumerate() {
                 let part = vec![number as u8; *size];
-                gathered.write_all(&part).await.expect("written");
+                writer.write_all(&part).await.unwrap();
                 sent.extend_from_slice(&part);
             }
-            gathered.shutdown().await.expect("written");
-            assert!(gathered.inner.taken == sent, "at most {most} bytes at a time");
+            writer.shutdown().await.unwrap();
+            assert!(writer.inner.taken == sent, "at most {most} bytes at a time");
         }
     }
 
     #[tokio::test]
     async fn zero_byte_write_fails_and_reads_pass_through() {
-        let mut gathered = narrow(0);
-        gathered.write_all(b"held").await.expect("held");
-        let refused = gathered.flush().await.expect_err("nothing is taken");
+        let mut writer = narrow(0);
+        writer.write_all(b"held").await.unwrap();
+        let refused = writer.flush().await.unwrap_err();
         assert_eq!(refused.kind(), ErrorKind::WriteZero);
         let (near, mut far) = tokio::io::duplex(64);
-        far.write_all(b"hello").await.expect("room");
+        far.write_all(b"hello").await.unwrap();
         let mut read = [0; 5];
-        CoalescingWriter::new(near)
-            .read_exact(&mut read)
-            .await
-            .expect("there");
+        CoalescingWriter::new(near).read_exact(&mut read).await.unwrap();
         assert_eq!(&read, b"hello");
     }
 }

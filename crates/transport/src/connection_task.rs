@@ -173,21 +173,21 @@ mod tests {
 
     const REQUESTS: usize = 100;
 
-    fn turn() -> FlushHandle<tokio::io::Sink> {
+    fn flush_handle() -> FlushHandle<tokio::io::Sink> {
         crate::defer_flushes(tokio::io::sink()).1
     }
 
     /// A mock connection. Its first poll starts all requests and wakes the task; its second poll returns the
     /// number of completed requests.
-    fn connection(new_requests: InlineExecutor, answered: Arc<AtomicUsize>) -> impl Future<Output = usize> {
+    fn connection(new_requests: InlineExecutor, completed: Arc<AtomicUsize>) -> impl Future<Output = usize> {
         let mut has_started = false;
         std::future::poll_fn(move |cx| {
             if std::mem::replace(&mut has_started, true) {
-                return Poll::Ready(answered.load(Ordering::Relaxed));
+                return Poll::Ready(completed.load(Ordering::Relaxed));
             }
             cx.waker().wake_by_ref();
             for _ in 0..REQUESTS {
-                let answered = answered.clone();
+                let completed = completed.clone();
                 new_requests.execute(async move {
                     // Wakes itself, as a watch stream does, and completes on the next poll.
                     let mut has_run = false;
@@ -200,7 +200,7 @@ mod tests {
                         }
                     })
                     .await;
-                    answered.fetch_add(1, Ordering::Relaxed);
+                    completed.fetch_add(1, Ordering::Relaxed);
                 });
             }
             Poll::Pending
@@ -210,8 +210,12 @@ mod tests {
     #[test]
     fn all_ready_requests_are_polled_before_the_connection() {
         let new_requests = InlineExecutor::default();
-        let answered = Arc::default();
-        let mut task = ConnectionTask::new(connection(new_requests.clone(), answered), new_requests, turn());
+        let completed = Arc::default();
+        let mut task = ConnectionTask::new(
+            connection(new_requests.clone(), completed),
+            new_requests,
+            flush_handle(),
+        );
         let mut cx = Context::from_waker(Waker::noop());
         assert_eq!(Pin::new(&mut task).poll(&mut cx), Poll::Ready(REQUESTS));
     }
@@ -237,17 +241,17 @@ mod tests {
         let saved_waker = connection_waker.clone();
         let connection = std::future::poll_fn(move |cx| {
             polls.fetch_add(1, Ordering::Relaxed);
-            *saved_waker.lock().expect("no panic") = Some(cx.waker().clone());
+            *saved_waker.lock().unwrap() = Some(cx.waker().clone());
             Poll::<()>::Pending
         });
-        let (ask, asked) = tokio::sync::oneshot::channel::<()>();
+        let (sender, request) = tokio::sync::oneshot::channel::<()>();
         new_requests.execute(async move {
-            asked.await.expect("asked");
+            request.await.unwrap();
             // Wakes the connection, as passing a response to h2 does.
-            let connection = connection_waker.lock().expect("no panic").take();
-            connection.expect("it was polled").wake();
+            let connection = connection_waker.lock().unwrap().take();
+            connection.unwrap().wake();
         });
-        let mut task = ConnectionTask::new(connection, new_requests, turn());
+        let mut task = ConnectionTask::new(connection, new_requests, flush_handle());
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(woken.clone());
         let mut poll = || {
@@ -260,7 +264,7 @@ mod tests {
         };
         // Two polls, because a new request is pending after the first.
         assert_eq!(poll(), (2, 0));
-        ask.send(()).expect("the request waits");
+        sender.send(()).unwrap();
         assert_eq!(
             poll(),
             (3, 1),
@@ -274,15 +278,37 @@ mod tests {
             InlineExecutor::default(),
             tokio::sync::oneshot::channel::<usize>(),
         );
-        let (tell, told) = tokio::sync::oneshot::channel::<usize>();
+        let (respond, response) = tokio::sync::oneshot::channel::<usize>();
         new_requests.execute(async move {
-            let number = receive.await.expect("sent");
-            tell.send(number + 1).expect("the connection waits");
+            let number = receive.await.unwrap();
+            respond.send(number + 1).unwrap();
         });
-        let task = ConnectionTask::new(told, new_requests, turn());
+        let task = ConnectionTask::new(response, new_requests, flush_handle());
         let driven = tokio::spawn(task);
         tokio::task::yield_now().await;
-        send.send(1).expect("the request waits");
-        assert_eq!(driven.await.expect("it ran"), Ok(2));
+        send.send(1).unwrap();
+        assert_eq!(driven.await.unwrap(), Ok(2));
+    }
+
+    /// On the client side, hyper runs the HTTP/2 connection as one of the requests, which has its own waker.
+    #[tokio::test]
+    async fn blocked_writer_resumes_when_the_socket_drains() {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+        const CHUNK: [u8; 16 << 10] = [7; 16 << 10];
+        const CHUNKS: usize = 64;
+        let (near, mut far) = tokio::io::duplex(1024);
+        let (mut stream, flush_handle) = crate::defer_flushes(near);
+        let new_requests = InlineExecutor::default();
+        new_requests.execute(async move {
+            for _ in 0..CHUNKS {
+                stream.write_all(&CHUNK).await.unwrap();
+            }
+        });
+        let connection = std::future::pending::<()>();
+        tokio::spawn(ConnectionTask::new(connection, new_requests, flush_handle));
+        let mut received = vec![0; CHUNKS * CHUNK.len()];
+        let read = tokio::time::timeout(std::time::Duration::from_secs(10), far.read_exact(&mut received));
+        read.await.expect("the writer was not woken").unwrap();
     }
 }

@@ -10,7 +10,7 @@
 use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -30,11 +30,21 @@ struct Inner<S> {
     written: usize,
     /// Whether a [`FlushHandle`] flushes the stream. False after an upgrade to another protocol.
     is_driven: bool,
+    /// The writer that is waiting for the socket to drain. A socket keeps only the waker of its last write,
+    /// so a flush must use this waker instead of its own. Otherwise a writer that the task does not poll
+    /// directly, as on the client side, would never be woken.
+    blocked_writer: Option<Waker>,
 }
 
 impl<S> Inner<S> {
     fn check(&self) -> io::Result<()> {
         self.failed.map_or(Ok(()), |kind| Err(kind.into()))
+    }
+
+    /// Records whether the writer's last operation on the socket is pending.
+    fn track_writer<T>(&mut self, cx: &Context<'_>, polled: Poll<T>) -> Poll<T> {
+        self.blocked_writer = polled.is_pending().then(|| cx.waker().clone());
+        polled
     }
 }
 
@@ -51,6 +61,7 @@ pub fn defer_flushes<S>(stream: S) -> (DeferredFlushStream<S>, FlushHandle<S>) {
         failed: None,
         written: 0,
         is_driven: true,
+        blocked_writer: None,
     }));
     (DeferredFlushStream(inner.clone()), FlushHandle(inner))
 }
@@ -63,7 +74,9 @@ impl<S: AsyncWrite + Unpin> FlushHandle<S> {
     /// Writes the buffered data. If the socket is full, the task is woken later to write the rest.
     pub fn flush(&self, cx: &mut Context<'_>) {
         let mut inner = lock(&self.0);
+        let inner = &mut *inner;
         inner.written = 0;
+        let cx = &mut Context::from_waker(inner.blocked_writer.as_ref().unwrap_or(cx.waker()));
         if inner.failed.is_none()
             && let Poll::Ready(Err(error)) = Pin::new(&mut inner.stream).poll_flush(cx)
         {
@@ -97,7 +110,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for DeferredFlushStream<S> {
         if let Poll::Ready(Ok(count)) = written {
             inner.written += count;
         }
-        written
+        inner.track_writer(cx, written)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -113,7 +126,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for DeferredFlushStream<S> {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut inner = lock(&self.0);
         inner.check()?;
-        Pin::new(&mut inner.stream).poll_shutdown(cx)
+        let shut_down = Pin::new(&mut inner.stream).poll_shutdown(cx);
+        inner.track_writer(cx, shut_down)
     }
 }
 
@@ -137,8 +151,8 @@ mod tests {
         let (mut connection, handle) = defer_flushes(near);
         let mut read = vec![0; 2 * MAX_HELD];
         for part in [&b"one"[..], b"two"] {
-            connection.write_all(part).await.expect("held");
-            connection.flush().await.expect("promised");
+            connection.write_all(part).await.unwrap();
+            connection.flush().await.unwrap();
         }
         let nothing = far.read(&mut read);
         tokio::select! {
@@ -151,16 +165,16 @@ mod tests {
             Poll::Ready(())
         })
         .await;
-        let count = far.read(&mut read).await.expect("sent");
+        let count = far.read(&mut read).await.unwrap();
         assert_eq!(&read[..count], b"onetwo");
         // Data that exceeds the buffer is written without a flush.
-        connection.write_all(&[7; MAX_HELD + 1]).await.expect("sent");
-        assert_eq!(far.read(&mut read).await.expect("sent"), MAX_HELD + 1);
+        connection.write_all(&[7; MAX_HELD + 1]).await.unwrap();
+        assert_eq!(far.read(&mut read).await.unwrap(), MAX_HELD + 1);
         // Shutting down the connection writes the buffered data.
-        connection.write_all(b"last").await.expect("held");
-        connection.shutdown().await.expect("closed");
-        assert_eq!(far.read(&mut read).await.expect("sent"), 4);
-        assert_eq!(far.read(&mut read).await.expect("ended"), 0);
+        connection.write_all(b"last").await.unwrap();
+        connection.shutdown().await.unwrap();
+        assert_eq!(far.read(&mut read).await.unwrap(), 4);
+        assert_eq!(far.read(&mut read).await.unwrap(), 0);
     }
 
     #[tokio::test]
@@ -168,9 +182,9 @@ mod tests {
         let (near, mut far) = tokio::io::duplex(16);
         let (mut connection, handle) = defer_flushes(near);
         drop(handle);
-        connection.write_all(b"one").await.expect("held");
-        connection.flush().await.expect("sent");
-        assert_eq!(far.read(&mut [0; 16]).await.expect("sent"), 3);
+        connection.write_all(b"one").await.unwrap();
+        connection.flush().await.unwrap();
+        assert_eq!(far.read(&mut [0; 16]).await.unwrap(), 3);
     }
 
     #[tokio::test]
@@ -179,7 +193,7 @@ mod tests {
         let (mut connection, handle) = defer_flushes(near);
         for _ in 0..2 {
             assert!(!handle.is_turn_over());
-            connection.write_all(&[7; TURN_BYTES]).await.expect("room");
+            connection.write_all(&[7; TURN_BYTES]).await.unwrap();
             assert!(handle.is_turn_over());
             assert!(futures::FutureExt::now_or_never(connection.write_u8(7)).is_none());
             handle.flush(&mut Context::from_waker(std::task::Waker::noop()));
@@ -190,7 +204,7 @@ mod tests {
     async fn failed_deferred_write_is_reported() {
         let (near, far) = tokio::io::duplex(16);
         let (mut connection, handle) = defer_flushes(near);
-        connection.write_all(b"promised").await.expect("held");
+        connection.write_all(b"promised").await.unwrap();
         drop(far);
         std::future::poll_fn(|cx| {
             handle.flush(cx);
