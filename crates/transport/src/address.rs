@@ -16,11 +16,11 @@ pub type Stream = Either<TcpStream, UnixStream>;
 pub struct Address {
     /// Whether connections use TLS: `https` and `unixs`.
     pub is_encrypted: bool,
-    place: Place,
+    target: Target,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Place {
+enum Target {
     /// An IPv6 `host` is stored without brackets.
     Host {
         uri: Uri,
@@ -34,47 +34,47 @@ impl Address {
     /// Parses a URL. Fails if it is malformed or has an unsupported scheme.
     pub fn parse(url: &str) -> io::Result<Address> {
         if let Some((is_encrypted, path)) = socket_path(url) {
-            let place = Place::Socket(path.to_path_buf());
-            return Ok(Address { is_encrypted, place });
+            let target = Target::Socket(path.to_path_buf());
+            return Ok(Address { is_encrypted, target });
         }
         url.parse::<Uri>().map_err(io::Error::other)?.try_into()
     }
 
     /// The scheme and authority for requests to this address. A Unix socket uses `localhost`.
     pub fn origin(&self) -> Uri {
-        match &self.place {
-            Place::Host { uri, .. } => uri.clone(),
-            Place::Socket(_) if self.is_encrypted => Uri::from_static("https://localhost"),
-            Place::Socket(_) => Uri::from_static("http://localhost"),
+        match &self.target {
+            Target::Host { uri, .. } => uri.clone(),
+            Target::Socket(_) if self.is_encrypted => Uri::from_static("https://localhost"),
+            Target::Socket(_) => Uri::from_static("http://localhost"),
         }
     }
 
     /// The name that the server's certificate must match.
     pub fn host(&self) -> &str {
-        match &self.place {
-            Place::Host { host, .. } => host,
-            Place::Socket(_) => "localhost",
+        match &self.target {
+            Target::Host { host, .. } => host,
+            Target::Socket(_) => "localhost",
         }
     }
 
     /// Connects, without TLS. Names are resolved each time.
     pub async fn connect(&self) -> io::Result<Stream> {
-        match &self.place {
-            Place::Host { host, port, .. } => {
+        match &self.target {
+            Target::Host { host, port, .. } => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await?;
                 stream.set_nodelay(true)?;
                 Ok(Either::Left(stream))
             }
-            Place::Socket(path) => UnixStream::connect(path).await.map(Either::Right),
+            Target::Socket(path) => UnixStream::connect(path).await.map(Either::Right),
         }
     }
 }
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.place {
-            Place::Host { host, port, .. } => write!(f, "{host}:{port}"),
-            Place::Socket(path) => path.display().fmt(f),
+        match &self.target {
+            Target::Host { host, port, .. } => write!(f, "{host}:{port}"),
+            Target::Socket(path) => path.display().fmt(f),
         }
     }
 }
@@ -93,12 +93,12 @@ impl TryFrom<Uri> for Address {
             }
         };
         let host = uri.host().unwrap_or_default();
-        let place = Place::Host {
+        let target = Target::Host {
             host: host.trim_start_matches('[').trim_end_matches(']').to_string(),
             port: uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }),
             uri,
         };
-        Ok(Address { is_encrypted, place })
+        Ok(Address { is_encrypted, target })
     }
 }
 
@@ -137,7 +137,7 @@ mod tests {
             ("unix:///run/a.sock", false, "localhost", "http://localhost/"),
             ("unixs://a.sock:1", true, "localhost", "https://localhost/"),
         ] {
-            let address = Address::parse(url).expect("valid");
+            let address = Address::parse(url).unwrap();
             assert_eq!(address.is_encrypted, is_encrypted, "{url}");
             assert_eq!(address.host(), host, "{url}");
             assert_eq!(address.origin().to_string(), origin, "{url}");

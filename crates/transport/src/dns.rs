@@ -100,17 +100,18 @@ impl Resolver {
     /// The records of a name. Empty if the name does not exist.
     pub async fn lookup_srv(&self, name: &str) -> Result<Vec<SrvTarget>, DnsError> {
         let id = rand::random();
-        let question = build_query(id, name)?;
+        let request = build_query(id, name)?;
         let mut failed = None;
         for _ in 0..ROUNDS {
             for server in &self.servers {
-                match query(*server, &question, id).await {
+                match query(*server, &request, id).await {
                     Ok(records) => return Ok(records),
                     Err(cause) => failed = Some((*server, cause)),
                 }
             }
         }
-        let (server, cause) = failed.unwrap_or_else(|| (unspecified(), io::Error::other("there is none")));
+        let (server, cause) =
+            failed.unwrap_or_else(|| (unspecified(), io::Error::other("no name server is configured")));
         Err(DnsError::NoAnswer {
             name: name.to_string(),
             server,
@@ -140,41 +141,41 @@ fn system_name_servers(resolv_conf: &str) -> Vec<SocketAddr> {
         let address: IpAddr = address.split('%').next()?.parse().ok()?;
         Some((address, PORT).into())
     };
-    let named: Vec<SocketAddr> = resolv_conf.lines().filter_map(address).collect();
-    if named.is_empty() {
+    let servers: Vec<SocketAddr> = resolv_conf.lines().filter_map(address).collect();
+    if servers.is_empty() {
         vec![(Ipv4Addr::LOCALHOST, PORT).into()]
     } else {
-        named
+        servers
     }
 }
 
 fn build_query(id: u16, name: &str) -> Result<Vec<u8>, DnsError> {
-    let wrong = |_| DnsError::Name(name.to_string());
+    let invalid = |_| DnsError::Name(name.to_string());
     let mut packet = Packet::new_query(id);
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     packet.questions.push(Question::new(
-        Name::new(name.trim_end_matches('.')).map_err(wrong)?,
+        Name::new(name.trim_end_matches('.')).map_err(invalid)?,
         TYPE::SRV.into(),
         CLASS::IN.into(),
         false,
     ));
-    packet.build_bytes_vec().map_err(wrong)
+    packet.build_bytes_vec().map_err(invalid)
 }
 
 /// Queries over UDP, and retries over TCP if the response is truncated.
-async fn query(server: SocketAddr, question: &[u8], id: u16) -> io::Result<Vec<SrvTarget>> {
-    let silent = |_| {
+async fn query(server: SocketAddr, request: &[u8], id: u16) -> io::Result<Vec<SrvTarget>> {
+    let timed_out = |_| {
         io::Error::new(
             io::ErrorKind::TimedOut,
             format!("no response within {RESPONSE_TIMEOUT:?}"),
         )
     };
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, query_udp(server, question, id)).await;
-    if let DnsAnswer::Records(records) = response.map_err(silent)?? {
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, query_udp(server, request, id)).await;
+    if let DnsAnswer::Records(records) = response.map_err(timed_out)?? {
         return Ok(records);
     }
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, query_tcp(server, question, id)).await;
-    match response.map_err(silent)?? {
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, query_tcp(server, request, id)).await;
+    match response.map_err(timed_out)?? {
         DnsAnswer::Records(records) => Ok(records),
         DnsAnswer::Truncated => Err(io::Error::other("the response is truncated")),
     }
@@ -187,15 +188,15 @@ enum DnsAnswer {
     Truncated,
 }
 
-async fn query_udp(server: SocketAddr, question: &[u8], id: u16) -> io::Result<DnsAnswer> {
-    let own: IpAddr = match server {
+async fn query_udp(server: SocketAddr, request: &[u8], id: u16) -> io::Result<DnsAnswer> {
+    let local: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let socket = UdpSocket::bind((own, 0)).await?;
+    let socket = UdpSocket::bind((local, 0)).await?;
     // Connecting filters out datagrams from other senders.
     socket.connect(server).await?;
-    socket.send(question).await?;
+    socket.send(request).await?;
     let mut buffer = vec![0; 64 << 10];
     loop {
         let length = socket.recv(&mut buffer).await?;
@@ -206,16 +207,16 @@ async fn query_udp(server: SocketAddr, question: &[u8], id: u16) -> io::Result<D
     }
 }
 
-async fn query_tcp(server: SocketAddr, question: &[u8], id: u16) -> io::Result<DnsAnswer> {
+async fn query_tcp(server: SocketAddr, request: &[u8], id: u16) -> io::Result<DnsAnswer> {
     let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(question.len()).map_err(io::Error::other)?;
+    let length = u16::try_from(request.len()).map_err(io::Error::other)?;
     stream
-        .write_all(&[&length.to_be_bytes()[..], question].concat())
+        .write_all(&[&length.to_be_bytes()[..], request].concat())
         .await?;
     let length = stream.read_u16().await?;
-    let mut answer = vec![0; usize::from(length)];
-    stream.read_exact(&mut answer).await?;
-    parse_response(&answer, id)?.ok_or_else(|| io::Error::other("its response does not match the query"))
+    let mut response = vec![0; usize::from(length)];
+    stream.read_exact(&mut response).await?;
+    parse_response(&response, id)?.ok_or_else(|| io::Error::other("its response does not match the query"))
 }
 
 /// Parses a message. Returns None if it is not the response to the query with this id.
@@ -234,7 +235,7 @@ fn parse_response(message: &[u8], id: u16) -> io::Result<Option<DnsAnswer>> {
     }
     match packet.rcode() {
         RCODE::NoError | RCODE::NameError => Ok(Some(DnsAnswer::Records(srv_records(&packet)))),
-        refusal => Err(io::Error::other(format!("it returned {refusal:?}"))),
+        code => Err(io::Error::other(format!("it returned {code:?}"))),
     }
 }
 
@@ -272,7 +273,7 @@ pub fn parse_servers(text: &str) -> anyhow::Result<Vec<SocketAddr>> {
     let server = |server: &str| {
         let with_port = server.parse::<SocketAddr>();
         with_port
-            .or_else(|_| server.parse::<IpAddr>().map(|address| (address, 53).into()))
+            .or_else(|_| server.parse::<IpAddr>().map(|address| (address, PORT).into()))
             .with_context(|| {
                 format!("{server:?} is not a valid address; expected one such as 10.0.0.2 or 127.0.0.1:8600")
             })
@@ -292,10 +293,10 @@ mod tests {
     /// Records of one name, each with priority, weight, port and host.
     type Records = &'static [(u16, u16, u16, &'static str)];
 
-    fn answer(question: &[u8], records: Records, is_cut: bool) -> Vec<u8> {
-        let mut packet = Packet::parse(question).expect("a question").into_reply();
+    fn response_to(request: &[u8], records: Records, truncate: bool) -> Vec<u8> {
+        let mut packet = Packet::parse(request).unwrap().into_reply();
         let name = packet.questions[0].qname.clone();
-        match (name.to_string().as_str(), is_cut) {
+        match (name.to_string().as_str(), truncate) {
             (_, true) => packet.set_flags(PacketFlag::TRUNCATION),
             ("_etcd-server._tcp.example.com", _) => {
                 for (priority, weight, port, host) in records {
@@ -309,37 +310,37 @@ mod tests {
                     packet.answers.push(record);
                 }
             }
-            ("_etcd-server-sick._tcp.example.com", _) => *packet.rcode_mut() = RCODE::ServerFailure,
+            ("_etcd-server-failing._tcp.example.com", _) => *packet.rcode_mut() = RCODE::ServerFailure,
             _ => *packet.rcode_mut() = RCODE::NameError,
         }
-        packet.build_bytes_vec_compressed().expect("a message")
+        packet.build_bytes_vec_compressed().unwrap()
     }
 
-    /// Starts a name server on loopback. If `is_cut` is set, it truncates every UDP response.
-    async fn name_server(records: Records, is_cut: bool) -> SocketAddr {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("an address");
-        let socket = UdpSocket::bind(address).await.expect("the same port");
+    /// Starts a name server on loopback. If `truncate` is set, it truncates every UDP response.
+    async fn name_server(records: Records, truncate: bool) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let socket = UdpSocket::bind(address).await.unwrap();
         tokio::spawn(async move {
             let mut buffer = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
                 // Send a response with the wrong id first.
-                let mut other = answer(&buffer[..length], &[(0, 0, 1, "wrong")], false);
+                let mut other = response_to(&buffer[..length], &[(0, 0, 1, "wrong")], false);
                 other[0] ^= 0xff;
-                socket.send_to(&other, from).await.expect("sent");
-                let answer = answer(&buffer[..length], records, is_cut);
-                socket.send_to(&answer, from).await.expect("sent");
+                socket.send_to(&other, from).await.unwrap();
+                let response = response_to(&buffer[..length], records, truncate);
+                socket.send_to(&response, from).await.unwrap();
             }
         });
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
-                let length = stream.read_u16().await.expect("a length");
-                let mut question = vec![0; usize::from(length)];
-                stream.read_exact(&mut question).await.expect("a question");
-                let answer = answer(&question, records, false);
-                let length = u16::try_from(answer.len()).expect("short");
-                let message = [&length.to_be_bytes()[..], &answer].concat();
-                stream.write_all(&message).await.expect("sent");
+                let length = stream.read_u16().await.unwrap();
+                let mut request = vec![0; usize::from(length)];
+                stream.read_exact(&mut request).await.unwrap();
+                let response = response_to(&request, records, false);
+                let length = u16::try_from(response.len()).unwrap();
+                let message = [&length.to_be_bytes()[..], &response].concat();
+                stream.write_all(&message).await.unwrap();
             }
         });
         address
@@ -358,61 +359,52 @@ mod tests {
 
     #[tokio::test]
     async fn urls_are_sorted_even_if_the_response_is_truncated() {
-        for is_cut in [false, true] {
-            let resolver = Resolver::new(&[name_server(RECORDS, is_cut).await]);
-            let urls = resolver
-                .urls("etcd-server", "", "example.com")
-                .await
-                .expect("found");
-            assert_eq!(urls, URLS, "cut: {is_cut}");
-            let none = resolver
-                .urls("etcd-server", "blue", "example.com")
-                .await
-                .expect("an answer");
+        for truncate in [false, true] {
+            let resolver = Resolver::new(&[name_server(RECORDS, truncate).await]);
+            let urls = resolver.urls("etcd-server", "", "example.com").await.unwrap();
+            assert_eq!(urls, URLS, "truncate: {truncate}");
+            let none = resolver.urls("etcd-server", "blue", "example.com").await.unwrap();
             assert_eq!(none, Vec::<String>::new());
         }
     }
 
     #[tokio::test]
     async fn lookup_tries_next_server_and_reports_failures() {
-        let nobody = {
-            let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-            socket.local_addr().expect("an address")
+        let closed_port = {
+            let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            socket.local_addr().unwrap()
         };
-        let resolver = Resolver::new(&[nobody, name_server(RECORDS, false).await]);
-        let urls = resolver
-            .urls("etcd-server", "", "example.com.")
-            .await
-            .expect("found");
+        let resolver = Resolver::new(&[closed_port, name_server(RECORDS, false).await]);
+        let urls = resolver.urls("etcd-server", "", "example.com.").await.unwrap();
         assert_eq!(urls, URLS);
-        let sick = resolver
-            .urls("etcd-server", "sick", "example.com")
+        let error = resolver
+            .urls("etcd-server", "failing", "example.com")
             .await
-            .expect_err("it failed");
-        let said = sick.to_string();
+            .unwrap_err();
+        let message = error.to_string();
         assert!(
-            said.contains("_etcd-server") && said.contains("127.0.0.1:"),
-            "{said}"
+            message.contains("_etcd-server") && message.contains("127.0.0.1:"),
+            "{message}"
         );
         let long = "x".repeat(64) + ".com";
-        let wrong = resolver.lookup_srv(&long).await.expect_err("a label is too long");
-        assert!(matches!(wrong, DnsError::Name(_)), "{wrong}");
+        let error = resolver.lookup_srv(&long).await.unwrap_err();
+        assert!(matches!(error, DnsError::Name(_)), "{error}");
     }
 
     #[test]
     fn responses_to_other_queries_are_ignored() {
-        let sent = build_query(7, "_etcd-server._tcp.example.com").expect("a question");
+        let sent = build_query(7, "_etcd-server._tcp.example.com").unwrap();
         assert!(
             matches!(parse_response(&sent, 7), Ok(None)),
-            "a question is no answer"
+            "accepted a query as a response"
         );
-        let good = answer(&sent, RECORDS, false);
+        let good = response_to(&sent, RECORDS, false);
         assert!(
             matches!(parse_response(&good, 8), Ok(None)),
-            "of another question"
+            "accepted a response with another ID"
         );
         let Ok(Some(DnsAnswer::Records(records))) = parse_response(&good, 7) else {
-            panic!("it is the answer");
+            panic!("the response was not parsed");
         };
         assert_eq!(records.len(), 3);
         // No prefix of the response yields records.
@@ -425,9 +417,9 @@ mod tests {
                 "{length}"
             );
         }
-        let nowhere = answer(&sent, &[(0, 0, 0, "")], false);
+        let unavailable = response_to(&sent, &[(0, 0, 0, "")], false);
         assert!(
-            matches!(parse_response(&nowhere, 7), Ok(Some(DnsAnswer::Records(records))) if records.is_empty())
+            matches!(parse_response(&unavailable, 7), Ok(Some(DnsAnswer::Records(records))) if records.is_empty())
         );
     }
 
@@ -441,7 +433,7 @@ mod tests {
         assert_eq!(servers, ["10.0.0.1:53", "[fe80::1]:53"]);
         assert_eq!(
             system_name_servers("search a\n"),
-            ["127.0.0.1:53".parse().expect("an address")]
+            ["127.0.0.1:53".parse().unwrap()]
         );
     }
 }

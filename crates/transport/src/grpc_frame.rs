@@ -51,16 +51,16 @@ mod tests {
     #[test]
     fn the_prefix_contains_the_length() {
         let mut framed = vec![7; PREFIX_LEN + 0x0102];
-        write_length_prefix(&mut framed).expect("it is short");
+        write_length_prefix(&mut framed).unwrap();
         assert_eq!(framed[..PREFIX_LEN + 1], [0, 0, 0, 1, 2, 7]);
     }
 
     #[test]
     fn tonic_can_read_the_trailers() {
-        let status = Status::from_header_map(&ok_trailers()).expect("a status");
+        let status = Status::from_header_map(&ok_trailers()).unwrap();
         assert_eq!(status.code(), Code::Ok);
         let status = Status::new(Code::Unavailable, "etcdserver: no leader ✗");
-        let read = Status::from_header_map(&error_trailers(&status)).expect("a status");
+        let read = Status::from_header_map(&error_trailers(&status)).unwrap();
         assert_eq!((read.code(), read.message()), (status.code(), status.message()));
     }
 }

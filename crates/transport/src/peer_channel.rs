@@ -39,9 +39,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// The flow-control window of a stream, in bytes. The connection's window is twice as large.
 const WINDOW: u32 = 8 << 20;
 
-type Requests = http2::SendRequest<Body>;
+type RequestSender = http2::SendRequest<Body>;
 /// The result of a connection attempt, shared by all requests.
-type SharedConnect = Shared<BoxFuture<'static, Result<Requests, Arc<io::Error>>>>;
+type SharedConnect = Shared<BoxFuture<'static, Result<RequestSender, Arc<io::Error>>>>;
 
 /// A channel to one URL. Cheap to clone.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ struct Inner {
     tls: Option<Arc<ClientTls>>,
     /// The runtime that drives the connection, regardless of where requests are sent from.
     runtime: Handle,
-    newest: Mutex<Option<SharedConnect>>,
+    current: Mutex<Option<SharedConnect>>,
 }
 
 impl PeerChannel {
@@ -62,7 +62,7 @@ impl PeerChannel {
             address: Address::parse(url)?,
             tls,
             runtime,
-            newest: Mutex::default(),
+            current: Mutex::default(),
         })))
     }
 
@@ -73,8 +73,8 @@ impl PeerChannel {
 
     /// Returns the current connection or connection attempt, or starts a new attempt.
     fn connection(&self) -> SharedConnect {
-        let mut newest = self.0.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(attempt) = newest.as_ref().filter(|attempt| is_usable(attempt)) {
+        let mut current = self.0.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(attempt) = current.as_ref().filter(|attempt| is_usable(attempt)) {
             return attempt.clone();
         }
         let attempt = self
@@ -82,8 +82,8 @@ impl PeerChannel {
             .runtime
             .spawn(connect(self.0.address.clone(), self.0.tls.clone()));
         let attempt =
-            attempt.map(|made| made.unwrap_or_else(|_| Err(Arc::new(io::ErrorKind::Interrupted.into()))));
-        newest.insert(attempt.boxed().shared()).clone()
+            attempt.map(|result| result.unwrap_or_else(|_| Err(Arc::new(io::ErrorKind::Interrupted.into()))));
+        current.insert(attempt.boxed().shared()).clone()
     }
 }
 
@@ -110,8 +110,8 @@ impl Service<Request<Body>> for PeerChannel {
         let attempt = self.connection();
         Box::pin(async move {
             let mut requests = attempt.await.map_err(connect_error)?;
-            let answer = requests.send_request(request).await;
-            answer.map_err(|error| Status::from_error(Box::new(error)))
+            let response = requests.send_request(request).await;
+            response.map_err(|error| Status::from_error(Box::new(error)))
         })
     }
 }
@@ -122,9 +122,9 @@ fn connect_error(error: Arc<io::Error>) -> Status {
 }
 
 /// Connects, and spawns the task that drives the connection.
-async fn connect(address: Address, tls: Option<Arc<ClientTls>>) -> Result<Requests, Arc<io::Error>> {
-    let made = timeout(CONNECT_TIMEOUT, dial(address.clone(), tls)).await;
-    let (requests, connection) = made.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
+async fn connect(address: Address, tls: Option<Arc<ClientTls>>) -> Result<RequestSender, Arc<io::Error>> {
+    let result = timeout(CONNECT_TIMEOUT, dial(address.clone(), tls)).await;
+    let (requests, connection) = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(peer = %address, %error, "a peer connection failed");
@@ -136,11 +136,11 @@ async fn connect(address: Address, tls: Option<Arc<ClientTls>>) -> Result<Reques
 async fn dial(
     address: Address,
     tls: Option<Arc<ClientTls>>,
-) -> io::Result<(Requests, impl Future<Output = hyper::Result<()>>)> {
+) -> io::Result<(RequestSender, impl Future<Output = hyper::Result<()>>)> {
     let stream = tls::dial_address(&address, tls).await?;
-    let new_requests = InlineExecutor::default();
+    let executor = InlineExecutor::default();
     let (stream, flush_handle) = defer_flushes(stream);
-    let (requests, connection) = http2::Builder::new(new_requests.clone())
+    let (requests, connection) = http2::Builder::new(executor.clone())
         .timer(TokioTimer::new())
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(2 * WINDOW)
@@ -150,10 +150,7 @@ async fn dial(
         .handshake(TokioIo::new(stream))
         .await
         .map_err(io::Error::other)?;
-    Ok((
-        requests,
-        ConnectionTask::new(connection, new_requests, flush_handle),
-    ))
+    Ok((requests, ConnectionTask::new(connection, executor, flush_handle)))
 }
 
 /// Whether the connection failed, in which case the request was definitely not sent.
@@ -175,30 +172,24 @@ mod tests {
     use super::*;
 
     /// A generous timeout for events that normally happen immediately.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn channel_at(listener: &TcpListener) -> PeerChannel {
-        let address = listener.local_addr().expect("its address");
-        PeerChannel::new(&format!("http://{address}"), None, Handle::current()).expect("a URL")
+        let address = listener.local_addr().unwrap();
+        PeerChannel::new(&format!("http://{address}"), None, Handle::current()).unwrap()
     }
 
     async fn listener() -> TcpListener {
-        TcpListener::bind("127.0.0.1:0").await.expect("a port")
+        TcpListener::bind("127.0.0.1:0").await.unwrap()
     }
 
     /// Serves `requests` requests on the next connection, then closes it.
-    async fn answer(listener: &TcpListener, requests: usize) {
-        let (stream, _) = listener.accept().await.expect("a connection");
-        let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
+    async fn serve(listener: &TcpListener, requests: usize) {
+        let (stream, _) = listener.accept().await.unwrap();
+        let mut connection = h2::server::handshake(stream).await.unwrap();
         for _ in 0..requests {
-            let (_, mut respond) = connection
-                .accept()
-                .await
-                .expect("a request")
-                .expect("well formed");
-            respond
-                .send_response(Response::new(()), true)
-                .expect("it is open");
+            let (_, mut respond) = connection.accept().await.unwrap().unwrap();
+            respond.send_response(Response::new(()), true).unwrap();
         }
         connection.graceful_shutdown();
         while connection.accept().await.is_some() {}
@@ -206,7 +197,7 @@ mod tests {
 
     async fn send(mut channel: PeerChannel) -> Result<(), Status> {
         let request = Request::builder().uri(channel.origin()).body(Body::empty());
-        channel.call(request.expect("a request")).await.map(drop)
+        channel.call(request.unwrap()).await.map(drop)
     }
 
     #[tokio::test]
@@ -214,8 +205,8 @@ mod tests {
         let listener = listener().await;
         let channel = channel_at(&listener);
         let served = tokio::spawn(async move {
-            answer(&listener, 3).await;
-            answer(&listener, 1).await;
+            serve(&listener, 3).await;
+            serve(&listener, 1).await;
         });
         let three = [
             send(channel.clone()),
@@ -225,26 +216,26 @@ mod tests {
         assert!(futures::future::try_join_all(three).await.is_ok());
         // A request that races with the close fails, and the channel does not retry it.
         let retry = async { while send(channel.clone()).await.is_err() {} };
-        timeout(PATIENCE, retry).await.expect("a new connection is made");
+        timeout(TIMEOUT, retry).await.unwrap();
         drop(channel);
-        served.await.expect("two connections, and no more");
+        served.await.unwrap();
     }
 
     #[tokio::test]
     async fn failed_connection_reports_request_as_not_sent() {
         let listener = listener().await;
         let channel = channel_at(&listener);
-        let address = listener.local_addr().expect("its address");
+        let address = listener.local_addr().unwrap();
         drop(listener);
         for _ in 0..2 {
-            let status = send(channel.clone()).await.expect_err("nobody listens");
+            let status = send(channel.clone()).await.unwrap_err();
             assert!(is_connect_error(&status), "{status:?}");
             assert_eq!(status.code(), tonic::Code::Unavailable);
         }
-        let listener = TcpListener::bind(address).await.expect("the same port");
-        let served = tokio::spawn(async move { answer(&listener, 1).await });
-        assert!(send(channel).await.is_ok(), "a new attempt is made");
-        served.await.expect("a connection");
+        let listener = TcpListener::bind(address).await.unwrap();
+        let served = tokio::spawn(async move { serve(&listener, 1).await });
+        assert!(send(channel).await.is_ok(), "the channel did not reconnect");
+        served.await.unwrap();
     }
 
     #[tokio::test]
@@ -254,9 +245,9 @@ mod tests {
         assert!(send(channel.clone()).now_or_never().is_none());
         let (sender, handshake) = tokio::sync::oneshot::channel();
         tokio::spawn(async move {
-            let (stream, _) = listener.accept().await.expect("a connection");
+            let (stream, _) = listener.accept().await.unwrap();
             sender.send(h2::server::handshake(stream).await).ok();
         });
-        assert!(handshake.await.expect("accepted").is_ok());
+        assert!(handshake.await.unwrap().is_ok());
     }
 }

@@ -9,7 +9,7 @@ use tonic::Status;
 const CLOSED: &str =
     "the other side closed the connection: it exited, expects https://, or did not accept our certificate";
 /// Substrings of error messages, and their explanations.
-const MEANINGS: &[(&str, &str)] = &[
+const EXPLANATIONS: &[(&str, &str)] = &[
     (
         "received corrupt message",
         "one side uses TLS, the other does not: check http:// and https://",
@@ -79,15 +79,15 @@ const MEANINGS: &[(&str, &str)] = &[
 /// it is cryptic.
 pub fn root_cause<E: Error + 'static>(error: &E) -> String {
     let mut cause: &(dyn Error + 'static) = error;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
     let text = match cause.downcast_ref::<Status>() {
         Some(status) => status.message().to_string(),
         None => cause.to_string(),
     };
-    match MEANINGS.iter().find(|(part, _)| text.contains(part)) {
-        Some((_, meaning)) => format!("{meaning} ({text})"),
+    match EXPLANATIONS.iter().find(|(part, _)| text.contains(part)) {
+        Some((_, explanation)) => format!("{explanation} ({text})"),
         None => text,
     }
 }
@@ -103,9 +103,9 @@ mod tests {
     #[test]
     fn tls_errors_are_explained() {
         let unknown = rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer);
-        let said = root_cause(&io::Error::new(io::ErrorKind::InvalidData, unknown));
+        let message = root_cause(&io::Error::new(io::ErrorKind::InvalidData, unknown));
         assert_eq!(
-            said,
+            message,
             "the certificate of the other side is not signed by a trusted CA (invalid peer certificate: UnknownIssuer)"
         );
     }
@@ -140,19 +140,16 @@ mod tests {
                 not_before: time,
             }),
         ];
-        for (error, (part, meaning)) in errors.iter().zip(MEANINGS) {
-            assert!(root_cause(error).starts_with(meaning), "{part}: {error}");
+        for (error, (part, explanation)) in errors.iter().zip(EXPLANATIONS) {
+            assert!(root_cause(error).starts_with(explanation), "{part}: {error}");
         }
-        assert_eq!(errors.len(), MEANINGS.len());
+        assert_eq!(errors.len(), EXPLANATIONS.len());
     }
 
     #[test]
     fn other_errors_are_unchanged() {
         let refused = io::Error::from(io::ErrorKind::ConnectionRefused);
         assert_eq!(root_cause(&refused), "connection refused");
-        assert_eq!(
-            root_cause(&Status::unavailable("no answer in time")),
-            "no answer in time"
-        );
+        assert_eq!(root_cause(&Status::unavailable("timed out")), "timed out");
     }
 }

@@ -4,22 +4,22 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
-type Rest = Pin<Box<dyn Future<Output = ()> + Send>>;
+type Handler = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A slot for the future that serves an upgraded connection. Upgrade requests carry it as an extension. The
 /// connection's task runs the future, so the connection still counts as open, and closes when the member
 /// stops.
 #[derive(Clone, Default)]
-pub struct AfterUpgrade(Arc<Mutex<Option<Rest>>>);
+pub struct AfterUpgrade(Arc<Mutex<Option<Handler>>>);
 
 impl AfterUpgrade {
     /// Sets the future to run after the response is sent.
-    pub fn set(&self, rest: impl Future<Output = ()> + Send + 'static) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::pin(rest));
+    pub fn set(&self, handler: impl Future<Output = ()> + Send + 'static) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::pin(handler));
     }
 
     /// Takes the future, if one was set.
-    pub fn take(&self) -> Option<Rest> {
+    pub fn take(&self) -> Option<Handler> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }

@@ -29,13 +29,13 @@ impl Admission {
     /// Fails unless the certificate has an allowed name. A missing certificate fails if any names are
     /// configured.
     pub(crate) fn check_name(&self, certificate: Option<&CertificateDer<'_>>) -> io::Result<()> {
-        let is_called = |name: &String| certificate.and_then(common_name).as_ref() == Some(name);
-        if !self.common_names.is_empty() && !self.common_names.iter().any(is_called) {
+        let has_common_name = |name: &String| certificate.and_then(common_name).as_ref() == Some(name);
+        if !self.common_names.is_empty() && !self.common_names.iter().any(has_common_name) {
             return Err(refused("has a common name that is not allowed"));
         }
-        let is_its_host =
+        let matches_host =
             |host: &String| certificate.is_some_and(|certificate| is_valid_for_host(certificate, host));
-        if !self.hosts.is_empty() && !self.hosts.iter().any(is_its_host) {
+        if !self.hosts.is_empty() && !self.hosts.iter().any(matches_host) {
             return Err(refused("is not valid for any allowed host name"));
         }
         Ok(())
@@ -61,8 +61,8 @@ impl Admission {
     }
 }
 
-fn refused(why: &str) -> io::Error {
-    let text = format!("the certificate of the other side {why}");
+fn refused(reason: &str) -> io::Error {
+    let text = format!("the certificate of the other side {reason}");
     io::Error::new(io::ErrorKind::PermissionDenied, text)
 }
 
@@ -110,21 +110,21 @@ impl Names {
             return false;
         }
         // The reverse lookup blocks. The number of handshakes in progress limits the threads.
-        let named = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await;
-        named.is_ok_and(|named| {
-            named.is_ok_and(|named| self.dns.iter().any(|name| name_matches(name, &named)))
+        let hostname = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&remote)).await;
+        hostname.is_ok_and(|hostname| {
+            hostname.is_ok_and(|hostname| self.dns.iter().any(|name| name_matches(name, &hostname)))
         })
     }
 }
 
 /// Whether a name in a certificate matches a DNS name. `*.` matches any number of labels, as in etcd.
-fn name_matches(name: &str, of_the_address: &str) -> bool {
+fn name_matches(name: &str, reverse_name: &str) -> bool {
     let name = name.to_lowercase();
-    let named = of_the_address.to_lowercase();
-    let named = named.trim_end_matches('.');
+    let hostname = reverse_name.to_lowercase();
+    let hostname = hostname.trim_end_matches('.');
     match name.strip_prefix('*') {
-        Some(domain) if domain.starts_with('.') => named.ends_with(domain),
-        _ => name == named,
+        Some(domain) if domain.starts_with('.') => hostname.ends_with(domain),
+        _ => name == hostname,
     }
 }
 
@@ -136,14 +136,14 @@ mod tests {
 
     fn certificate(name: &str, alternative: &[&str]) -> CertificateDer<'static> {
         let alternative: Vec<String> = alternative.iter().map(ToString::to_string).collect();
-        let mut params = CertificateParams::new(alternative).expect("parameters");
+        let mut params = CertificateParams::new(alternative).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         signed(params)
     }
 
     fn signed(params: CertificateParams) -> CertificateDer<'static> {
-        let key = KeyPair::generate().expect("a key");
-        params.self_signed(&key).expect("a certificate").der().clone()
+        let key = KeyPair::generate().unwrap();
+        params.self_signed(&key).unwrap().der().clone()
     }
 
     fn remote() -> SocketAddr {
@@ -196,7 +196,7 @@ mod tests {
             from_its_address: true,
             ..Admission::default()
         };
-        for (names, remote, is_taken) in [
+        for (names, remote, is_accepted) in [
             (&["10.0.0.1"][..], "10.0.0.1:1", true),
             (&["10.0.0.1"], "[::ffff:10.0.0.1]:1", true),
             (&["10.0.0.1", "10.0.0.2"], "10.0.0.2:1", true),
@@ -210,13 +210,13 @@ mod tests {
             (&[], "10.0.0.2:1", true),
         ] {
             let certificate = certificate("a", names);
-            let remote = remote.parse().expect("an address");
-            let taken = rules.check_address(Some(&certificate), remote).await;
-            assert_eq!(taken.is_ok(), is_taken, "{names:?} from {remote}: {taken:?}");
-            let anywhere = Admission::default()
+            let remote = remote.parse().unwrap();
+            let result = rules.check_address(Some(&certificate), remote).await;
+            assert_eq!(result.is_ok(), is_accepted, "{names:?} from {remote}: {result:?}");
+            let unrestricted = Admission::default()
                 .check_address(Some(&certificate), remote)
                 .await;
-            assert!(anywhere.is_ok());
+            assert!(unrestricted.is_ok());
         }
         assert!(rules.check_address(None, remote()).await.is_ok());
     }
@@ -228,14 +228,14 @@ mod tests {
             ..Admission::default()
         };
         let mut params = CertificateParams::default();
-        let mail = "a@example.com".try_into().expect("ASCII");
+        let mail = "a@example.com".try_into().unwrap();
         params.subject_alt_names.push(SanType::Rfc822Name(mail));
         assert!(rules.check_address(Some(&signed(params)), remote()).await.is_ok());
     }
 
     #[test]
     fn reverse_lookup_name_matches_san_or_wildcard() {
-        for (name, of_the_address, is_covered) in [
+        for (name, reverse_name, is_covered) in [
             ("n1.example.com", "n1.example.com", true),
             ("n1.example.com", "N1.Example.com.", true),
             ("*.example.com", "n1.example.com", true),
@@ -246,9 +246,9 @@ mod tests {
             ("n1", "n2", false),
         ] {
             assert_eq!(
-                name_matches(name, of_the_address),
+                name_matches(name, reverse_name),
                 is_covered,
-                "{name} {of_the_address}"
+                "{name} {reverse_name}"
             );
         }
     }

@@ -5,7 +5,7 @@
 //! last certificate is checked like the others. A client certificate in the CA file therefore authenticates
 //! its holder, but cannot issue other certificates.
 //!
-//! `tests/it/tls_differential` compares these rules with a real etcd.
+//! `tests/it/tls/differential` compares these rules with a real etcd.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -127,7 +127,7 @@ impl KeyProvider for Keys {
         key: PrivateKeyDer<'static>,
     ) -> Result<Arc<dyn rustls::sign::SigningKey>, rustls::Error> {
         match P521Key::read(&key) {
-            Some(ours) => Ok(Arc::new(ours)),
+            Some(key) => Ok(Arc::new(key)),
             None => ring::default_provider().key_provider.load_private_key(key),
         }
     }

@@ -98,37 +98,37 @@ fn certificates(path: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
     Ok(read)
 }
 
-type Make<T> = dyn Fn(&Files) -> anyhow::Result<T> + Send + Sync;
+type Build<T> = dyn Fn(&Files) -> anyhow::Result<T> + Send + Sync;
 
 /// A value that is built from files, and rebuilt when they change.
 pub(crate) struct Reloading<T> {
     files: Files,
-    make: Box<Make<T>>,
-    made: Mutex<(Vec<Option<FileVersion>>, T)>,
+    build: Box<Build<T>>,
+    current: Mutex<(Vec<Option<FileVersion>>, T)>,
 }
 
 impl<T: Clone> Reloading<T> {
     /// Builds the value now, and fails if the files are not valid.
     pub(crate) fn new(
         files: Files,
-        make: impl Fn(&Files) -> anyhow::Result<T> + Send + Sync + 'static,
+        build: impl Fn(&Files) -> anyhow::Result<T> + Send + Sync + 'static,
     ) -> anyhow::Result<Self> {
-        let made = Mutex::new((files.versions(), make(&files)?));
+        let current = Mutex::new((files.versions(), build(&files)?));
         Ok(Reloading {
             files,
-            make: Box::new(make),
-            made,
+            build: Box::new(build),
+            current,
         })
     }
 
     /// The current value. Fails if the files have changed and are not valid; the next call reads them again.
     pub(crate) fn try_get(&self) -> anyhow::Result<T> {
-        let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let versions = self.files.versions();
-        if made.0 != versions {
-            *made = (versions, (self.make)(&self.files)?);
+        if current.0 != versions {
+            *current = (versions, (self.build)(&self.files)?);
         }
-        Ok(made.1.clone())
+        Ok(current.1.clone())
     }
 
     /// Returns the current value, or the last valid one if the files are invalid, as they may be while being
@@ -136,7 +136,11 @@ impl<T: Clone> Reloading<T> {
     pub(crate) fn get(&self) -> T {
         self.try_get().unwrap_or_else(|error| {
             tracing::warn!(%error, "the renewed certificates can't be used yet");
-            self.made.lock().unwrap_or_else(PoisonError::into_inner).1.clone()
+            self.current
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .1
+                .clone()
         })
     }
 
@@ -158,9 +162,9 @@ pub fn self_signed(dir: &Path, hosts: Vec<String>) -> anyhow::Result<Files> {
         return Ok(files);
     }
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    let made = rcgen::generate_simple_self_signed(hosts).context("cannot generate a certificate")?;
-    write_private(&files.key, &made.signing_key.serialize_pem())?;
-    std::fs::write(&files.cert, made.cert.pem())
+    let generated = rcgen::generate_simple_self_signed(hosts).context("cannot generate a certificate")?;
+    write_private(&files.key, &generated.signing_key.serialize_pem())?;
+    std::fs::write(&files.cert, generated.cert.pem())
         .with_context(|| format!("cannot write {}", files.cert.display()))?;
     Ok(files)
 }

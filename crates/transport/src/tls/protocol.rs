@@ -83,14 +83,14 @@ fn choose(all: Vec<SupportedCipherSuite>, names: &[String]) -> anyhow::Result<Ve
     }
     let mut chosen = Vec::new();
     for given in names {
-        match all.iter().find(|suite| is_called(suite, given)) {
+        match all.iter().find(|suite| has_name(suite, given)) {
             Some(suite) => chosen.push(*suite),
             None if is_weak(given) => {}
-            None => return Err(not_served(given, &all)),
+            None => return Err(unsupported_suite(given, &all)),
         }
     }
     if chosen.is_empty() {
-        return Err(not_served(&names.join(","), &all));
+        return Err(unsupported_suite(&names.join(","), &all));
     }
     if !chosen.iter().any(is_tls13) {
         chosen.extend(all.into_iter().filter(is_tls13));
@@ -98,7 +98,7 @@ fn choose(all: Vec<SupportedCipherSuite>, names: &[String]) -> anyhow::Result<Ve
     Ok(chosen)
 }
 
-fn not_served(given: &str, all: &[SupportedCipherSuite]) -> anyhow::Error {
+fn unsupported_suite(given: &str, all: &[SupportedCipherSuite]) -> anyhow::Error {
     let known: Vec<String> = all.iter().map(name).collect();
     anyhow::anyhow!(
         "--cipher-suites {given:?}: unknown or insecure; supported suites: {}",
@@ -122,7 +122,7 @@ fn is_tls13(suite: &SupportedCipherSuite) -> bool {
 }
 
 /// Compares names. Older versions of Go omit the hash in the names of the ChaCha20 suites.
-fn is_called(suite: &SupportedCipherSuite, given: &str) -> bool {
+fn has_name(suite: &SupportedCipherSuite, given: &str) -> bool {
     let name = name(suite);
     name == given || (given.ends_with("_POLY1305") && name.strip_suffix("_SHA256") == Some(given))
 }
@@ -141,12 +141,12 @@ mod tests {
         Protocol::new(min, max, &suites)
     }
 
-    fn spoken(min: &str, max: &str, suites: &[&str]) -> Vec<String> {
-        let protocol = protocol(min, max, suites).expect("valid");
+    fn enabled_suites(min: &str, max: &str, suites: &[&str]) -> Vec<String> {
+        let protocol = protocol(min, max, suites).unwrap();
         protocol.suites.iter().map(name).collect()
     }
 
-    const OF_13: [&str; 3] = [
+    const TLS13_SUITES: [&str; 3] = [
         "TLS_AES_256_GCM_SHA384",
         "TLS_AES_128_GCM_SHA256",
         "TLS_CHACHA20_POLY1305_SHA256",
@@ -154,28 +154,28 @@ mod tests {
 
     #[test]
     fn default_enables_all_secure_suites() {
-        assert_eq!(protocol("", "", &[]).expect("valid"), Protocol::default());
-        assert_eq!(
-            protocol("TLS1.2", "TLS1.3", &[]).expect("valid"),
-            Protocol::default()
-        );
+        assert_eq!(protocol("", "", &[]).unwrap(), Protocol::default());
+        assert_eq!(protocol("TLS1.2", "TLS1.3", &[]).unwrap(), Protocol::default());
     }
 
     #[test]
     fn versions_limit_the_suites() {
-        let versions = |min, max| protocol(min, max, &[]).expect("valid").versions;
+        let versions = |min, max| protocol(min, max, &[]).unwrap().versions;
         assert_eq!(versions("TLS1.3", ""), [&version::TLS13]);
         assert_eq!(versions("", "TLS1.2"), [&version::TLS12]);
-        assert_eq!(spoken("TLS1.3", "", &[]), OF_13);
+        assert_eq!(enabled_suites("TLS1.3", "", &[]), TLS13_SUITES);
     }
 
     #[test]
     fn named_suites_restrict_tls_12_only() {
         let named = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256";
-        assert_eq!(spoken("", "", &[named]), [&[named][..], &OF_13].concat());
-        assert_eq!(spoken("", "TLS1.2", &[named]), [named]);
         assert_eq!(
-            spoken("", "TLS1.2", &["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"]),
+            enabled_suites("", "", &[named]),
+            [&[named][..], &TLS13_SUITES].concat()
+        );
+        assert_eq!(enabled_suites("", "TLS1.2", &[named]), [named]);
+        assert_eq!(
+            enabled_suites("", "TLS1.2", &["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305"]),
             ["TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256"]
         );
     }
@@ -186,20 +186,24 @@ mod tests {
             "TLS_RSA_WITH_AES_256_GCM_SHA384",
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
         ];
-        assert_eq!(spoken("", "TLS1.2", &named), named[1..]);
+        assert_eq!(enabled_suites("", "TLS1.2", &named), named[1..]);
     }
 
     #[test]
     fn tls_13_suites_can_be_selected() {
         let both = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_AES_128_GCM_SHA256"];
-        assert_eq!(spoken("", "", &both), both);
-        let only = protocol("", "", &both[1..]).expect("valid");
-        assert_eq!(only.versions, [&version::TLS13], "no suite of TLS 1.2 is left");
+        assert_eq!(enabled_suites("", "", &both), both);
+        let only = protocol("", "", &both[1..]).unwrap();
+        assert_eq!(
+            only.versions,
+            [&version::TLS13],
+            "TLS 1.2 is enabled without a suite"
+        );
     }
 
     #[test]
     fn unsupported_combinations_are_rejected() {
-        for (min, max, suites, said) in [
+        for (min, max, suites, expected) in [
             (
                 "TLS1.1",
                 "",
@@ -238,8 +242,8 @@ mod tests {
             ),
             ("", "", &["TLS_AES_256_GCM"], "unknown or insecure"),
         ] {
-            let error = protocol(min, max, suites).expect_err("refused").to_string();
-            assert!(error.contains(said), "{said:?} is not in {error}");
+            let error = protocol(min, max, suites).unwrap_err().to_string();
+            assert!(error.contains(expected), "{expected:?} is not in {error}");
         }
     }
 }

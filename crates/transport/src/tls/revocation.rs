@@ -42,8 +42,8 @@ impl Revoked {
 
     pub fn check(&self, certificate: &Certificate<'_>) -> Result<(), Refusal> {
         let serial = &certificate.x509.serial;
-        let is_revoked = self.0.iter().enumerate().any(|(at, list)| {
-            (at == 0 || list.issuer == certificate.x509.issuer().as_raw()) && list.serials.contains(serial)
+        let is_revoked = self.0.iter().enumerate().any(|(index, list)| {
+            (index == 0 || list.issuer == certificate.x509.issuer().as_raw()) && list.serials.contains(serial)
         });
         if is_revoked {
             return refuse!(
