@@ -63,8 +63,8 @@ impl Client {
     /// Returns the current token, requesting one if necessary. `None` without credentials, or if the server
     /// requires none.
     pub(super) async fn token(&self, channel: &Channel) -> Result<Option<String>, ClientError> {
-        let held = lock(&self.login).clone();
-        match held {
+        let current = lock(&self.login).clone();
+        match current {
             Login::Given(token) => return Ok(Some(token)),
             _ if !self.options.has_login() => return Ok(None),
             Login::Token(token) => return Ok(Some(token)),
@@ -99,7 +99,7 @@ impl Client {
                 {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
-                answer => return Ok(answer?.into_inner().token),
+                result => return Ok(result?.into_inner().token),
             }
         }
     }

@@ -26,7 +26,10 @@ use super::{Client, ClientError};
 /// Each row defines a method of [`Client`]: its name, the gRPC service and method, the request and response
 /// types, and the retry policy.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($stub:expr, $method:ident, $request:ty) -> $response:ty, $retry:expr;)*) => {
+    ($(
+        $(#[$doc:meta])*
+        $name:ident($stub:expr, $method:ident, $request:ty) -> $response:ty, $retry:expr;
+    )*) => {
         impl Client {
             $(
                 $(#[$doc])*
@@ -58,8 +61,8 @@ calls! {
     /// Revokes a lease.
     lease_revoke(LeaseClient::new, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;
     /// Reads the remaining TTL of a lease.
-    lease_time_to_live(LeaseClient::new, lease_time_to_live, LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
-        Idempotent;
+    lease_time_to_live(LeaseClient::new, lease_time_to_live, LeaseTimeToLiveRequest)
+        -> LeaseTimeToLiveResponse, Idempotent;
     /// Lists all leases.
     lease_leases(LeaseClient::new, lease_leases, LeaseLeasesRequest) -> LeaseLeasesResponse, Idempotent;
 
@@ -105,8 +108,8 @@ calls! {
     user_grant_role(AuthClient::new, user_grant_role, AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse,
         Never;
     /// Revokes a role from a user.
-    user_revoke_role(AuthClient::new, user_revoke_role, AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse,
-        Never;
+    user_revoke_role(AuthClient::new, user_revoke_role, AuthUserRevokeRoleRequest)
+        -> AuthUserRevokeRoleResponse, Never;
     /// Adds a role.
     role_add(AuthClient::new, role_add, AuthRoleAddRequest) -> AuthRoleAddResponse, Never;
     /// Returns a role's permissions.
@@ -142,7 +145,7 @@ calls! {
 impl Client {
     /// Executes a transaction.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
-        let retry = if reads_only(&request) { Idempotent } else { Never };
+        let retry = if is_read_only(&request) { Idempotent } else { Never };
         let call = |channel, request| async move { kv(channel).txn(request).await };
         self.call(retry, request, call).await
     }
@@ -156,8 +159,8 @@ impl Client {
 
     /// Lists, raises or clears alarms.
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse, ClientError> {
-        let lists = request.action == alarm_request::AlarmAction::Get as i32;
-        let retry = if lists { Idempotent } else { Never };
+        let is_list = request.action == alarm_request::AlarmAction::Get as i32;
+        let retry = if is_list { Idempotent } else { Never };
         let call = |channel, request| async move { MaintenanceClient::new(channel).alarm(request).await };
         self.call(retry, request, call).await
     }
@@ -167,12 +170,13 @@ impl Client {
         self.members(true).await
     }
 
-    /// Lists the members with a linearizable read, or else from the endpoint's local state.
+    /// Lists the members with a linearizable read if `linearizable` is set, and otherwise from the
+    /// endpoint's local state.
     pub async fn members(&self, linearizable: bool) -> Result<MemberListResponse, ClientError> {
         self.member_list_as(MemberListRequest { linearizable }).await
     }
 
-    /// The endpoint's own status.
+    /// Returns the endpoint's own status.
     pub async fn status(&self) -> Result<StatusResponse, ClientError> {
         let call = |channel, request| async move { MaintenanceClient::new(channel).status(request).await };
         self.call(Idempotent, StatusRequest {}, call).await
@@ -184,16 +188,16 @@ impl Client {
         &self,
         request: RangeRequest,
     ) -> Result<tonic::Streaming<RangeStreamResponse>, ClientError> {
-        let (at, channel) = self.connect().await?;
-        let message = self.request((at, &channel), request).await?;
+        let (index, channel) = self.connect().await?;
+        let message = self.request((index, &channel), request).await?;
         let mut client = KvClient::new(channel).max_decoding_message_size(usize::MAX);
         Ok(client.range_stream(message).await?.into_inner())
     }
 
     /// Streams a backup of the endpoint, without a timeout.
     pub async fn snapshot(&self) -> Result<tonic::Streaming<SnapshotResponse>, ClientError> {
-        let (at, channel) = self.connect().await?;
-        let message = self.request((at, &channel), SnapshotRequest {}).await?;
+        let (index, channel) = self.connect().await?;
+        let message = self.request((index, &channel), SnapshotRequest {}).await?;
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
         Ok(client.snapshot(message).await?.into_inner())
     }
@@ -215,23 +219,23 @@ impl Client {
         self.resign_as(ResignRequest { leader: Some(leader) }).await
     }
 
-    /// Streams the current leader of an election and each later one. The stream ends with an error if the endpoint fails; a new call starts
-    /// with the leader at that time.
+    /// Streams the current leader of an election and each later one. The stream ends with an error if the
+    /// endpoint fails; a new call starts with the leader at that time.
     pub async fn observe(
         &self,
         request: LeaderRequest,
     ) -> Result<tonic::Streaming<LeaderResponse>, ClientError> {
         let mut has_new_token = false;
         loop {
-            let (at, channel) = self.connect().await?;
-            let message = self.request((at, &channel), request.clone()).await?;
+            let (index, channel) = self.connect().await?;
+            let message = self.request((index, &channel), request.clone()).await?;
             match ElectionClient::new(channel).observe(message).await {
                 Ok(observed) => return Ok(observed.into_inner()),
                 Err(status) if !has_new_token && self.forget_stale_token(status.message()) => {
                     has_new_token = true;
                 }
                 Err(status) => {
-                    self.skip_endpoint(at);
+                    self.skip_endpoint(index);
                     return Err(status.into());
                 }
             }
@@ -240,13 +244,13 @@ impl Client {
 }
 
 /// Whether a transaction writes nothing, whichever branch is taken.
-fn reads_only(txn: &TxnRequest) -> bool {
+fn is_read_only(txn: &TxnRequest) -> bool {
     txn.success
         .iter()
         .chain(&txn.failure)
         .all(|op| match &op.request {
             Some(Op::RequestRange(_)) | None => true,
-            Some(Op::RequestTxn(txn)) => reads_only(txn),
+            Some(Op::RequestTxn(txn)) => is_read_only(txn),
             Some(Op::RequestPut(_) | Op::RequestDeleteRange(_)) => false,
         })
 }
@@ -266,9 +270,12 @@ mod tests {
     #[test]
     fn read_only_transaction_is_retryable() {
         let read = || Op::RequestRange(RangeRequest::default());
-        assert!(reads_only(&txn(vec![])));
-        assert!(reads_only(&txn(vec![read(), Op::RequestTxn(txn(vec![read()]))])));
+        assert!(is_read_only(&txn(vec![])));
+        assert!(is_read_only(&txn(vec![
+            read(),
+            Op::RequestTxn(txn(vec![read()]))
+        ])));
         let write = Op::RequestTxn(txn(vec![read(), Op::RequestPut(PutRequest::default())]));
-        assert!(!reads_only(&txn(vec![read(), write])));
+        assert!(!is_read_only(&txn(vec![read(), write])));
     }
 }

@@ -27,12 +27,17 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// The gRPC code, if a server answered.
+    /// The gRPC code, if a server responded.
     pub fn code(&self) -> Option<Code> {
         match self {
             ClientError::Server(status) | ClientError::Login(status) => Some(status.code()),
             _ => None,
         }
+    }
+
+    pub(super) fn unreachable(endpoint: &str, cause: String) -> ClientError {
+        let endpoint = endpoint.to_string();
+        ClientError::Unreachable { endpoint, cause }
     }
 }
 
@@ -51,14 +56,8 @@ impl From<Status> for ClientError {
     }
 }
 
-impl ClientError {
-    pub(super) fn unreachable(endpoint: &str, cause: String) -> ClientError {
-        let endpoint = endpoint.to_string();
-        ClientError::Unreachable { endpoint, cause }
-    }
-}
-
-/// Whether a learner refused a call without executing it. The code differs between etcd's releases, but the text does not.
+/// Whether a learner rejected a call without executing it. The code differs between etcd's releases, but the
+/// text does not.
 pub(super) fn is_from_learner(status: &Status) -> bool {
     status.message() == Error::LearnerNotSupported.text()
 }
@@ -66,16 +65,4 @@ pub(super) fn is_from_learner(status: &Status) -> bool {
 /// Whether the member rejected a call because it has no leader. Such a call had no effect.
 pub(super) fn is_without_leader(status: &Status) -> bool {
     status.message() == Error::NoLeader.text()
-}
-
-/// Whether a call failed to connect, in which case nothing was sent.
-pub(super) fn is_connect_failure(status: &Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
 }

@@ -8,7 +8,7 @@ use tower::ServiceExt;
 
 use super::{Client, ClientError};
 
-/// The body of a response, read in chunks.
+/// The body of an HTTP response, read in chunks.
 pub struct Pages {
     body: Body,
 }
@@ -70,7 +70,7 @@ impl Messages {
 }
 
 fn end_of_message(bytes: &[u8]) -> Option<usize> {
-    bytes.windows(2).position(|two| two == b"\n\n")
+    bytes.windows(2).position(|pair| pair == b"\n\n")
 }
 
 fn parse_event(message: &[u8]) -> (String, Vec<u8>) {
@@ -89,36 +89,36 @@ fn parse_event(message: &[u8]) -> (String, Vec<u8>) {
 impl Client {
     /// Sends a GET request for `path` to the current endpoint. If it fails, the next call uses another one.
     pub async fn look(&self, path: &str) -> Result<Pages, ClientError> {
-        let (at, channel) = self.connect().await?;
+        let (index, channel) = self.connect().await?;
         let request = http::Request::get(path)
             .body(Body::empty())
             .map_err(|error| Status::internal(error.to_string()))?;
-        let answer = channel.oneshot(request).await.map_err(|error| {
-            self.skip_endpoint(at);
+        let response = channel.oneshot(request).await.map_err(|error| {
+            self.skip_endpoint(index);
             Status::unavailable(error.to_string())
         })?;
-        if answer.status() == http::StatusCode::OK {
+        if response.status() == http::StatusCode::OK {
             return Ok(Pages {
-                body: answer.into_body(),
+                body: response.into_body(),
             });
         }
-        self.skip_endpoint(at);
-        let status = answer.status();
+        self.skip_endpoint(index);
+        let status = response.status();
         let text = Pages {
-            body: answer.into_body(),
+            body: response.into_body(),
         };
         let text = String::from_utf8_lossy(&text.all().await?).trim().to_string();
-        let why = match status {
+        let reason = match status {
             http::StatusCode::NOT_FOUND => "no such endpoint: is the server a Pontoon member?".to_string(),
             status => format!("{status}: {text}"),
         };
-        Err(Status::unavailable(format!("{}: {why}", self.endpoints()[at])).into())
+        Err(Status::unavailable(format!("{}: {reason}", self.endpoints()[index])).into())
     }
 
     /// Abandons the current endpoint, so that the next call uses the following one.
     pub fn leave_endpoint(&self) {
-        let at = super::lock(&self.connected).at;
-        self.skip_endpoint(at);
+        let index = super::lock(&self.connected).index;
+        self.skip_endpoint(index);
     }
 }
 

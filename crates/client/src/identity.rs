@@ -1,7 +1,7 @@
 //! Public-key authentication.
 //!
 //! Signing is delegated to `ssh-keygen`, as in git. The key may therefore have a passphrase, or be held by
-//! ssh-agent or a hardware token, and this process never sees it.
+//! ssh-agent, and this process never reads it.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -25,14 +25,15 @@ impl Identity {
     /// Signs a login for a cluster with the current time. The result replaces the password and is valid once,
     /// within a minute.
     pub async fn prove(&self, cluster_id: u64) -> Result<String, Status> {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let signed_at = since.as_micros() as i64;
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let signed_at = since_epoch.as_micros() as i64;
         let statement = statement(cluster_id, &self.user, signed_at);
         let signed = self.sign(statement.as_bytes()).await.and_then(|armored| {
             let proof = LoginProof::new(signed_at, &armored);
             proof.ok_or_else(|| "ssh-keygen produced no signature".to_string())
         });
-        let failed = |why| Status::unauthenticated(format!("cannot sign with {}: {why}", self.key.display()));
+        let failed =
+            |reason| Status::unauthenticated(format!("cannot sign with {}: {reason}", self.key.display()));
         signed.map(|proof| proof.to_string()).map_err(failed)
     }
 

@@ -1,6 +1,28 @@
-//! A client for any etcd v3 endpoint. The command line and the tests use it, and other programs may too.
+//! An async client for Pontoon and etcd, with failover, resumable watches and sessions.
 //!
-//! The client uses one endpoint at a time, and fails over to the next when that endpoint is unavailable.
+//! A [`Client`] has one method for each call of the etcd v3 API. Requests and responses are the protobuf
+//! messages in [`pb`]. The client uses one endpoint at a time, and fails over to the next when that endpoint
+//! is unavailable. It connects on the first call:
+//!
+//! ```
+//! use pontoon_client::pb::etcdserverpb::RangeRequest;
+//! use pontoon_client::{Client, prefix_end};
+//!
+//! let client: Client = "127.0.0.1:2379,127.0.0.1:22379".parse()?;
+//! assert_eq!(client.endpoints().len(), 2);
+//!
+//! // `client.range(request).await` reads all keys that start with `app/`.
+//! let request = RangeRequest {
+//!     key: "app/".into(),
+//!     range_end: prefix_end(b"app/"),
+//!     ..Default::default()
+//! };
+//! assert_eq!(request.range_end, "app0");
+//! # Ok::<(), pontoon_client::ClientError>(())
+//! ```
+//!
+//! See [`examples`] for complete programs, and [`Options`] for timeouts, credentials and TLS. A [`Watcher`]
+//! resumes on another endpoint without losing events, and a [`Session`] keeps a lease alive.
 //!
 //! # Retries
 //!
@@ -10,22 +32,20 @@
 //!
 //! * reads;
 //! * keep-alive: either way the lease has its full TTL;
-//! * a grant with an id chosen by the server: if the response is lost, an unused lease expires after its TTL;
+//! * a grant with an ID chosen by the server: if the response is lost, an unused lease expires after its TTL;
 //! * lock and campaign: a second request with the same lease finds its key in the queue;
 //! * authenticate: a second token does no harm.
 //!
-//! All other calls return the error, and their outcome is unknown: a repeated put could overwrite a write that happened in between. Calls
-//! that concern one member (status, defragment, hash, move leader) should use a client with a single endpoint.
+//! All other calls return the error, and their outcome is unknown: a repeated put could overwrite a write
+//! that happened in between. A call tries each endpoint once; [`retry()`] keeps trying, with backoff.
 //!
-//! Streams are resumed: see [`watch`] and [`session`].
-//!
-//! Submodules: [`calls`] (unary calls), [`watch`] (watches), [`session`] (lease keep-alive), [`http`] (plain
-//! HTTP requests), [`auth`] (tokens), [`identity`] (public-key authentication), [`options`], [`error`] and
-//! [`retry`](mod@retry).
+//! For calls that concern one member (status, defragment, hash, move leader), use [`Client::of`].
 
 mod auth;
 mod calls;
 mod error;
+#[cfg(any(doc, doctest))]
+pub mod examples;
 mod http;
 mod identity;
 mod options;
@@ -33,16 +53,19 @@ mod retry;
 pub mod session;
 pub mod watch;
 
+use std::str::FromStr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+pub use pontoon_proto::{pb, prefix_end};
+use pontoon_transport::peer_channel::is_connect_error;
 use pontoon_transport::root_cause::root_cause;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 pub use self::error::ClientError;
-use self::error::{is_connect_failure, is_from_learner, is_without_leader};
+use self::error::{is_from_learner, is_without_leader};
 pub use self::http::{Messages, Pages};
 pub use self::identity::Identity;
 pub use self::options::Options;
@@ -59,7 +82,7 @@ enum Retry {
     Never,
 }
 
-/// The client.
+/// A connection to a cluster. Its methods take `&self`, so tasks can share one client in an `Arc`.
 pub struct Client {
     endpoints: Vec<String>,
     options: Options,
@@ -71,8 +94,18 @@ pub struct Client {
 #[derive(Default)]
 struct Connected {
     /// Index of the endpoint in use, or of the first one to try.
-    at: usize,
+    index: usize,
     channel: Option<Channel>,
+}
+
+/// Parses a comma-separated list of endpoints, and uses the default [`Options`].
+impl FromStr for Client {
+    type Err = ClientError;
+
+    fn from_str(endpoints: &str) -> Result<Client, ClientError> {
+        let endpoints: Vec<String> = endpoints.split(',').map(str::to_string).collect();
+        Client::with(&endpoints, Options::default())
+    }
 }
 
 impl Client {
@@ -111,7 +144,7 @@ impl Client {
         })
     }
 
-    /// A client for a single endpoint, with the same options.
+    /// Creates a client for a single endpoint, with the same options and token.
     pub fn of(&self, endpoint: &str) -> Result<Client, ClientError> {
         let client = Client::with(&[endpoint.to_string()], self.options.clone())?;
         // A token is valid on every member.
@@ -154,7 +187,7 @@ impl Client {
 
     async fn call_within<T, U, F>(
         &self,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
         retry: Retry,
         request: T,
         call: impl Fn(Channel, Request<T>) -> F,
@@ -165,48 +198,51 @@ impl Client {
     {
         let mut last = None;
         let mut has_new_token = false;
-        let mut left = self.endpoints.len();
-        while left > 0 {
-            let (at, channel) = self.connect().await?;
-            let mut message = match self.request((at, &channel), request.clone()).await {
+        let mut attempts_left = self.endpoints.len();
+        while attempts_left > 0 {
+            let (index, channel) = self.connect().await?;
+            let mut message = match self.request((index, &channel), request.clone()).await {
                 Ok(message) => message,
                 Err(error @ ClientError::Server(_)) => {
-                    left -= 1;
+                    attempts_left -= 1;
                     last = Some(error);
                     continue;
                 }
                 Err(error) => return Err(error),
             };
-            if let Some(limit) = limit {
-                message.set_timeout(limit);
+            if let Some(timeout) = timeout {
+                message.set_timeout(timeout);
             }
             let started = Instant::now();
-            let answer = call(channel, message).await;
-            self.trace::<T>(at, started, answer.as_ref().err());
-            match answer {
+            let result = call(channel, message).await;
+            self.trace::<T>(index, started, result.as_ref().err());
+            match result {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) if !has_new_token && self.forget_stale_token(status.message()) => {
                     has_new_token = true;
                 }
-                Err(status) if is_connect_failure(&status) => {
-                    self.skip_endpoint(at);
-                    left -= 1;
-                    last = Some(ClientError::unreachable(&self.endpoints[at], root_cause(&status)));
+                Err(status) if is_connect_error(&status) => {
+                    self.skip_endpoint(index);
+                    attempts_left -= 1;
+                    last = Some(ClientError::unreachable(
+                        &self.endpoints[index],
+                        root_cause(&status),
+                    ));
                 }
                 Err(status)
                     if is_from_learner(&status)
                         || is_without_leader(&status)
                         || (retry == Retry::Idempotent && status.code() == Code::Unavailable) =>
                 {
-                    self.skip_endpoint(at);
-                    left -= 1;
+                    self.skip_endpoint(index);
+                    attempts_left -= 1;
                     last = Some(status.into());
                 }
                 Err(status) => {
                     // This call is not retryable or has timed out, but the next call should use another
                     // endpoint.
-                    if is_silent(&status) || status.code() == Code::Unavailable {
-                        self.skip_endpoint(at);
+                    if is_timeout(&status) || status.code() == Code::Unavailable {
+                        self.skip_endpoint(index);
                     }
                     return Err(status.into());
                 }
@@ -216,10 +252,10 @@ impl Client {
     }
 
     /// Logs a call, for `--debug`.
-    fn trace<T>(&self, at: usize, started: Instant, error: Option<&Status>) {
+    fn trace<T>(&self, index: usize, started: Instant, error: Option<&Status>) {
         let name = std::any::type_name::<T>();
         tracing::debug!(
-            endpoint = self.endpoints[at],
+            endpoint = self.endpoints[index],
             request = name.rsplit("::").next().unwrap_or(name),
             took = ?started.elapsed(),
             error = error.map(|status| format!("{:?}: {}", status.code(), status.message())),
@@ -231,13 +267,13 @@ impl Client {
     /// for example because it has no leader, nothing is sent and the next call uses another endpoint.
     async fn request<T>(
         &self,
-        (at, channel): (usize, &Channel),
+        (index, channel): (usize, &Channel),
         message: T,
     ) -> Result<Request<T>, ClientError> {
         let mut request = Request::new(message);
         let token = self.token(channel).await;
         if let Err(ClientError::Server(_)) = &token {
-            self.skip_endpoint(at);
+            self.skip_endpoint(index);
         }
         if let Some(token) = token? {
             let value = MetadataValue::try_from(token)
@@ -252,21 +288,21 @@ impl Client {
         let start = {
             let connected = lock(&self.connected);
             if let Some(channel) = &connected.channel {
-                return Ok((connected.at, channel.clone()));
+                return Ok((connected.index, channel.clone()));
             }
-            connected.at
+            connected.index
         };
         let mut last = ClientError::Address(String::new());
         for step in 0..self.endpoints.len() {
-            let at = (start + step) % self.endpoints.len();
-            match self.dial(&self.endpoints[at]).await {
+            let index = (start + step) % self.endpoints.len();
+            match self.dial(&self.endpoints[index]).await {
                 Ok(channel) => {
                     let mut connected = lock(&self.connected);
                     *connected = Connected {
-                        at,
+                        index,
                         channel: Some(channel.clone()),
                     };
-                    return Ok((at, channel));
+                    return Ok((index, channel));
                 }
                 Err(error) => last = error,
             }
@@ -275,11 +311,11 @@ impl Client {
     }
 
     /// Abandons an unavailable endpoint, so that the next call uses the following one.
-    fn skip_endpoint(&self, at: usize) {
+    fn skip_endpoint(&self, index: usize) {
         let mut connected = lock(&self.connected);
-        if connected.at == at {
+        if connected.index == index {
             *connected = Connected {
-                at: (at + 1) % self.endpoints.len(),
+                index: (index + 1) % self.endpoints.len(),
                 channel: None,
             };
         }
@@ -291,7 +327,7 @@ impl Client {
 }
 
 /// Whether the call timed out. tonic reports a timeout in two ways.
-fn is_silent(status: &Status) -> bool {
+fn is_timeout(status: &Status) -> bool {
     status.code() == Code::DeadlineExceeded || status.code() == Code::Cancelled
 }
 
@@ -303,40 +339,34 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 mod tests {
     use super::*;
 
-    fn client(endpoints: &[&str]) -> Result<Client, ClientError> {
-        let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
-        Client::with(&endpoints, Options::default())
-    }
-
     #[test]
     fn endpoints_parse_as_addresses() {
-        let Ok(client) = client(&["127.0.0.1:1", " http://b:2", ""]) else {
-            panic!("these are addresses")
-        };
+        let client: Client = "127.0.0.1:1, http://b:2,".parse().unwrap();
         assert_eq!(client.endpoints(), ["127.0.0.1:1", "http://b:2"]);
     }
 
     #[test]
     fn invalid_addresses_are_rejected() {
-        for wrong in ["foo://bar", "", "a b"] {
+        for invalid in ["foo://bar", "", "a b"] {
             assert!(
-                matches!(client(&[wrong]), Err(ClientError::Address(_))),
-                "{wrong}"
+                matches!(invalid.parse::<Client>(), Err(ClientError::Address(_))),
+                "{invalid}"
             );
         }
-        assert!(matches!(client(&[]), Err(ClientError::Address(_))));
+        assert!(matches!(
+            Client::with(&[], Options::default()),
+            Err(ClientError::Address(_))
+        ));
     }
 
     #[test]
     fn failover_selects_the_next_endpoint() {
-        let Ok(client) = client(&["a:1", "b:2", "c:3"]) else {
-            panic!("these are addresses")
-        };
+        let client: Client = "a:1,b:2,c:3".parse().unwrap();
         client.skip_endpoint(0);
         client.skip_endpoint(0);
-        assert_eq!(lock(&client.connected).at, 1);
+        assert_eq!(lock(&client.connected).index, 1);
         client.skip_endpoint(1);
         client.skip_endpoint(2);
-        assert_eq!(lock(&client.connected).at, 0);
+        assert_eq!(lock(&client.connected).index, 0);
     }
 }

@@ -13,9 +13,26 @@ use super::Identity;
 use super::error::ClientError;
 
 /// An etcd server closes the connection if it is pinged more often than this.
-const SHORTEST_KEEPALIVE: Duration = Duration::from_secs(10);
+const MIN_KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// Timeouts, credentials and certificates of a client.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use pontoon_client::{Client, Options};
+///
+/// let options = Options {
+///     timeout: Duration::from_secs(2),
+///     login: Some(("alice".into(), "secret".into())),
+///     ..Options::default()
+/// };
+/// assert_eq!(options.url("127.0.0.1:2379"), "http://127.0.0.1:2379");
+///
+/// let client = Client::with(&["127.0.0.1:2379".into()], options)?;
+/// assert_eq!(client.endpoints(), ["127.0.0.1:2379"]);
+/// # Ok::<(), pontoon_client::ClientError>(())
+/// ```
 #[derive(Debug, Clone)]
 pub struct Options {
     /// Timeout for establishing a connection.
@@ -74,7 +91,7 @@ impl Options {
         if let Some(limit) = limit {
             endpoint = endpoint.timeout(limit);
         }
-        self.in_time(address, tls::connected_to(target, &endpoint, self.tls.clone()))
+        self.with_dial_timeout(address, tls::connected_to(target, &endpoint, self.tls.clone()))
             .await
     }
 
@@ -82,17 +99,17 @@ impl Options {
     pub async fn dial(&self, address: &str) -> Result<CoalescingWriter<ClientStream>, ClientError> {
         let target = self.address(address)?;
         let dialed = tls::dial_address(&target, self.tls.clone());
-        let stream = self.in_time(address, dialed).await?;
+        let stream = self.with_dial_timeout(address, dialed).await?;
         Ok(CoalescingWriter::new(stream))
     }
 
     /// The keepalive interval for idle connections.
     pub fn probe_interval(&self) -> Duration {
-        self.keepalive_time.max(SHORTEST_KEEPALIVE)
+        self.keepalive_time.max(MIN_KEEPALIVE)
     }
 
     /// Applies the dial timeout to the whole attempt, including name resolution and handshake.
-    async fn in_time<T, E: std::error::Error + 'static>(
+    async fn with_dial_timeout<T, E: std::error::Error + 'static>(
         &self,
         address: &str,
         connected: impl Future<Output = Result<T, E>>,
@@ -114,7 +131,7 @@ impl Default for Options {
         Options {
             dial_timeout: Duration::from_millis(800),
             timeout: Duration::from_secs(10),
-            keepalive_time: SHORTEST_KEEPALIVE,
+            keepalive_time: MIN_KEEPALIVE,
             keepalive_timeout: Duration::from_secs(6),
             login: None,
             identity: None,

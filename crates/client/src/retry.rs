@@ -7,8 +7,8 @@ use tonic::Code::{Cancelled, DeadlineExceeded, Internal, ResourceExhausted, Unav
 use super::ClientError;
 
 /// A failover takes milliseconds, so the first delay is short.
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-const MAX_PAUSE: Duration = Duration::from_millis(200);
+const FIRST_DELAY: Duration = Duration::from_millis(2);
+const MAX_DELAY: Duration = Duration::from_millis(200);
 
 /// Exponential backoff between attempts.
 #[derive(Default)]
@@ -16,14 +16,14 @@ pub(super) struct Backoff(Duration);
 
 impl Backoff {
     pub async fn wait(&mut self) {
-        self.0 = (4 * self.0).clamp(FIRST_PAUSE, MAX_PAUSE);
+        self.0 = (4 * self.0).clamp(FIRST_DELAY, MAX_DELAY);
         tokio::time::sleep(self.0).await;
     }
 }
 
 impl ClientError {
-    /// Whether the same request may succeed later. The first attempt may have taken effect, so the request must be
-    /// idempotent.
+    /// Whether the same request may succeed later. The first attempt may have taken effect, so the request
+    /// must be idempotent.
     pub fn is_retryable(&self) -> bool {
         match self.code() {
             Some(ResourceExhausted) => self.to_string().contains("too many requests"),
@@ -38,15 +38,37 @@ impl ClientError {
 
 /// Retries an idempotent request until it succeeds or fails permanently. `report` is called with each error
 /// before the next attempt.
-pub async fn retry<T, F>(report: impl Fn(&ClientError), ask: impl Fn() -> F) -> Result<T, ClientError>
+///
+/// ```
+/// use std::cell::Cell;
+///
+/// use pontoon_client::{ClientError, retry};
+///
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), ClientError> {
+/// // Stands in for a call such as `client.range(request.clone())` during an election.
+/// let attempts = Cell::new(0);
+/// let read = || async {
+///     attempts.set(attempts.get() + 1);
+///     if attempts.get() < 3 {
+///         return Err(ClientError::from(tonic::Status::unavailable("etcdserver: no leader")));
+///     }
+///     Ok("value")
+/// };
+/// let value = retry(|error| eprintln!("retrying: {error}"), read).await?;
+/// assert_eq!((value, attempts.get()), ("value", 3));
+/// # Ok(())
+/// # }
+/// ```
+pub async fn retry<T, F>(report: impl Fn(&ClientError), attempt: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
 {
     let mut backoff = Backoff::default();
     loop {
-        match ask().await {
+        match attempt().await {
             Err(error) if error.is_retryable() => report(&error),
-            answer => return answer,
+            result => return result,
         }
         backoff.wait().await;
     }
@@ -61,22 +83,28 @@ mod tests {
     use super::*;
 
     /// Fails with these errors, then succeeds. Returns the outcome and the number of attempts.
-    async fn asked(errors: &[Status]) -> (Result<(), String>, usize) {
+    async fn retry_after(errors: &[Status]) -> (Result<(), String>, usize) {
         let count = Cell::new(0);
-        let ask = || async {
+        let attempt = || async {
             let error = errors.get(count.replace(count.get() + 1));
             error.map_or(Ok(()), |status| Err(ClientError::Server(status.clone())))
         };
-        let outcome = retry(|_| (), ask).await;
+        let outcome = retry(|_| (), attempt).await;
         (outcome.map_err(|error| error.to_string()), count.get())
     }
 
     #[tokio::test]
     async fn only_transient_errors_are_retried() {
         let busy = Status::resource_exhausted("etcdserver: too many requests");
-        assert_eq!(asked(&[Status::unavailable("away"), busy]).await, (Ok(()), 3));
+        assert_eq!(
+            retry_after(&[Status::unavailable("down"), busy]).await,
+            (Ok(()), 3)
+        );
         let full = Status::resource_exhausted("etcdserver: mvcc: database space exceeded");
-        let refused = Err(full.message().to_string());
-        assert_eq!(asked(&[Status::unavailable("away"), full]).await, (refused, 2));
+        let expected = Err(full.message().to_string());
+        assert_eq!(
+            retry_after(&[Status::unavailable("down"), full]).await,
+            (expected, 2)
+        );
     }
 }

@@ -30,10 +30,10 @@ impl Client {
             let (metadata, extensions, request) = request.into_parts();
             let stream = tokio_stream::once(request);
             let request = tonic::Request::from_parts(metadata, extensions, stream);
-            let answer = LeaseClient::new(channel).lease_keep_alive(request).await?;
-            let response = answer.into_inner().message().await?;
-            let none = || Status::unavailable("the stream has ended");
-            response.map(tonic::Response::new).ok_or_else(none)
+            let responses = LeaseClient::new(channel).lease_keep_alive(request).await?;
+            let response = responses.into_inner().message().await?;
+            let ended = || Status::unavailable("the stream has ended");
+            response.map(tonic::Response::new).ok_or_else(ended)
         };
         self.call(Retry::Idempotent, LeaseKeepAliveRequest { id }, call)
             .await
@@ -67,7 +67,7 @@ impl Session {
         })
     }
 
-    /// The lease id.
+    /// The lease ID.
     pub fn lease(&self) -> i64 {
         self.lease
     }
@@ -87,7 +87,7 @@ impl Session {
         // Idempotent: a lease that does not exist any more is the desired result.
         match self.client.call(Retry::Idempotent, request, call).await {
             Err(error) if error.code() == Some(Code::NotFound) => Ok(()),
-            answer => answer.map(|_| ()),
+            result => result.map(|_| ()),
         }
     }
 }
@@ -106,7 +106,10 @@ async fn renew_until_lost(client: &Client, lease: i64, mut renewed: Instant, mut
         let deadline = renewed + ttl;
         match tokio::time::timeout_at(deadline, renew(client, lease, ttl / 6)).await {
             Ok(0) | Err(_) => return,
-            Ok(given) => (renewed, ttl) = (sent, seconds(given)),
+            Ok(granted) => {
+                renewed = sent;
+                ttl = seconds(granted);
+            }
         }
     }
 }
@@ -116,7 +119,7 @@ async fn renew(client: &Client, lease: i64, mut timeout: Duration) -> i64 {
     let mut backoff = Backoff::default();
     loop {
         match tokio::time::timeout(timeout, client.lease_keep_alive_once(lease)).await {
-            Ok(Ok(answer)) => return answer.ttl.max(0),
+            Ok(Ok(response)) => return response.ttl.max(0),
             Ok(Err(error)) => tracing::debug!(lease, error = error.to_string(), "lease not renewed yet"),
             // A machine without power does not close its connections.
             Err(_) => {

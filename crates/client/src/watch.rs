@@ -1,7 +1,8 @@
 //! A watch that survives endpoint failures.
 //!
-//! `next` is the first revision that the caller has not received. Events below it are dropped, every stream starts at it, and it advances only
-//! when events are returned to the caller. So each event is returned exactly once, whatever endpoints are used:
+//! `next` is the first revision that the caller has not received. Events below it are dropped, every stream
+//! starts at it, and it advances only when events are returned to the caller. So each event is returned
+//! exactly once, even across endpoints:
 //!
 //! ```text
 //! created at 7          next = 8      (start revision 0 means "after the current one", which is fixed here)
@@ -40,8 +41,8 @@ const BACKOFF: [Duration; 4] = [
     Duration::from_millis(300),
     Duration::from_secs(1),
 ];
-/// Buffered requests per stream: one create request, and progress requests. Further progress requests are dropped, as one response
-/// answers them all.
+/// Buffered requests per stream: one create request, and progress requests. Further progress requests are
+/// dropped, as one response covers them all.
 const REQUESTS: usize = 4;
 
 /// Why a watch has ended.
@@ -58,7 +59,7 @@ pub enum WatchError {
     Client(#[from] ClientError),
 }
 
-/// A watch.
+/// A watch, created by [`Client::watch`], that resumes on another endpoint if its stream breaks.
 pub struct Watcher<'a> {
     client: &'a Client,
     request: WatchCreateRequest,
@@ -73,7 +74,7 @@ pub struct Watcher<'a> {
 
 /// A stream to one endpoint.
 struct WatchStream {
-    at: usize,
+    index: usize,
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
 }
@@ -90,23 +91,25 @@ impl Client {
             failures: 0,
         };
         // Allow one extra attempt to refresh the token.
-        let mut left = self.endpoints.len() + usize::from(self.options.has_login());
+        let mut attempts_left = self.endpoints.len() + usize::from(self.options.has_login());
         loop {
             match watcher.open().await {
                 Ok(()) => return Ok(watcher),
-                Err(WatchError::Client(error)) if left > 1 && is_retriable(&error) => left -= 1,
+                Err(WatchError::Client(error)) if attempts_left > 1 && is_resumable(&error) => {
+                    attempts_left -= 1
+                }
                 Err(error) => return Err(error),
             }
         }
     }
 
     async fn watch_stream(&self, create: WatchCreateRequest) -> Result<WatchStream, ClientError> {
-        let (at, channel) = self.connect().await?;
+        let (index, channel) = self.connect().await?;
         let (requests, receiver) = mpsc::channel(REQUESTS);
         // Sent before the call, as a server may delay the response headers until the first response.
         let _ = requests.try_send(watch_request(RequestUnion::CreateRequest(create)));
         let mut message = self
-            .request((at, &channel), ReceiverStream::new(receiver))
+            .request((index, &channel), ReceiverStream::new(receiver))
             .await?;
         // A member without a leader closes the stream, instead of keeping it open without events.
         let require_leader = MetadataValue::from_static("true");
@@ -115,12 +118,12 @@ impl Client {
         let opening = tokio::time::timeout(self.options.timeout, client.watch(message));
         match opening.await.unwrap_or_else(timed_out) {
             Ok(responses) => Ok(WatchStream {
-                at,
+                index,
                 requests,
                 responses: responses.into_inner(),
             }),
             Err(status) => {
-                self.skip_endpoint(at);
+                self.skip_endpoint(index);
                 self.forget_stale_token(status.message());
                 Err(status.into())
             }
@@ -129,7 +132,7 @@ impl Client {
 }
 
 impl Watcher<'_> {
-    /// The next response. It has events, or is empty if it reports progress. Cancel-safe.
+    /// Waits for the next response. It has events, or is empty if it reports progress. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchResponse, WatchError> {
         loop {
             if self.stream.is_none() {
@@ -143,7 +146,7 @@ impl Watcher<'_> {
                     }
                 }
                 Ok(None) => self.drop_stream(&Status::unavailable("the stream has ended")),
-                Err(status) if is_retriable_code(status.code()) => self.drop_stream(&status),
+                Err(status) if is_resumable_code(status.code()) => self.drop_stream(&status),
                 Err(status) => return Err(ClientError::Server(status).into()),
             }
         }
@@ -170,26 +173,26 @@ impl Watcher<'_> {
             ..self.request.clone()
         };
         let mut stream = self.client.watch_stream(create).await?;
-        let answer = tokio::time::timeout(self.client.options.timeout, stream.responses.message());
-        let answer = answer.await.unwrap_or_else(timed_out);
-        let answer = match answer {
-            Ok(Some(answer)) => answer,
+        let response = tokio::time::timeout(self.client.options.timeout, stream.responses.message());
+        let response = response.await.unwrap_or_else(timed_out);
+        let response = match response {
+            Ok(Some(response)) => response,
             Ok(None) => {
-                self.client.skip_endpoint(stream.at);
+                self.client.skip_endpoint(stream.index);
                 return Err(ClientError::Server(Status::unavailable("the stream has ended")).into());
             }
             Err(status) => {
-                self.client.skip_endpoint(stream.at);
+                self.client.skip_endpoint(stream.index);
                 self.client.forget_stale_token(status.message());
                 return Err(ClientError::Server(status).into());
             }
         };
-        if answer.canceled && self.client.forget_stale_token(&answer.cancel_reason) {
-            return Err(ClientError::Server(Status::unauthenticated(answer.cancel_reason)).into());
+        if response.canceled && self.client.forget_stale_token(&response.cancel_reason) {
+            return Err(ClientError::Server(Status::unauthenticated(response.cancel_reason)).into());
         }
-        check_canceled(&answer)?;
+        check_canceled(&response)?;
         if self.next == 0 {
-            self.next = answer.header.as_ref().map_or(0, |header| header.revision) + 1;
+            self.next = response.header.as_ref().map_or(0, |header| header.revision) + 1;
         }
         self.stream = Some(stream);
         Ok(())
@@ -204,7 +207,7 @@ impl Watcher<'_> {
             }
             match self.open().await {
                 Ok(()) => return Ok(()),
-                Err(WatchError::Client(error)) if is_retriable(&error) => self.failures += 1,
+                Err(WatchError::Client(error)) if is_resumable(&error) => self.failures += 1,
                 Err(error) => return Err(error),
             }
         }
@@ -212,9 +215,9 @@ impl Watcher<'_> {
 
     fn drop_stream(&mut self, status: &Status) {
         if let Some(stream) = self.stream.take() {
-            let endpoint = &self.client.endpoints[stream.at];
+            let endpoint = &self.client.endpoints[stream.index];
             tracing::debug!(endpoint, error = status.message(), next = self.next, "watch lost");
-            self.client.skip_endpoint(stream.at);
+            self.client.skip_endpoint(stream.index);
             self.client.forget_stale_token(status.message());
         }
         self.fragments = None;
@@ -280,16 +283,16 @@ fn check_canceled(response: &WatchResponse) -> Result<(), WatchError> {
 }
 
 /// Whether the watch may succeed at another endpoint, or later.
-fn is_retriable(error: &ClientError) -> bool {
+fn is_resumable(error: &ClientError) -> bool {
     match error {
         ClientError::Unreachable { .. } => true,
-        ClientError::Server(status) => is_retriable_code(status.code()) || is_from_learner(status),
+        ClientError::Server(status) => is_resumable_code(status.code()) || is_from_learner(status),
         ClientError::Address(_) | ClientError::Login(_) => false,
     }
 }
 
 /// Errors that every endpoint would return are final.
-fn is_retriable_code(code: Code) -> bool {
+fn is_resumable_code(code: Code) -> bool {
     !matches!(
         code,
         Code::InvalidArgument
@@ -308,7 +311,6 @@ mod tests {
     use pontoon_proto::pb::mvccpb::KeyValue;
 
     use super::*;
-    use crate::Options;
 
     /// A response with events at these revisions.
     fn response(revision: i64, events: &[i64]) -> WatchResponse {
@@ -335,9 +337,7 @@ mod tests {
     }
 
     fn with_watcher(next: i64, test: impl FnOnce(&mut Watcher)) {
-        let Ok(client) = Client::with(&["a:1".to_string()], Options::default()) else {
-            panic!("this is an address")
-        };
+        let client: Client = "a:1".parse().unwrap();
         test(&mut Watcher {
             client: &client,
             request: WatchCreateRequest::default(),
@@ -392,11 +392,11 @@ mod tests {
     #[test]
     fn only_periodic_progress_advances_the_resume_revision() {
         with_watcher(5, |watcher| {
-            let answer = WatchResponse {
+            let requested = WatchResponse {
                 watch_id: -1,
                 ..response(20, &[])
             };
-            assert!(watcher.accept_response(answer).ok().flatten().is_some());
+            assert!(watcher.accept_response(requested).ok().flatten().is_some());
             assert_eq!(watcher.next_revision(), 5);
             assert!(
                 watcher

@@ -10,12 +10,12 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// The initial size. The buffer grows for larger messages.
-const BUFFER: usize = 512;
+const INITIAL_BUFFER_BYTES: usize = 512;
 /// Encoded messages of a stream are sent when they reach this size.
-const SEND: usize = 32 << 10;
+const YIELD_THRESHOLD_BYTES: usize = 32 << 10;
 
 fn settings() -> BufferSettings {
-    BufferSettings::new(BUFFER, SEND)
+    BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
 }
 
 /// Encodes `T`, decodes `U`.

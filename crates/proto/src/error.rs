@@ -57,7 +57,7 @@ macro_rules! errors {
 }
 
 errors! {
-    // The request is wrong and must be corrected. The result is the same on every member.
+    // The request is invalid and must be corrected. The result is the same on every member.
     /// A key is required.
     EmptyKey = InvalidArgument "etcdserver: key is not provided",
     /// `ignore_value` or `ignore_lease` was used on a key that does not exist, or a transaction has an empty

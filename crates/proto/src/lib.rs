@@ -8,6 +8,32 @@ pub mod lock_queue;
 pub mod login_proof;
 pub mod pb;
 
+use bytes::Bytes;
+
 /// The version reported to clients. Clients use it to select features, so it is the etcd version that this
 /// server is compatible with.
 pub const ETCD_VERSION: &str = "3.5.24";
+
+/// Returns the `range_end` that selects all keys with this prefix. If no key follows them, the result is
+/// `\0`, which means the end of the key space.
+pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
+        return Bytes::from_static(b"\0");
+    };
+    let mut end = prefix[..=last].to_vec();
+    end[last] += 1;
+    end.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_end_increments_the_last_byte_below_0xff() {
+        assert_eq!(prefix_end(b"ab"), "ac");
+        assert_eq!(prefix_end(b"a\xff\xff"), "b");
+        assert_eq!(prefix_end(b"\xff"), "\0");
+        assert_eq!(prefix_end(b""), "\0");
+    }
+}

@@ -8,9 +8,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::pb::etcdserverpb::request_op::Request as Op;
-use crate::pb::etcdserverpb::response_op::Response as Answer;
+use crate::pb::etcdserverpb::response_op::Response;
 use crate::pb::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnResponse};
 use crate::pb::mvccpb::KeyValue;
+pub use crate::prefix_end;
 
 /// The prefix of all keys of a queue.
 pub fn prefix(name: &Bytes) -> Bytes {
@@ -18,13 +19,6 @@ pub fn prefix(name: &Bytes) -> Bytes {
     prefix.put_slice(name);
     prefix.put_u8(b'/');
     prefix.freeze()
-}
-
-/// The range end for a prefix: '0' follows '/'.
-pub fn prefix_end(prefix: &Bytes) -> Bytes {
-    let mut end = BytesMut::from(&prefix[..prefix.len() - 1]);
-    end.put_u8(b'/' + 1);
-    end.freeze()
 }
 
 /// The key of the participant with this lease.
@@ -93,9 +87,9 @@ pub fn ops<const N: usize>(ops: [Op; N]) -> Vec<RequestOp> {
 
 /// Returns the first key-value pair of each range in a response, and the previous key-value pair of each put.
 pub fn first_pairs(txn: &TxnResponse) -> Vec<Option<KeyValue>> {
-    let first = |answer: &Option<Answer>| match answer {
-        Some(Answer::ResponseRange(range)) => range.kvs.first().cloned(),
-        Some(Answer::ResponsePut(put)) => put.prev_kv.clone(),
+    let first = |response: &Option<Response>| match response {
+        Some(Response::ResponseRange(range)) => range.kvs.first().cloned(),
+        Some(Response::ResponsePut(put)) => put.prev_kv.clone(),
         _ => None,
     };
     txn.responses.iter().map(|op| first(&op.response)).collect()

@@ -75,10 +75,10 @@ mod tests {
     #[test]
     fn proof_round_trips_as_one_line() {
         let armored = format!("{BEGIN}\n{}\n{}\n{END}\n", "a".repeat(LINE), "b+/=");
-        let proof = LoginProof::new(7, &armored).expect("a signature");
+        let proof = LoginProof::new(7, &armored).unwrap();
         let text = proof.to_string();
         assert!(text.starts_with("pontoon-login:7:aaa") && !text.contains('\n'));
-        let parsed = LoginProof::parse(&text).expect("a proof");
+        let parsed = LoginProof::parse(&text).unwrap();
         assert_eq!((&parsed, parsed.armored()), (&proof, armored));
     }
 

@@ -41,7 +41,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// The parsed descriptors, to look up services, methods and message types.
 pub static REFLECTION: std::sync::LazyLock<prost_reflect::DescriptorPool> = std::sync::LazyLock::new(|| {
-    prost_reflect::DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them")
+    prost_reflect::DescriptorPool::decode(DESCRIPTORS).expect("the build script writes valid descriptors")
 });
 
 /// The path of a method in gRPC requests.
