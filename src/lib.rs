@@ -1,4 +1,4 @@
-//! Pontoon: a replicated key-value store that speaks the etcd v3 API.
+//! Pontoon: a replicated key-value store that implements the etcd v3 API.
 //!
 //! # The tour
 //!
@@ -20,17 +20,18 @@
 //!    which writes a new revision to [`mvcc`], and [`State::publish`](state::State::publish), which makes it
 //!    visible.
 //! 6. The member that received the request returns the response after it has applied the entry itself.
+//! 7. Later, `raft::apply::persist_thread` writes the changes and the applied index to the storage engine.
 //!
 //! **A linearizable get**:
 //!
-//! 1. `api::kv::range` and `api::kv` check the request, and call
+//! 1. `api::kv` checks the request and calls
 //!    [`ReadBarrier::wait_linearizable`](server::read_barrier::ReadBarrier::wait_linearizable).
 //! 2. The barrier gets the read index from the leader, which first confirms its leadership with a majority
 //!    ([`ReadIndexBatcher::read_index`](raft::read_index::ReadIndexBatcher::read_index)), and waits until
-//!    this member has applied that entry.
+//!    this member has applied that entry. All waiting reads share one read index request.
 //! 3. [`Server::read_as`](server::Server::read_as) checks the permissions, and
 //!    [`Reader::encoded_range`](state::Reader::encoded_range) reads a [`View`](mvcc::View) of the store,
-//!    without a lock.
+//!    without a lock. A serializable read skips the barrier and starts here.
 //!
 //! **A watch event**, after step 5 of the put:
 //!
@@ -41,22 +42,25 @@
 //!    [`Hub::catch_up`](server::watches::hub::Hub::catch_up).
 //! 3. `api::watch` writes the queued events to the client.
 //!
-//! # The modules
+//! # Crates
 //!
-//! A module imports only modules that are above it in this table. There is one exception: `server::ports`
-//! starts the services of [`http`].
+//! This crate is the server and the `pontoon` binary. The others build without it:
 //!
-//! | module | |
+//! | crate | contents |
 //! |---|---|
-//! | [`pb`], [`error`] | generated protobuf types; the errors of the API |
-//! | [`transport`] | connections: HTTP/2, TLS, DNS |
-//! | `batch` | collects queued items into a batch |
-//! | `known_faults` | bugs that tests inject |
-//! | `threads` | threads for blocking work, outside the async runtimes |
-//! | `login_proof` | the signed login that replaces a password in public-key authentication |
-//! | `lock_queue` | the keys and requests that implement locks and elections |
-//! | [`config`] | the settings of a member |
-//! | [`journal`], [`metrics`] | notable events; counters |
+//! | [`pontoon_proto`] | protobuf messages ([`pb`]), API errors, lock keys, login proofs |
+//! | [`pontoon_transport`] | HTTP/2, [`tls`], DNS |
+//! | [`pontoon_client`] | a [`client`] for any etcd endpoint |
+//! | [`pontoon_cli`] | etcdctl's subcommands; benchmark, fault injection, diagnosis and migration tools |
+//!
+//! # Modules
+//!
+//! A module imports only modules that are above it in this table. The test-only `simulation` drives them all.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`testing`], [`tasks`] | injected bugs and fuzzing; dedicated threads and batching |
+//! | [`config`], [`journal`], [`metrics`] | settings; notable events; counters |
 //! | [`storage`] | write-ahead log, storage engine, file system |
 //! | [`mvcc`] | revisions of keys, on top of a storage engine |
 //! | [`state`] | the replicated state machine: deterministic, without clock or network |
@@ -65,11 +69,10 @@
 //! | [`server`] | a running member: proposals, reads, leases, watches, authentication, membership |
 //! | [`api`] | etcd's gRPC services |
 //! | [`http`] | the client port: gRPC, JSON gateway, health, metrics, web page |
-//! | [`client`] | a client for any etcd endpoint; it uses only `pb`, `error`, `transport` and `login_proof` |
-//! | [`terminal`] | arguments and output formats of the commands |
-//! | [`tools`], [`cli`] | benchmark, fault injection, diagnosis, migration; the command line |
+//! | [`lifecycle`] | startup and graceful shutdown |
+//! | [`cli`] | the entry point, and the subcommands that need the server's code |
 //!
-//! `docs/internals/architecture.md` explains the design.
+//! `docs/internals/architecture.md` lists the invariants, and has an index of the source by topic.
 // The documentation of a module also links to its private items.
 #![allow(rustdoc::private_intra_doc_links)]
 
