@@ -11,7 +11,7 @@
 //! | `auth::user_keys`, `discovery` | Pontoon's own services |
 //! | `policy` | the authorization policy of each method |
 //! | `services` | combines all services into one |
-//! | `learner`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
+//! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
 //! | `message_size_error`, `terminable_body` | helpers for responses |
 
 mod auth;
@@ -19,7 +19,7 @@ mod cluster;
 mod concurrency;
 mod discovery;
 mod kv;
-mod learner;
+mod learner_filter;
 mod lease;
 mod maintenance;
 mod message_size_error;
@@ -36,7 +36,7 @@ use std::sync::Arc;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 pub use kv::bulk_response::pace_if_bulk;
-pub use learner::VotersOnly;
+pub use learner_filter::LearnerFilter;
 pub use message_size_error::rewrite_limit_error;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::ResponseHeader;

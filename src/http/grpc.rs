@@ -16,7 +16,7 @@ use http_body::{Body, Frame, SizeHint};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-use crate::api::{self, RequireLeader, RequireLeaderService, Services, VotersOnly};
+use crate::api::{self, LearnerFilter, RequireLeader, RequireLeaderService, Services};
 use crate::metrics::{MethodCalls, Metrics};
 use crate::server::Server;
 
@@ -31,7 +31,7 @@ pub type CountedResponse = Response<CountedBody<tonic::body::Body>>;
 #[derive(Clone)]
 pub struct Grpc {
     services: RequireLeaderService<Services>,
-    voters_only: VotersOnly,
+    learner_filter: LearnerFilter,
     metrics: Arc<Metrics>,
 }
 
@@ -41,7 +41,7 @@ impl Grpc {
         let require_leader = RequireLeader::new(server.replica().clone());
         Ok(Grpc {
             services: require_leader.layer(api::services(server)?),
-            voters_only: VotersOnly::new(server.replica().clone()),
+            learner_filter: LearnerFilter::new(server.replica().clone()),
             metrics: server.metrics().clone(),
         })
     }
@@ -85,7 +85,10 @@ where
             }
         };
         let call = self.begin(request.uri().path(), request.headers());
-        if let Some(refusal) = self.voters_only.refusal(request.uri().path(), request.headers()) {
+        if let Some(refusal) = self
+            .learner_filter
+            .refusal(request.uri().path(), request.headers())
+        {
             return Box::pin(std::future::ready(Ok(Call::wrap_response(call, refusal))));
         }
         let is_unary = call.as_ref().is_some_and(|call| call.calls.kind == "unary");

@@ -369,9 +369,9 @@ impl Peer for PeerService {
     ) -> Result<Response<peer::ReadIndexReply>, Status> {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
-        let asker = (request.asker, request.vote.map(from_wire_vote));
+        let vote = request.vote.map(from_wire_vote);
         use peer::read_index_reply::Result as Wire;
-        let result = match self.replica.read_index_for(asker).await {
+        let result = match self.replica.read_index_for(request.asker, vote).await {
             Ok(log_id) => Wire::Index(to_wire_log_id(&log_id)),
             Err(refused) => Wire::Refused(refused.to_string()),
         };

@@ -117,9 +117,9 @@ impl ReadIndexBatcher {
 
     /// Returns the read index for a follower, which sends the vote that it held after its reads began. With
     /// three voters that completes a quorum, so no other voter is queried.
-    pub async fn read_index_for(&self, (asker, vote): (u64, Option<Vote>)) -> Result<LogId, ReadIndexError> {
+    pub async fn read_index_for(&self, follower: u64, vote: Option<Vote>) -> Result<LogId, ReadIndexError> {
         let leader = leader_state(&self.raft).await?;
-        let both = BTreeSet::from([*self.raft.node_id(), asker]);
+        let both = BTreeSet::from([*self.raft.node_id(), follower]);
         match leader.committed {
             Some(committed) if is_vote_for(vote, leader.vote) && is_quorum(&leader.voters, &both) => {
                 Ok(committed)

@@ -5,7 +5,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use super::cluster_monitor::MemberSnapshot;
+use crate::journal::Id;
 
 /// A member whose status is older than this is considered down.
 const STALE_MS: u64 = 1600;
@@ -17,6 +17,23 @@ const MIN_FREE_DISK: u64 = 1 << 30;
 const MIN_CERTIFICATE_DAYS: i64 = 14;
 
 const DAY_S: i64 = 24 * 60 * 60;
+
+/// One member, as seen from this one.
+#[derive(Debug, Serialize)]
+pub struct MemberSnapshot {
+    pub id: Id,
+    pub name: String,
+    /// Its client URLs.
+    pub urls: Vec<String>,
+    /// Whether it is a voter.
+    pub voter: bool,
+    /// Whether this is the member that made the snapshot.
+    pub here: bool,
+    /// Age of its status.
+    pub age_ms: Option<u64>,
+    /// Its status, as JSON; `None` if it was never reached.
+    pub figures: Option<Value>,
+}
 
 /// The health summary. Field names are the JSON keys.
 #[derive(Debug, PartialEq, Serialize)]
@@ -119,7 +136,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::journal::Id;
 
     const NOW: u64 = 1_700_000_000_000;
 

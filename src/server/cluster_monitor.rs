@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::cluster_health::{ClusterHealth, assess};
+use super::cluster_health::{ClusterHealth, MemberSnapshot, assess};
 use crate::journal::Id;
 use crate::raft::Node;
 use crate::raft::replica::{MAX_JOURNAL_RECORDS, Replica};
@@ -98,23 +98,6 @@ impl Records {
         let all = self.dropped + self.kept.len() as u64;
         (all, self.kept.iter().skip(skip).cloned().collect())
     }
-}
-
-/// One member, as seen from this one.
-#[derive(Debug, Serialize)]
-pub struct MemberSnapshot {
-    pub id: Id,
-    pub name: String,
-    /// Its client URLs.
-    pub urls: Vec<String>,
-    /// Whether it is a voter.
-    pub voter: bool,
-    /// Whether this is the member that made the snapshot.
-    pub here: bool,
-    /// Age of its status.
-    pub age_ms: Option<u64>,
-    /// Its status, as JSON; `None` if it was never reached.
-    pub figures: Option<Value>,
 }
 
 /// All members at one moment.
@@ -218,11 +201,12 @@ impl ClusterMonitor {
 
     async fn poll_member(&self, poll: InFlightPoll, node: &Node) {
         let id = poll.id;
-        let known = self.others().get(&id).map(|other| (other.run, other.after));
+        let position = self.others().get(&id).map(|other| (other.run, other.after));
+        let (run, after) = position.unwrap_or_default();
         let reply = self
             .inner
             .replica
-            .request_member_status(id, node, known.unwrap_or_default(), RESPONSE_TIMEOUT)
+            .request_member_status(id, node, run, after, RESPONSE_TIMEOUT)
             .await;
         if let Ok(reply) = reply {
             self.others().entry(id).or_default().take(reply);

@@ -32,7 +32,7 @@ use tonic::{Request, Response, Status};
 
 use self::bulk_response::Bulk;
 use self::deferred_ranges::{DeferredPrevKvs, DeferredRanges};
-use super::{Api, credentials, header, learner, read_error, status, unexpected};
+use super::{Api, credentials, header, learner_filter, read_error, status, unexpected};
 use crate::server::auth::Credentials;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::state::auth::{Auth, Principal};
@@ -126,7 +126,7 @@ impl Api {
         run: fn(&Reader, &RangeRequest) -> Counted<T>,
     ) -> Result<T, Status> {
         if !request.get_ref().serializable && self.server.replica().is_learner() {
-            return Err(learner::not_supported(request.metadata().as_ref()));
+            return Err(learner_filter::not_supported(request.metadata().as_ref()));
         }
         let who = credentials(&request);
         let request = request.into_inner();

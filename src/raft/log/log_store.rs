@@ -325,7 +325,7 @@ impl RaftLogStorage<Types> for LogStore {
             .transpose()
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
+    async fn append<I>(&mut self, entries: I, mut callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -335,17 +335,14 @@ impl RaftLogStorage<Types> for LogStore {
             .map(|mut entry| (entry.index(), entry.encoded()))
             .collect();
         let last = entries.last().map(|(index, _)| *index);
-        let mut callback = Some(callback);
-        if let Some(callback) = callback.take_if(|_| is_injected(InjectedBug::AppendBeforeDisk)) {
-            callback.io_completed(Ok(()));
+        if is_injected(InjectedBug::AppendBeforeDisk) {
+            std::mem::replace(&mut callback, IOFlushed::noop()).io_completed(Ok(()));
         }
         let backlog = self.backlog.clone();
         backlog.push(entries.iter().map(|(_, bytes)| bytes.len()).sum());
         let appended = move |result| {
             backlog.pop();
-            if let Some(callback) = callback {
-                callback.io_completed(result);
-            }
+            callback.io_completed(result);
         };
         self.wal.append(entries, Box::new(appended));
         if let Some(last) = last {

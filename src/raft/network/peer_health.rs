@@ -104,7 +104,8 @@ impl PeerHealth {
         &self,
         journal: &Journal,
         id: u64,
-        (sent_at, max_silence): (Instant, Duration),
+        sent_at: Instant,
+        max_silence: Duration,
         response: Result<(), &Status>,
     ) {
         let event = {
@@ -177,13 +178,13 @@ mod tests {
         };
         let hour = Duration::from_secs(3600);
         for response in [Ok(()), Err(&timeout), Err(&timeout)] {
-            health.record_response(&journal, 2, (Instant::now(), hour), response);
+            health.record_response(&journal, 2, Instant::now(), hour, response);
         }
         assert_eq!(lines(), ["2 is reachable"]);
         for _ in 0..3 {
-            health.record_response(&journal, 2, (Instant::now(), Duration::ZERO), Err(&timeout));
+            health.record_response(&journal, 2, Instant::now(), Duration::ZERO, Err(&timeout));
         }
-        health.record_response(&journal, 2, (Instant::now(), hour), Ok(()));
+        health.record_response(&journal, 2, Instant::now(), hour, Ok(()));
         assert_eq!(
             lines()[1..],
             ["2 is unreachable: no answer in time", "2 is reachable"]

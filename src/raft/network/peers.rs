@@ -136,7 +136,7 @@ impl Peers {
     pub fn record_response(&self, id: u64, sent_at: Instant, response: Result<(), &Status>) {
         let max_silence = self.timing.link_timeout();
         self.health
-            .record_response(&self.metrics.journal, id, (sent_at, max_silence), response);
+            .record_response(&self.metrics.journal, id, sent_at, max_silence, response);
     }
 
     /// Members that do not have entry `index` yet get a snapshot instead of the entries before it.

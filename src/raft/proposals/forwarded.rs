@@ -201,15 +201,15 @@ impl Table {
     ) -> Option<(OutcomeSender, ProposalOutcome)> {
         // The same command may have been registered again for a later leader.
         let pending = self.pending.get_mut(&id).filter(|pending| pending.leader == by)?;
+        if is_injected(InjectedBug::WriteRepeated) && outcome.is_err() {
+            return self.take(id, |_| true).zip(Some(Err(not_proposed())));
+        }
         match outcome {
             Ok(reply) if !pending.entries_skipped => {
                 pending.acknowledged = Some(reply);
                 None
             }
-            Err(ProposeError::Unknown(_)) if !is_injected(InjectedBug::WriteRepeated) => None,
-            Err(_) if is_injected(InjectedBug::WriteRepeated) => {
-                self.take(id, |_| true).zip(Some(Err(not_proposed())))
-            }
+            Err(ProposeError::Unknown(_)) => None,
             outcome => self.take(id, |_| true).zip(Some(outcome)),
         }
     }

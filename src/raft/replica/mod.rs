@@ -439,8 +439,8 @@ impl Replica {
 
     /// The read index for another member. `asker` is its id and the vote that it held when it sent the
     /// request.
-    pub async fn read_index_for(&self, asker: (u64, Option<Vote>)) -> Result<LogId, ReadIndexError> {
-        self.inner.read_indexes.read_index_for(asker).await
+    pub async fn read_index_for(&self, follower: u64, vote: Option<Vote>) -> Result<LogId, ReadIndexError> {
+        self.inner.read_indexes.read_index_for(follower, vote).await
     }
 
     /// This member's vote, which may not be durable yet.

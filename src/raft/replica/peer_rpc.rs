@@ -142,7 +142,8 @@ impl Replica {
         &self,
         id: u64,
         node: &Node,
-        (run, after): (u64, u64),
+        run: u64,
+        after: u64,
         limit: Duration,
     ) -> Result<peer::LookReply, tonic::Status> {
         let request = peer::LookRequest {

@@ -98,14 +98,14 @@ async fn follower_request_confirms_the_leader() {
     cluster.network.hold_vote_responses(true);
     let asked = cluster.members[0]
         .read_indexes
-        .read_index_for(asker(&cluster, 1))
+        .read_index_for(1, saved_vote(&cluster, 1))
         .await;
     assert!(asked.is_ok_and(|at| at.index >= acknowledged.index));
     assert_eq!(*cluster.network.vote_requests.borrow(), 0);
     // The vote of a non-member does not count.
     cluster.network.hold_vote_responses(false);
-    let (_, vote) = asker(&cluster, 1);
-    let asked = cluster.members[0].read_indexes.read_index_for((7, vote)).await;
+    let vote = saved_vote(&cluster, 1);
+    let asked = cluster.members[0].read_indexes.read_index_for(7, vote).await;
     assert!(asked.is_ok_and(|at| at.index >= acknowledged.index));
     assert!(*cluster.network.vote_requests.borrow() > 0);
 }
@@ -117,21 +117,20 @@ async fn follower_with_a_later_vote_does_not_confirm_the_former_leader() {
     for other in [1, 2] {
         let asked = cluster.members[0]
             .read_indexes
-            .read_index_for(asker(&cluster, other))
+            .read_index_for(other, saved_vote(&cluster, other))
             .await;
         assert!(asked.is_err());
     }
     let asked = cluster.members[1]
         .read_indexes
-        .read_index_for(asker(&cluster, 2))
+        .read_index_for(2, saved_vote(&cluster, 2))
         .await;
     assert!(asked.is_ok_and(|at| at.index >= new.index));
 }
 
-/// A member's id and vote, as its request would carry them.
-fn asker(cluster: &Cluster, id: u64) -> (u64, Option<Vote>) {
-    let vote = cluster.members[id as usize].log.vote().expect("readable");
-    (id, vote)
+/// A member's vote, as its request would carry it.
+fn saved_vote(cluster: &Cluster, id: u64) -> Option<Vote> {
+    cluster.members[id as usize].log.vote().unwrap()
 }
 
 /// The leader is replaced after it has read its state and before the responses arrive.

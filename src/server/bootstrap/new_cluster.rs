@@ -71,7 +71,7 @@ pub(super) fn check_can_bootstrap(
             ));
         }
     }
-    if choose_founder(&peers.named)? == me.name {
+    if choose_bootstrapping_member(&peers.named)? == me.name {
         Ok(())
     } else {
         Err("waiting for the bootstrapping member".to_string())
@@ -80,7 +80,7 @@ pub(super) fn check_can_bootstrap(
 
 /// Chooses the member that bootstraps the cluster: the first by name. If any members were restored from a
 /// backup, it is the first of those, as the others receive its state.
-fn choose_founder(peers: &BTreeMap<String, PeerReply>) -> Result<&str, String> {
+fn choose_bootstrapping_member(peers: &BTreeMap<String, PeerReply>) -> Result<&str, String> {
     let restored = || peers.iter().filter(|(_, (_, reply))| !reply.restored.is_empty());
     let hashes: BTreeSet<&str> = restored()
         .map(|(_, (_, reply))| reply.restored.as_str())

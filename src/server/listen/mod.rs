@@ -152,7 +152,10 @@ where
         .collect()
 }
 
-fn builder(connections: Connections, executor: InlineExecutor) -> auto::Builder<InlineExecutor> {
+fn http_connection_builder(
+    connections: Connections,
+    executor: InlineExecutor,
+) -> auto::Builder<InlineExecutor> {
     let mut builder = auto::Builder::new(executor);
     builder
         .http1()
@@ -341,7 +344,7 @@ async fn serve_connection<B>(
         name,
     };
     let executor = InlineExecutor::default();
-    let builder = builder(limits, executor.clone());
+    let builder = http_connection_builder(limits, executor.clone());
     let (stream, flusher) = defer_flushes(stream);
     let connection =
         builder.serve_connection_with_upgrades(TokioIo::new(AuthorityRewriter::new(stream)), service);

@@ -44,14 +44,14 @@ pub(super) fn not_supported(headers: &HeaderMap) -> Status {
 
 /// Rejects requests that only voters serve, if this member is a learner.
 #[derive(Clone)]
-pub struct VotersOnly {
+pub struct LearnerFilter {
     replica: Replica,
 }
 
-impl VotersOnly {
+impl LearnerFilter {
     /// Creates a filter that checks the role of `replica` on each request.
     pub fn new(replica: Replica) -> Self {
-        VotersOnly { replica }
+        LearnerFilter { replica }
     }
 
     /// The error response, if this member is a learner and does not serve `path`.
