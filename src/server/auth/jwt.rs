@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use pkcs8::der::Encode;
+use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier, PrivateKeyInfo};
 use pontoon_proto::error::Error;
 use ring::rand::SystemRandom;
 use ring::signature::{
@@ -79,7 +81,7 @@ impl Jwt {
                 .transpose()?;
             let verify = match (public, private) {
                 (Some(public), _) => parse_verifying_key(algorithm, &public)?,
-                (None, Some(private)) => public_half(algorithm, &private)?,
+                (None, Some(private)) => derive_public_key(algorithm, &private)?,
                 (None, None) => bail!("pub-key or priv-key is required"),
             };
             (sign, verify)
@@ -184,50 +186,44 @@ fn parse_signing_key(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<Encodin
     key.with_context(|| format!("priv-key is not a valid {algorithm:?} key"))
 }
 
-/// DER object identifiers for an elliptic-curve public key and for the curves.
-const EC_PUBLIC_KEY: &[u8] = &[0x06, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
-const P256: &[u8] = &[0x06, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
-const P384: &[u8] = &[0x06, 5, 0x2b, 0x81, 4, 0, 0x22];
+/// Object identifiers of an elliptic-curve public key and of the curves (RFC 5480).
+const EC_PUBLIC_KEY: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.2.1");
+const P256: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.3.1.7");
+const P384: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.132.0.34");
 
 /// `openssl ecparam -genkey` writes the older SEC 1 form, which the library does not read.
-fn parse_ec_signing_key(curve: &[u8], pem: &[u8]) -> Result<EncodingKey, jsonwebtoken::errors::Error> {
+fn parse_ec_signing_key(
+    curve: ObjectIdentifier,
+    pem: &[u8],
+) -> Result<EncodingKey, jsonwebtoken::errors::Error> {
     match PrivateSec1KeyDer::from_pem_slice(pem) {
-        Ok(old) => Ok(EncodingKey::from_ec_der(&pkcs8(curve, old.secret_sec1_der()))),
+        Ok(old) => Ok(EncodingKey::from_ec_der(&sec1_to_pkcs8(
+            curve,
+            old.secret_sec1_der(),
+        ))),
         Err(_) => EncodingKey::from_ec_pem(pem),
     }
 }
 
-/// Wraps a SEC 1 key into PKCS #8 (RFC 5958): version 0, the curve, and the key itself.
-fn pkcs8(curve: &[u8], sec1: &[u8]) -> Vec<u8> {
-    const INTEGER: u8 = 0x02;
-    const OCTETS: u8 = 0x04;
-    const SEQUENCE: u8 = 0x30;
-    let version = der(INTEGER, &[0]);
-    let algorithm = der(SEQUENCE, &[EC_PUBLIC_KEY, curve].concat());
-    der(SEQUENCE, &[version, algorithm, der(OCTETS, sec1)].concat())
-}
-
-/// Encodes a DER value, with the shortest form of its length. Keys are far shorter than the 65,535 bytes that
-/// fit here.
-fn der(tag: u8, content: &[u8]) -> Vec<u8> {
-    let [.., high, low] = content.len().to_be_bytes();
-    let head = match content.len() {
-        0..128 => vec![tag, low],
-        128..256 => vec![tag, 0x81, low],
-        _ => vec![tag, 0x82, high, low],
+/// Wraps a SEC 1 key in PKCS #8 (RFC 5958).
+fn sec1_to_pkcs8(curve: ObjectIdentifier, sec1: &[u8]) -> Vec<u8> {
+    let algorithm = AlgorithmIdentifierRef {
+        oid: EC_PUBLIC_KEY,
+        parameters: Some((&curve).into()),
     };
-    [&head, content].concat()
+    // Only an oversized key fails to encode. The empty result is then rejected as an invalid key.
+    PrivateKeyInfo::new(algorithm, sec1).to_der().unwrap_or_default()
 }
 
 /// Derives the public key from a private key.
-fn public_half(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<DecodingKey> {
+fn derive_public_key(algorithm: Algorithm, pem: &[u8]) -> anyhow::Result<DecodingKey> {
     let context = || format!("priv-key is not a valid {algorithm:?} key");
     let curve = match algorithm {
         Algorithm::ES384 => P384,
         _ => P256,
     };
     let der = match PrivateKeyDer::from_pem_slice(pem).ok().with_context(context)? {
-        PrivateKeyDer::Sec1(key) => pkcs8(curve, key.secret_sec1_der()),
+        PrivateKeyDer::Sec1(key) => sec1_to_pkcs8(curve, key.secret_sec1_der()),
         key => key.secret_der().to_vec(),
     };
     let random = SystemRandom::new();
