@@ -43,7 +43,7 @@ const MAX_DRIFT: f64 = 0.06;
 pub const MAX_LEASE_LENGTH: Duration = Duration::from_secs(3 * MAX_TTL as u64 + 6);
 
 /// A key with a lease that was kept alive for a while.
-struct Kept {
+struct RenewedLease {
     key: String,
     ttl: Duration,
     /// When the last successful renewal was requested.
@@ -55,8 +55,8 @@ pub struct Clients {
     /// `None` after the workload is stopped.
     keys: Option<Workload>,
     watchers: Vec<Observer>,
-    others: Vec<JoinHandle<()>>,
-    kept: Arc<Mutex<Vec<Kept>>>,
+    tasks: Vec<JoinHandle<()>>,
+    leases: Arc<Mutex<Vec<RenewedLease>>>,
     users: Users,
     /// Includes credentials if authentication is enabled.
     options: Options,
@@ -68,9 +68,9 @@ impl Clients {
         let endpoint = |member| format!("unix://{}", link(From::Clients, member));
         let endpoints: Vec<String> = (0..plan.members).map(endpoint).collect();
         let begin = Instant::now();
-        let kept = Arc::<Mutex<Vec<Kept>>>::default();
+        let leases = Arc::<Mutex<Vec<RenewedLease>>>::default();
         let has = |kind| plan.clients.contains(&kind);
-        let mut others = Vec::new();
+        let mut tasks = Vec::new();
         let options = if has(plan::Clients::Users) {
             login(ROOT)
         } else {
@@ -79,26 +79,25 @@ impl Clients {
         let client = |number| locks::client(&endpoints, number, options.clone());
         let rng = |number| StdRng::seed_from_u64(plan.seed + number as u64);
         if has(plan::Clients::Locks) {
-            others
-                .extend((0..2 * LOCKERS).map(|number| locks::take_part(client(number), number, LOCK_PAUSE)));
+            tasks.extend((0..2 * LOCKERS).map(|number| locks::take_part(client(number), number, LOCK_PAUSE)));
         }
         if has(plan::Clients::Leases) {
-            others.extend((0..LEASES).map(|number| {
-                tokio::spawn(keep_leases(
+            tasks.extend((0..LEASES).map(|number| {
+                tokio::spawn(run_lease_client(
                     client(number),
                     number,
                     rng(number),
                     begin,
-                    kept.clone(),
+                    leases.clone(),
                 ))
             }));
         }
         let users = Users::new();
         if has(plan::Clients::Users) {
-            others.push(tokio::spawn(users.clone().govern(client(0), rng(0))));
-            others.extend((1..=GUESTS).map(|number| {
+            tasks.push(tokio::spawn(users.clone().grant_and_revoke(client(0), rng(0))));
+            tasks.extend((1..=GUESTS).map(|number| {
                 let guest = locks::client(&endpoints, number, login(GUEST));
-                tokio::spawn(users.clone().visit(guest, rng(number)))
+                tokio::spawn(users.clone().access_keys(guest, rng(number)))
             }));
         }
         let workers = if has(plan::Clients::Keys) { WORKERS } else { 0 };
@@ -116,8 +115,8 @@ impl Clients {
                 MAX_PAUSE_MS,
             )),
             watchers: (0..watchers).map(watch_from).collect(),
-            others,
-            kept,
+            tasks,
+            leases,
             users,
             options,
             endpoints,
@@ -162,7 +161,7 @@ impl Clients {
 
     /// Stops the lock, lease and RBAC clients.
     pub fn stop(&mut self) {
-        self.others.drain(..).for_each(|task| task.abort());
+        self.tasks.drain(..).for_each(|task| task.abort());
     }
 
     /// Stops the clients of the shared keys, and returns their operations.
@@ -179,11 +178,11 @@ impl Clients {
     /// Waits until the watchers have reached revision `newest`, and returns their events.
     pub fn finish_watchers(
         &mut self,
-        patience: Duration,
+        timeout: Duration,
         newest: i64,
     ) -> impl Future<Output = Vec<Received>> + use<> {
         let watchers = std::mem::take(&mut self.watchers);
-        let finish = move |watcher: Observer| watcher.finish(patience, newest);
+        let finish = move |watcher: Observer| watcher.finish(timeout, newest);
         futures::future::join_all(watchers.into_iter().map(finish))
     }
 
@@ -212,7 +211,7 @@ impl Clients {
     }
 
     /// When each client lease expired, by its key.
-    fn ended_leases(ledger: &Ledger) -> BTreeMap<String, Duration> {
+    fn expired_leases(ledger: &Ledger) -> BTreeMap<String, Duration> {
         let deleted = ledger
             .events()
             .filter(|(_, event)| event.r#type() == EventType::Delete);
@@ -229,57 +228,61 @@ impl Clients {
 
     /// Whether any lease that was kept alive still exists.
     pub fn has_lease(&self, ledger: &Ledger) -> bool {
-        let ended = Clients::ended_leases(ledger);
-        let kept = self.kept.lock().expect("no panic");
-        kept.iter().any(|kept| !ended.contains_key(&kept.key))
+        let ended = Clients::expired_leases(ledger);
+        let leases = self.leases.lock().unwrap();
+        leases.iter().any(|lease| !ended.contains_key(&lease.key))
     }
 
     /// Checks that every lease expired, and none too early. Returns the number of leases.
     pub fn check_leases(&self, ledger: &Ledger) -> Result<usize, String> {
-        let ended = Clients::ended_leases(ledger);
-        let kept = self.kept.lock().expect("no panic");
-        for Kept { key, ttl, renewed } in &*kept {
+        let ended = Clients::expired_leases(ledger);
+        let leases = self.leases.lock().unwrap();
+        for RenewedLease { key, ttl, renewed } in &*leases {
             let earliest = *renewed + ttl.mul_f64(1.0 - MAX_DRIFT);
             match ended.get(key) {
                 Some(at) if *at < earliest => {
                     return Err(format!(
-                        "{key} was renewed at {renewed:?} for {ttl:?}, and ended at {at:?}"
+                        "{key} was renewed at {renewed:?} for {ttl:?}, but expired at {at:?}"
                     ));
                 }
                 Some(_) => {}
-                None => return Err(format!("{key} was renewed at {renewed:?} for {ttl:?}, and lives")),
+                None => {
+                    return Err(format!(
+                        "{key} was renewed at {renewed:?} for {ttl:?}, but never expired"
+                    ));
+                }
             }
         }
-        Ok(kept.len())
+        Ok(leases.len())
     }
 }
 
 /// Grants leases, keeps each alive for a while, and then lets it expire.
-async fn keep_leases(
+async fn run_lease_client(
     client: Arc<Client>,
     number: usize,
     mut rng: StdRng,
     begin: Instant,
-    kept: Arc<Mutex<Vec<Kept>>>,
+    leases: Arc<Mutex<Vec<RenewedLease>>>,
 ) {
     for count in 0.. {
         let ttl = rng.random_range(2..=MAX_TTL);
         let end = begin.elapsed() + Duration::from_millis(rng.random_range(0..8_000));
         let key = format!("lease/{number}/{count}");
-        if let Ok(lease) = keep_one(&client, &key, ttl, begin, end).await {
-            kept.lock().expect("no panic").push(lease);
+        if let Ok(lease) = hold_lease(&client, &key, ttl, begin, end).await {
+            leases.lock().unwrap().push(lease);
         }
         tokio::time::sleep(Duration::from_millis(rng.random_range(100..2_000))).await;
     }
 }
 
-async fn keep_one(
+async fn hold_lease(
     client: &Client,
     key: &str,
     ttl: i64,
     begin: Instant,
     end: Duration,
-) -> Result<Kept, ClientError> {
+) -> Result<RenewedLease, ClientError> {
     let mut renewed = begin.elapsed();
     let granted = client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await?;
     let attached = PutRequest {
@@ -290,14 +293,14 @@ async fn keep_one(
     let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
     while begin.elapsed() < end {
         tokio::time::sleep(ttl / 3).await;
-        let asked = begin.elapsed();
+        let requested = begin.elapsed();
         match client.lease_keep_alive_once(granted.id).await {
-            Ok(answer) if answer.ttl > 0 => renewed = asked,
+            Ok(response) if response.ttl > 0 => renewed = requested,
             Ok(_) => break,
             Err(_) => {}
         }
     }
-    Ok(Kept {
+    Ok(RenewedLease {
         key: key.to_string(),
         ttl,
         renewed,

@@ -8,29 +8,29 @@ use rand::Rng;
 use super::member::Member;
 use super::operator;
 use super::plan::{Fault, Planned};
-use super::world::{Due, World};
+use super::world::{Action, World};
 
 /// How long each step of loading a snapshot takes on a member that has fallen behind.
 const SNAPSHOT_STEP_MS: u64 = 300;
 
 impl World {
-    pub(super) fn carry_out(&mut self, due: Due) {
-        match due {
-            Due::Begin(planned) => {
-                let leader = self.leader().filter(|_| planned.hits_leader);
+    pub(super) fn execute(&mut self, action: Action) {
+        match action {
+            Action::Begin(planned) => {
+                let leader = self.leader().filter(|_| planned.targets_leader);
                 let fault = match leader {
-                    Some(leader) => planned.fault.aimed_at(leader, self.members.len()),
+                    Some(leader) => planned.fault.retarget(leader, self.members.len()),
                     None => planned.fault,
                 };
-                self.record(&format!("begins: {fault:?}"));
+                self.record(&format!("injected {fault:?}"));
                 self.begin(&fault);
-                self.schedule(planned.lasts, Due::End(fault));
+                self.schedule(planned.duration, Action::End(fault));
             }
-            Due::End(fault) => {
-                self.record(&format!("ends: {fault:?}"));
+            Action::End(fault) => {
+                self.record(&format!("healed {fault:?}"));
                 self.end(&fault);
             }
-            Due::Start(number) => self.start(number),
+            Action::Start(number) => self.start(number),
         }
     }
 
@@ -41,91 +41,91 @@ impl World {
     }
 
     fn begin(&mut self, fault: &Fault) {
-        if let Fault::FailedSync(one, _)
-        | Fault::FullDisk(one, _)
-        | Fault::KillWhileWriting(one, _)
-        | Fault::PowerCutWhileWriting(one, _) = fault
+        if let Fault::FailedSync(member, _)
+        | Fault::FullDisk(member, _)
+        | Fault::KillWhileWriting(member, _)
+        | Fault::PowerCutWhileWriting(member, _) = fault
         {
-            self.may_fail[*one] = true;
+            self.may_fail[*member] = true;
         }
         // A kill may follow a failed sync before the member has detected the failure. After the restart, its
         // files then lack data that it tries to read.
-        if let Fault::DamagedData(one) | Fault::FailedSync(one, _) = fault {
-            self.may_be_damaged[*one] = true;
+        if let Fault::DamagedData(member) | Fault::FailedSync(member, _) = fault {
+            self.may_be_damaged[*member] = true;
         }
         match fault {
-            Fault::Kill(one) => self.kill(*one),
-            Fault::KillWhileWriting(one, ops) | Fault::PowerCutWhileWriting(one, ops) => {
-                self.cuts_power[*one] = matches!(fault, Fault::PowerCutWhileWriting(..));
-                self.members[*one].disk.end_after(*ops);
+            Fault::Kill(member) => self.kill(*member),
+            Fault::KillWhileWriting(member, ops) | Fault::PowerCutWhileWriting(member, ops) => {
+                self.cuts_power[*member] = matches!(fault, Fault::PowerCutWhileWriting(..));
+                self.members[*member].disk.end_after(*ops);
             }
             Fault::PowerCut(all) => {
-                for one in all {
-                    self.members[*one].cut_power(&mut self.rng);
-                    self.forget(*one);
+                for member in all {
+                    self.members[*member].cut_power(&mut self.rng);
+                    self.forget(*member);
                 }
             }
-            Fault::Restart(one) => self.members[*one].stop(),
-            Fault::Pause(one) => self.members[*one].pause(),
+            Fault::Restart(member) => self.members[*member].stop(),
+            Fault::Pause(member) => self.members[*member].pause(),
             Fault::CutOneWay(from, to) => self.network.set_link(*from, *to, false),
-            Fault::Cut(one, other) => {
-                self.network.set_link(*one, *other, false);
-                self.network.set_link(*other, *one, false);
+            Fault::Cut(member, other) => {
+                self.network.set_link(*member, *other, false);
+                self.network.set_link(*other, *member, false);
             }
-            Fault::Isolate(one, from_clients) => {
-                self.isolate(*one);
+            Fault::Isolate(member, from_clients) => {
+                self.isolate(*member);
                 if *from_clients {
-                    self.network.set_clients(*one, false);
+                    self.network.set_clients(*member, false);
                 }
             }
-            Fault::FallBehind(one, _) => self.isolate(*one),
-            Fault::FailedSync(one, good) => self.members[*one].disk.fail_sync_after(*good),
-            Fault::SlowDisk(one, ms) => self.members[*one].disk_delay = Duration::from_millis(*ms),
-            Fault::FullDisk(one, room) => {
-                let disk = &self.members[*one].disk;
+            Fault::FallBehind(member, _) => self.isolate(*member),
+            Fault::FailedSync(member, good) => self.members[*member].disk.fail_sync_after(*good),
+            Fault::SlowDisk(member, ms) => self.members[*member].disk_delay = Duration::from_millis(*ms),
+            Fault::FullDisk(member, room) => {
+                let disk = &self.members[*member].disk;
                 disk.set_capacity(Some(disk.used() + room));
             }
-            Fault::FlippedBit(one) => {
-                self.is_to_flip[*one] = true;
-                self.members[*one].stop();
+            Fault::FlippedBit(member) => {
+                self.flip_when_stopped[*member] = true;
+                self.members[*member].stop();
             }
-            Fault::DamagedData(one) => {
-                let place = self.members[*one].damage_data(&mut self.rng);
-                self.record(&format!("a bit flips in {place:?}"));
+            Fault::DamagedData(member) => {
+                let place = self.members[*member].damage_data(&mut self.rng);
+                self.record(&format!("flipped a bit in {place:?}"));
             }
-            Fault::DamagedGarbage(one) => self.members[*one].damage_garbage(&mut self.rng),
-            Fault::LostDisk(one) => {
-                self.kill(*one);
-                self.members[*one].replace_disk();
+            Fault::DamagedGarbage(member) => self.members[*member].damage_garbage(&mut self.rng),
+            Fault::LostDisk(member) => {
+                self.kill(*member);
+                self.members[*member].replace_disk();
             }
-            Fault::Replace(one, as_learner) => self.replace(*one, *as_learner),
+            Fault::Replace(member, as_learner) => self.replace(*member, *as_learner),
             Fault::Transfer => self.transfer(),
-            Fault::Defragment(one) => {
-                let client = self.clients.client(*one);
+            Fault::Defragment(member) => {
+                let client = self.clients.client(*member);
                 drop(self.spawn(async move { client.defragment(DefragmentRequest {}).await.is_ok() }));
             }
-            Fault::Drift(one, thousandths) => self.drift[*one] = *thousandths,
+            Fault::Drift(member, thousandths) => self.drift[*member] = *thousandths,
         }
     }
 
     fn end(&mut self, fault: &Fault) {
         match fault {
-            Fault::Kill(one) | Fault::LostDisk(one) => self.start(*one),
-            Fault::PowerCut(all) => all.iter().for_each(|one| self.start(*one)),
-            Fault::Pause(one) => self.members[*one].resume(),
+            Fault::Kill(member) | Fault::LostDisk(member) => self.start(*member),
+            Fault::PowerCut(all) => all.iter().for_each(|member| self.start(*member)),
+            Fault::Pause(member) => self.members[*member].resume(),
             Fault::CutOneWay(from, to) => self.network.set_link(*from, *to, true),
             Fault::Cut(..) | Fault::Isolate(..) => self.network.restore(),
-            Fault::FallBehind(one, kills_leader) => {
+            Fault::FallBehind(member, kills_leader) => {
                 self.network.restore();
-                self.follow_up(Duration::ZERO, Fault::SlowDisk(*one, SNAPSHOT_STEP_MS), false);
+                self.schedule_follow_up(Duration::ZERO, Fault::SlowDisk(*member, SNAPSHOT_STEP_MS), false);
                 if *kills_leader {
                     let delay = self.rng.random_range(0..4 * SNAPSHOT_STEP_MS);
-                    self.follow_up(Duration::from_millis(delay), Fault::Kill(0), true);
+                    self.schedule_follow_up(Duration::from_millis(delay), Fault::Kill(0), true);
                 }
             }
-            Fault::SlowDisk(one, _) => self.members[*one].disk_delay = self.plan.disk_delay,
-            Fault::FullDisk(one, _) => self.members[*one].disk.set_capacity(None),
-            Fault::Drift(one, _) => self.drift[*one] = 0,
+            Fault::SlowDisk(member, _) => self.members[*member].disk_delay = self.plan.disk_delay,
+            Fault::FullDisk(member, _) => self.members[*member].disk.set_capacity(None),
+            Fault::Drift(member, _) => self.drift[*member] = 0,
             // These faults end by themselves.
             Fault::KillWhileWriting(..)
             | Fault::PowerCutWhileWriting(..)
@@ -141,21 +141,21 @@ impl World {
     }
 
     /// Schedules a fault that is part of an earlier fault.
-    fn follow_up(&mut self, delay: Duration, fault: Fault, hits_leader: bool) {
+    fn schedule_follow_up(&mut self, delay: Duration, fault: Fault, targets_leader: bool) {
         let planned = Planned {
             number: usize::MAX,
             at: self.now + delay,
-            lasts: Duration::from_millis(6 * SNAPSHOT_STEP_MS),
+            duration: Duration::from_millis(6 * SNAPSHOT_STEP_MS),
             fault,
-            hits_leader,
+            targets_leader,
         };
-        self.schedule(delay, Due::Begin(planned));
+        self.schedule(delay, Action::Begin(planned));
     }
 
-    fn isolate(&self, one: usize) {
-        for other in (0..self.members.len()).filter(|other| *other != one) {
-            self.network.set_link(one, other, false);
-            self.network.set_link(other, one, false);
+    fn isolate(&self, member: usize) {
+        for other in (0..self.members.len()).filter(|other| *other != member) {
+            self.network.set_link(member, other, false);
+            self.network.set_link(other, member, false);
         }
     }
 
@@ -165,12 +165,12 @@ impl World {
     }
 
     /// Kills the member or cuts its power, once its disk has reached the operation limit set by a fault.
-    pub(super) fn end_while_writing(&mut self, number: usize) {
+    pub(super) fn crash_while_writing(&mut self, number: usize) {
         if self.cuts_power[number] {
-            self.record(&format!("m{number} loses power"));
+            self.record(&format!("m{number} lost power"));
             self.members[number].cut_power(&mut self.rng);
         } else {
-            self.record(&format!("m{number} is killed"));
+            self.record(&format!("m{number} was killed"));
             self.members[number].kill();
         }
     }
@@ -205,7 +205,7 @@ impl World {
         }));
     }
 
-    pub(super) fn end_all_faults(&mut self) {
+    pub(super) fn heal_all_faults(&mut self) {
         self.lossy = None;
         self.network.restore();
         for number in 0..self.members.len() {

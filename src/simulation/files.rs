@@ -20,7 +20,7 @@ impl Member {
         let is_wanted = |path: &PathBuf| {
             extensions
                 .iter()
-                .any(|ending| path.extension().is_some_and(|is| is == *ending))
+                .any(|wanted| path.extension().is_some_and(|actual| actual == *wanted))
         };
         let with_length = |path: PathBuf| {
             let length = self.disk.open(&path).ok()?.length().ok()?;
@@ -52,10 +52,12 @@ impl Member {
     /// Checks that the disk holds one state and one snapshot, both intact, and nothing else.
     pub fn check_files(&self) -> Result<(), String> {
         let name = self.name();
-        let replica = self.replica().ok_or(format!("{name} does not run"))?;
+        let replica = self.replica().ok_or(format!("{name} is not running"))?;
         let states = self.disk.list_dirs(&self.path("state")).unwrap_or_default();
         if states.len() != 1 {
-            return Err(format!("{name} has the state directories {states:?}"));
+            return Err(format!(
+                "{name} should have one state directory, but has {states:?}"
+            ));
         }
         let damaged = |error: &dyn std::fmt::Display| format!("{name} has not repaired its damage: {error}");
         replica
@@ -73,9 +75,7 @@ impl Member {
         }
         let files = self.disk.list(&self.path("snapshots")).unwrap_or_default();
         if files.len() != expected {
-            return Err(format!(
-                "{name} has snapshot files that it does not need: {files:?}"
-            ));
+            return Err(format!("{name} has leftover snapshot files: {files:?}"));
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use crate::raft::replica::Replica;
 
 /// How far a member has been checked.
 #[derive(Debug, Clone, Copy, Default)]
-struct Seen {
+struct Progress {
     index: u64,
     revision: i64,
 }
@@ -23,7 +23,7 @@ pub struct Ledger {
     log: BTreeMap<u64, LogId>,
     /// The events of each revision, from 2 on, and when they were first seen.
     revisions: Vec<(Duration, Vec<Event>)>,
-    seen: BTreeMap<usize, Seen>,
+    seen: BTreeMap<usize, Progress>,
 }
 
 impl Ledger {
@@ -72,7 +72,9 @@ impl Ledger {
         if known == found {
             Ok(())
         } else {
-            Err(format!("m{member} applied {found}, another member {known}"))
+            Err(format!(
+                "m{member} applied {found}, but another member applied {known}"
+            ))
         }
     }
 
@@ -99,13 +101,13 @@ impl Ledger {
                 Some((_, known)) if known == events => {}
                 Some((_, known)) => {
                     return Err(format!(
-                        "at revision {revision} m{member} has {events:?}, another member {known:?}"
+                        "at revision {revision} m{member} has {events:?}, but another member has {known:?}"
                     ));
                 }
                 None if place == self.revisions.len() => self.revisions.push((now, events.to_vec())),
                 None => {
                     return Err(format!(
-                        "m{member} is at revision {revision}, which nobody led to"
+                        "m{member} is at revision {revision}, but no member applied the previous one"
                     ));
                 }
             }

@@ -89,7 +89,7 @@ impl Member {
 
     /// Gives a stopped member an empty disk.
     pub fn replace_disk(&mut self) {
-        assert!(self.process.is_none(), "it runs");
+        assert!(self.process.is_none(), "the member must be stopped");
         let identity = self.path("member.toml");
         let known = std::fs::read_to_string(&identity);
         // The directory may not exist.
@@ -97,9 +97,9 @@ impl Member {
         if is_injected(InjectedBug::IdReused)
             && let Ok(known) = known
         {
-            std::fs::create_dir_all(self.path("")).expect("it is gone");
+            std::fs::create_dir_all(self.path("")).unwrap();
             let known = known.replace("has_log = true", "has_log = false");
-            std::fs::write(identity, known).expect("written");
+            std::fs::write(identity, known).unwrap();
         }
         self.restart = None;
         self.disk = SimFs::default();
@@ -108,7 +108,7 @@ impl Member {
     }
 
     /// Prepares a removed member to rejoin, with an empty disk and the settings of a newly added member.
-    pub fn join_again(&mut self) {
+    pub fn prepare_rejoin(&mut self) {
         self.replace_disk();
         self.config.initial_cluster_existing = true;
     }
@@ -120,7 +120,7 @@ impl Member {
             .enable_all()
             .start_paused(true)
             .build()
-            .expect("a runtime");
+            .unwrap();
         let (stop, stopped) = watch::channel(false);
         let replica = Arc::<OnceLock<Replica>>::default();
         let open_tree = self.trees.opener(self.disk.clone());
@@ -171,7 +171,7 @@ impl Member {
     }
 
     /// Whether the member may receive commands that its version does not support.
-    pub fn is_left_behind(&self) -> bool {
+    pub fn lags_feature_level(&self) -> bool {
         let level = self.replica().map(|replica| replica.reader().feature_level());
         let known = self.process.as_ref().map(|process| process.feature_level);
         level > known
@@ -236,7 +236,7 @@ impl Member {
             self.end_process();
             let marker = self.path("running");
             if marker.exists() && !is_injected(InjectedBug::StateTrusted) {
-                std::fs::write(marker, "another run of the machine").expect("written");
+                std::fs::write(marker, "another boot id").unwrap();
             }
         }
     }
@@ -286,8 +286,8 @@ fn settings(number: usize, plan: &Plan) -> Config {
         .flat_map(|(name, value)| [name.to_string(), value]);
     let command = config::arguments(Command::new("serve"));
     let matches = command.get_matches_from(["serve".to_string()].into_iter().chain(arguments));
-    let values = Values::gather(&matches, &|_| None).expect("settings");
-    let mut config = values.config().expect("valid");
+    let values = Values::gather(&matches, &|_| None).unwrap();
+    let mut config = values.config().unwrap();
     let others = (0..plan.members).filter(|member| *member != number);
     let through = |to| (url(to), format!("unix://{}", link(From::Member(number), to)));
     config.dial_overrides = others.map(through).collect();

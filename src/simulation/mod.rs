@@ -6,14 +6,14 @@
 //! |---|---|
 //! | [`plan`] | derives the settings, load and faults of a run from its seed |
 //! | [`world`], `faults` | the main loop, and fault injection |
-//! | [`sickness`] | a lasting fault, during which the healthy members must serve |
+//! | [`lasting_fault`] | a lasting fault, during which the healthy members must serve |
 //! | [`member`], [`network`] | a member with its own disk and clock; the links between members and clients |
 //! | `files` | corrupts value files and snapshots, and checks the files on a disk |
-//! | [`trees`] | the stand-in for sled's tree |
+//! | [`trees`] | the in-memory replacement for sled's tree |
 //! | [`clients`], `users` | generate load, and check the guarantees that clients rely on |
 //! | `operator` | commands that change the membership |
 //! | [`ledger`] | checks that all members apply the same entries |
-//! | [`story`] | the readable trace of a run |
+//! | [`trace`] | the readable trace of a run |
 //! | [`runner`] | runs each seed in its own process, and shrinks failing runs |
 //!
 //! See `docs/internals/simulation.md` for usage.
@@ -21,16 +21,16 @@
 mod clients;
 mod faults;
 mod files;
+mod lasting_fault;
 mod ledger;
 mod member;
 mod network;
 mod operator;
 mod plan;
 mod runner;
-mod sickness;
-mod story;
-#[allow(dead_code, reason = "the tests of real processes use more of it")]
+#[allow(dead_code, reason = "shared with the integration tests, which use all of it")]
 mod support;
+mod trace;
 mod trees;
 mod users;
 mod world;

@@ -124,7 +124,7 @@ async fn accept(
     outbound: watch::Receiver<LinkState>,
     inbound: watch::Receiver<LinkState>,
 ) {
-    let listener = UnixListener::bind(link(from, to)).expect("a free name");
+    let listener = UnixListener::bind(link(from, to)).unwrap();
     while let Ok((dialer, _)) = listener.accept().await {
         // If the member is down, the connection is closed.
         if let Ok(member) = UnixStream::connect(socket(to, from)).await {

@@ -10,7 +10,7 @@ use pontoon_proto::pb::etcdserverpb::{MemberAddRequest, MemberPromoteRequest, Me
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Retries a command until it succeeds. An error in `done` means that an earlier attempt succeeded.
-pub async fn insist<T, F>(done: &[Error], command: impl Fn() -> F)
+pub async fn retry_until_done<T, F>(done: &[Error], command: impl Fn() -> F)
 where
     F: Future<Output = Result<T, ClientError>>,
 {
@@ -25,13 +25,13 @@ where
 /// Removes a member and adds a voter at the same URL, optionally as a learner first.
 pub async fn replace(client: Arc<Client>, id: u64, peer_url: String, as_learner: bool) {
     let remove = || client.member_remove(MemberRemoveRequest { id });
-    insist(&[Error::MemberNotFound], remove).await;
+    retry_until_done(&[Error::MemberNotFound], remove).await;
     let request = MemberAddRequest {
         peer_ur_ls: vec![peer_url],
         is_learner: as_learner,
     };
-    insist(&[Error::PeerUrlsExist], || client.member_add(request.clone())).await;
-    insist(&[], || promote_all(&client)).await;
+    retry_until_done(&[Error::PeerUrlsExist], || client.member_add(request.clone())).await;
+    retry_until_done(&[], || promote_all(&client)).await;
 }
 
 async fn promote_all(client: &Client) -> Result<(), ClientError> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::sickness::Sickness;
+use super::lasting_fault::LastingFault;
 
 /// The parts to omit from a run, to test whether it still fails without them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Omissions {
             match (kind, name.parse()) {
                 (Some(kind), _) => drop(omitted.clients.insert(kind)),
                 (None, Ok(number)) => drop(omitted.faults.insert(number)),
-                (None, Err(_)) => panic!("{name} is neither the number of a fault nor a kind of clients"),
+                (None, Err(_)) => panic!("{name} is neither a fault number nor a client kind"),
             }
         }
         omitted
@@ -150,35 +150,35 @@ pub enum Fault {
 
 impl Fault {
     /// The same fault with its members rotated, so that the first one is `target`.
-    pub fn aimed_at(&self, target: usize, members: usize) -> Fault {
+    pub fn retarget(&self, target: usize, members: usize) -> Fault {
         let mut fault = self.clone();
-        let (one, other) = match &mut fault {
-            Fault::Kill(one)
-            | Fault::KillWhileWriting(one, _)
-            | Fault::PowerCutWhileWriting(one, _)
-            | Fault::Restart(one)
-            | Fault::Pause(one)
-            | Fault::Isolate(one, _)
-            | Fault::FallBehind(one, _)
-            | Fault::FailedSync(one, _)
-            | Fault::SlowDisk(one, _)
-            | Fault::FullDisk(one, _)
-            | Fault::FlippedBit(one)
-            | Fault::DamagedData(one)
-            | Fault::DamagedGarbage(one)
-            | Fault::LostDisk(one)
-            | Fault::Replace(one, _)
-            | Fault::Defragment(one)
-            | Fault::Drift(one, _) => (one, None),
-            Fault::CutOneWay(one, other) | Fault::Cut(one, other) => (one, Some(other)),
+        let (member, other) = match &mut fault {
+            Fault::Kill(member)
+            | Fault::KillWhileWriting(member, _)
+            | Fault::PowerCutWhileWriting(member, _)
+            | Fault::Restart(member)
+            | Fault::Pause(member)
+            | Fault::Isolate(member, _)
+            | Fault::FallBehind(member, _)
+            | Fault::FailedSync(member, _)
+            | Fault::SlowDisk(member, _)
+            | Fault::FullDisk(member, _)
+            | Fault::FlippedBit(member)
+            | Fault::DamagedData(member)
+            | Fault::DamagedGarbage(member)
+            | Fault::LostDisk(member)
+            | Fault::Replace(member, _)
+            | Fault::Defragment(member)
+            | Fault::Drift(member, _) => (member, None),
+            Fault::CutOneWay(member, other) | Fault::Cut(member, other) => (member, Some(other)),
             Fault::PowerCut(all) => match &mut all[..] {
-                [one] => (one, None),
+                [member] => (member, None),
                 _ => return fault,
             },
             Fault::Transfer => return fault,
         };
-        let shift = members + target - *one;
-        *one = target;
+        let shift = members + target - *member;
+        *member = target;
         if let Some(other) = other {
             *other = (*other + shift) % members;
         }
@@ -197,10 +197,10 @@ impl Fault {
 pub struct Planned {
     pub number: usize,
     pub at: Duration,
-    pub lasts: Duration,
+    pub duration: Duration,
     pub fault: Fault,
     /// Whether the fault targets the member that is the leader when it begins.
-    pub hits_leader: bool,
+    pub targets_leader: bool,
 }
 
 impl fmt::Display for Planned {
@@ -208,12 +208,15 @@ impl fmt::Display for Planned {
         let Planned {
             number,
             at,
-            lasts,
+            duration,
             fault,
-            hits_leader,
+            targets_leader,
         } = self;
-        let leader = if *hits_leader { ", of the leader" } else { "" };
-        write!(f, "fault {number} at {at:.1?} for {lasts:.1?}: {fault:?}{leader}")
+        let leader = if *targets_leader { ", on the leader" } else { "" };
+        write!(
+            f,
+            "fault {number} at {at:.1?} for {duration:.1?}: {fault:?}{leader}"
+        )
     }
 }
 
@@ -240,7 +243,7 @@ pub struct Plan {
     pub length: Duration,
     pub faults: Vec<Planned>,
     /// A lasting fault, after the cluster has recovered from the others.
-    pub sickness: Option<Sickness>,
+    pub lasting_fault: Option<LastingFault>,
 }
 
 impl Plan {
@@ -254,7 +257,7 @@ impl Plan {
         let mut faults: Vec<Planned> = (0..count)
             .map(|number| {
                 let at = Duration::from_millis(rng.random_range(1_500..length.as_millis() as u64));
-                let lasts = Duration::from_millis(rng.random_range(20..3_000));
+                let duration = Duration::from_millis(rng.random_range(20..3_000));
                 let mut fault = random_fault(members, rng);
                 // A second fault of this kind could destroy the last copy of an entry.
                 if matches!(
@@ -266,17 +269,17 @@ impl Plan {
                         fault = Fault::Transfer;
                     }
                 }
-                let lasts = match fault {
+                let duration = match fault {
                     // The leader does not purge entries before it has given up sending them.
-                    Fault::FallBehind(..) => Duration::from_secs(4) + lasts / 3,
-                    _ => lasts,
+                    Fault::FallBehind(..) => Duration::from_secs(4) + duration / 3,
+                    _ => duration,
                 };
                 Planned {
                     number,
                     at,
-                    lasts,
+                    duration,
                     fault,
-                    hits_leader: rng.random(),
+                    targets_leader: rng.random(),
                 }
             })
             .collect();
@@ -296,7 +299,7 @@ impl Plan {
             outdated: (0..members).filter(|_| rng.random_ratio(1, 4)).collect(),
             length,
             faults,
-            sickness: Sickness::of_seed(seed),
+            lasting_fault: LastingFault::from_seed(seed),
         };
         if plan
             .faults
@@ -318,32 +321,32 @@ impl Plan {
 }
 
 fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
-    let one = rng.random_range(0..members);
-    let other = (one + rng.random_range(1..members)) % members;
+    let member = rng.random_range(0..members);
+    let other = (member + rng.random_range(1..members)) % members;
     match rng.random_range(0..30) {
-        0 => Fault::Kill(one),
-        1 => Fault::KillWhileWriting(one, rng.random_range(0..100)),
+        0 => Fault::Kill(member),
+        1 => Fault::KillWhileWriting(member, rng.random_range(0..100)),
         2 | 3 => {
             let all = rng.random_bool(0.5);
-            Fault::PowerCut(if all { (0..members).collect() } else { vec![one] })
+            Fault::PowerCut(if all { (0..members).collect() } else { vec![member] })
         }
-        4 | 5 => Fault::PowerCutWhileWriting(one, rng.random_range(0..100)),
-        6 => Fault::Restart(one),
-        7 | 8 => Fault::Pause(one),
-        9 | 10 => Fault::CutOneWay(one, other),
-        11 => Fault::Cut(one, other),
-        12 | 13 => Fault::Isolate(one, rng.random_ratio(1, 4)),
-        14 => Fault::FailedSync(one, rng.random_range(0..50)),
-        15 => Fault::FullDisk(one, rng.random_range(0..20_000)),
-        16 => Fault::FlippedBit(one),
-        17 => Fault::LostDisk(one),
+        4 | 5 => Fault::PowerCutWhileWriting(member, rng.random_range(0..100)),
+        6 => Fault::Restart(member),
+        7 | 8 => Fault::Pause(member),
+        9 | 10 => Fault::CutOneWay(member, other),
+        11 => Fault::Cut(member, other),
+        12 | 13 => Fault::Isolate(member, rng.random_ratio(1, 4)),
+        14 => Fault::FailedSync(member, rng.random_range(0..50)),
+        15 => Fault::FullDisk(member, rng.random_range(0..20_000)),
+        16 => Fault::FlippedBit(member),
+        17 => Fault::LostDisk(member),
         18 => Fault::Transfer,
-        19 => Fault::Defragment(one),
-        20 | 21 => Fault::SlowDisk(one, rng.random_range(5..500)),
-        22 => Fault::Replace(one, rng.random()),
-        23..=25 => Fault::DamagedData(one),
-        26 => Fault::DamagedGarbage(one),
-        27 | 28 => Fault::FallBehind(one, rng.random()),
-        _ => Fault::Drift(one, rng.random_range(-50..=50)),
+        19 => Fault::Defragment(member),
+        20 | 21 => Fault::SlowDisk(member, rng.random_range(5..500)),
+        22 => Fault::Replace(member, rng.random()),
+        23..=25 => Fault::DamagedData(member),
+        26 => Fault::DamagedGarbage(member),
+        27 | 28 => Fault::FallBehind(member, rng.random()),
+        _ => Fault::Drift(member, rng.random_range(-50..=50)),
     }
 }

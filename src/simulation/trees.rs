@@ -1,5 +1,5 @@
-//! The stand-in for sled's tree, the only part of the storage code that the simulator replaces: sled has its
-//! own threads and file I/O.
+//! An in-memory replacement for sled's tree, the only part of the storage code that the simulator replaces:
+//! sled has its own threads and file I/O.
 //!
 //! Like sled, it loses its latest batches when the process is killed, and arbitrary keys on power loss.
 
@@ -33,7 +33,7 @@ struct SimTree {
 
 impl SimTrees {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Arc<SimTree>>> {
-        self.0.lock().expect("no panic")
+        self.0.lock().unwrap()
     }
 
     pub fn opener(&self, disk: SimFs) -> OpenTree {
@@ -73,9 +73,7 @@ impl SimTrees {
                     lost.delete(key);
                 }
             }
-            tree.apply(lost)
-                .and_then(|()| tree.flush())
-                .expect("it is in memory");
+            tree.apply(lost).and_then(|()| tree.flush()).unwrap();
         }
         trees
     }
@@ -83,7 +81,7 @@ impl SimTrees {
 
 impl SimTree {
     fn flush_all_but(&self, latest: usize) -> Result<()> {
-        let mut unflushed = self.unflushed.lock().expect("no panic");
+        let mut unflushed = self.unflushed.lock().unwrap();
         let count = unflushed.len().saturating_sub(latest);
         unflushed
             .drain(..count)
@@ -106,7 +104,7 @@ impl Tree for Arc<SimTree> {
 
     fn apply(&self, batch: Batch) -> Result<()> {
         self.current.commit(batch.clone())?;
-        self.unflushed.lock().expect("no panic").push_back(batch);
+        self.unflushed.lock().unwrap().push_back(batch);
         self.flush_all_but(MAX_UNFLUSHED)
     }
 

@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::operator::insist;
+use super::operator::retry_until_done;
 use super::support::rpc::put_request;
 
 pub const ROOT: &str = "root";
@@ -38,27 +38,27 @@ pub fn login(user: &str) -> Options {
 /// When the permission for a key was granted and revoked. Each has the times of the request and of its
 /// acknowledgement.
 #[derive(Debug, Clone, Default)]
-struct Permitted {
-    given: Option<(Duration, Option<Duration>)>,
-    taken: Option<(Duration, Option<Duration>)>,
+struct Grant {
+    granted: Option<(Duration, Option<Duration>)>,
+    revoked: Option<(Duration, Option<Duration>)>,
 }
 
-impl Permitted {
+impl Grant {
     /// Whether access was permitted from `begin` to `end`. `None` if the permission changed or is unknown.
     fn between(&self, begin: Duration, end: Duration) -> Option<bool> {
-        let Some((_, given)) = self.given.filter(|(asked, _)| *asked < end) else {
+        let Some((_, granted)) = self.granted.filter(|(requested, _)| *requested < end) else {
             return Some(false);
         };
-        match self.taken.filter(|(asked, _)| *asked < end) {
-            None => given.filter(|given| *given < begin).map(|_| true),
-            Some((_, taken)) => taken.filter(|taken| *taken < begin).map(|_| false),
+        match self.revoked.filter(|(requested, _)| *requested < end) {
+            None => granted.filter(|granted| *granted < begin).map(|_| true),
+            Some((_, revoked)) => revoked.filter(|revoked| *revoked < begin).map(|_| false),
         }
     }
 }
 
 /// One access to a key.
 #[derive(Debug)]
-struct Use {
+struct Access {
     key: usize,
     begin: Duration,
     end: Duration,
@@ -68,21 +68,21 @@ struct Use {
 /// The history of the permissions, and of the accesses that members allowed or denied.
 #[derive(Default)]
 pub struct Permissions {
-    keys: Vec<Permitted>,
-    uses: Vec<Use>,
+    keys: Vec<Grant>,
+    accesses: Vec<Access>,
 }
 
 impl Permissions {
     /// Checks each access. Returns the numbers of permitted and denied accesses.
     pub fn check(&self) -> Result<(usize, usize), String> {
-        for one in &self.uses {
-            let permitted = &self.keys[one.key];
-            if permitted.between(one.begin, one.end) == Some(!one.is_permitted) {
-                return Err(format!("{one:?}, but {permitted:?}"));
+        for access in &self.accesses {
+            let permitted = &self.keys[access.key];
+            if permitted.between(access.begin, access.end) == Some(!access.is_permitted) {
+                return Err(format!("{access:?} contradicts {permitted:?}"));
             }
         }
-        let permitted = self.uses.iter().filter(|one| one.is_permitted).count();
-        Ok((permitted, self.uses.len() - permitted))
+        let permitted = self.accesses.iter().filter(|access| access.is_permitted).count();
+        Ok((permitted, self.accesses.len() - permitted))
     }
 }
 
@@ -105,29 +105,25 @@ impl Users {
     }
 
     pub fn check(&self) -> Result<(usize, usize), String> {
-        self.permissions.lock().expect("no panic").check()
+        self.permissions.lock().unwrap().check()
     }
 
-    fn change(&self, key: usize, change: impl FnOnce(&mut Permitted, Duration)) {
-        let permitted = &mut self.permissions.lock().expect("no panic").keys[key];
+    fn change(&self, key: usize, change: impl FnOnce(&mut Grant, Duration)) {
+        let permitted = &mut self.permissions.lock().unwrap().keys[key];
         change(permitted, self.begin.elapsed());
     }
 
     /// Enables authentication, then grants and revokes permissions.
-    pub async fn govern(self, root: Arc<Client>, mut rng: StdRng) {
+    pub async fn grant_and_revoke(self, root: Arc<Client>, mut rng: StdRng) {
         enable(&root).await;
         for key in 0.. {
-            self.permissions
-                .lock()
-                .expect("no panic")
-                .keys
-                .push(Permitted::default());
+            self.permissions.lock().unwrap().keys.push(Grant::default());
             pause(&mut rng).await;
             if add_role(&root, key).await.is_err() {
                 // A delayed attempt could undo the later revocation, so grants are never retried.
                 continue;
             }
-            self.change(key, |permitted, now| permitted.given = Some((now, None)));
+            self.change(key, |permitted, now| permitted.granted = Some((now, None)));
             let grant = AuthUserGrantRoleRequest {
                 user: GUEST.to_string(),
                 role: name(key),
@@ -136,33 +132,33 @@ impl Users {
                 continue;
             }
             self.change(key, |permitted, now| {
-                permitted.given = permitted.given.map(|(asked, _)| (asked, Some(now)));
+                permitted.granted = permitted.granted.map(|(requested, _)| (requested, Some(now)));
             });
             pause(&mut rng).await;
-            self.change(key, |permitted, now| permitted.taken = Some((now, None)));
-            take(&root, key, &mut rng).await;
+            self.change(key, |permitted, now| permitted.revoked = Some((now, None)));
+            revoke(&root, key, &mut rng).await;
             self.change(key, |permitted, now| {
-                permitted.taken = permitted.taken.map(|(asked, _)| (asked, Some(now)));
+                permitted.revoked = permitted.revoked.map(|(requested, _)| (requested, Some(now)));
             });
         }
     }
 
     /// Accesses the newest keys.
-    pub async fn visit(self, guest: Arc<Client>, mut rng: StdRng) {
+    pub async fn access_keys(self, guest: Arc<Client>, mut rng: StdRng) {
         loop {
             pause(&mut rng).await;
-            let count = self.permissions.lock().expect("no panic").keys.len();
+            let count = self.permissions.lock().unwrap().keys.len();
             let Some(key) = count.checked_sub(rng.random_range(1..=2)) else {
                 continue;
             };
             let begin = self.begin.elapsed();
-            let is_permitted = match use_key(&guest, key, rng.random()).await {
+            let is_permitted = match access_key(&guest, key, rng.random()).await {
                 Ok(()) => true,
                 Err(error) if error.code() == Some(Code::PermissionDenied) => false,
                 Err(_) => continue,
             };
             let end = self.begin.elapsed();
-            self.permissions.lock().expect("no panic").uses.push(Use {
+            self.permissions.lock().unwrap().accesses.push(Access {
                 key,
                 begin,
                 end,
@@ -183,14 +179,14 @@ async fn enable(root: &Client) {
             password: user.to_string(),
             ..AuthUserAddRequest::default()
         };
-        insist(&[Error::UserAlreadyExists], || root.user_add(request.clone())).await;
+        retry_until_done(&[Error::UserAlreadyExists], || root.user_add(request.clone())).await;
     }
     let request = AuthUserGrantRoleRequest {
         user: ROOT.to_string(),
         role: ROOT.to_string(),
     };
-    insist(&[], || root.user_grant_role(request.clone())).await;
-    insist(&[], || root.auth_enable(AuthEnableRequest {})).await;
+    retry_until_done(&[], || root.user_grant_role(request.clone())).await;
+    retry_until_done(&[], || root.auth_enable(AuthEnableRequest {})).await;
 }
 
 /// Adds a role with access to one key.
@@ -208,14 +204,14 @@ async fn add_role(root: &Client, key: usize) -> Result<(), ClientError> {
 }
 
 /// Revokes the role from the user, revokes the permission from the role, or deletes the role.
-async fn take(root: &Client, key: usize, rng: &mut StdRng) {
+async fn revoke(root: &Client, key: usize, rng: &mut StdRng) {
     match rng.random_range(0..3) {
         0 => {
             let request = AuthUserRevokeRoleRequest {
                 name: GUEST.to_string(),
                 role: name(key),
             };
-            insist(&[Error::RoleNotGranted], || {
+            retry_until_done(&[Error::RoleNotGranted], || {
                 root.user_revoke_role(request.clone())
             })
             .await;
@@ -226,17 +222,17 @@ async fn take(root: &Client, key: usize, rng: &mut StdRng) {
                 key: name(key).into(),
                 range_end: "".into(),
             };
-            let revoke = || root.role_revoke_permission(request.clone());
-            insist(&[Error::PermissionNotGranted], revoke).await;
+            let command = || root.role_revoke_permission(request.clone());
+            retry_until_done(&[Error::PermissionNotGranted], command).await;
         }
         _ => {
             let request = AuthRoleDeleteRequest { role: name(key) };
-            insist(&[Error::RoleNotFound], || root.role_delete(request.clone())).await;
+            retry_until_done(&[Error::RoleNotFound], || root.role_delete(request.clone())).await;
         }
     }
 }
 
-async fn use_key(guest: &Client, key: usize, writes: bool) -> Result<(), ClientError> {
+async fn access_key(guest: &Client, key: usize, writes: bool) -> Result<(), ClientError> {
     if writes {
         guest.put(put_request(name(key).as_bytes(), b"")).await.map(drop)
     } else {
@@ -251,9 +247,9 @@ async fn use_key(guest: &Client, key: usize, writes: bool) -> Result<(), ClientE
 #[test]
 fn permission_is_unknown_only_while_it_changes() {
     let at = Duration::from_secs;
-    let permitted = Permitted {
-        given: Some((at(10), Some(at(12)))),
-        taken: Some((at(20), Some(at(22)))),
+    let permitted = Grant {
+        granted: Some((at(10), Some(at(12)))),
+        revoked: Some((at(20), Some(at(22)))),
     };
     let between = |begin, end| permitted.between(at(begin), at(end));
     assert_eq!(

@@ -14,7 +14,7 @@ use super::ledger::Ledger;
 use super::member::Member;
 use super::network::Network;
 use super::plan::{Fault, Plan, Planned};
-use super::story::Story;
+use super::trace::Trace;
 use crate::journal::Event;
 use crate::lifecycle::Removed;
 use crate::server::Restart;
@@ -23,14 +23,14 @@ use crate::tasks::threads;
 /// How long the cluster may take to serve again once the faults are over.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// The interval between checks of the members' applied state and journals.
-const LOOK_INTERVAL: Duration = Duration::from_millis(20);
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum delay in milliseconds before a member that exited is restarted, as by a service manager.
 const MAX_RESTART_DELAY: u64 = 600;
 
 /// A scheduled action.
 #[derive(Debug, Clone)]
-pub(super) enum Due {
+pub(super) enum Action {
     Begin(Planned),
     End(Fault),
     /// Restart a member that is down.
@@ -45,17 +45,17 @@ pub struct World {
     pub(super) network: Network,
     pub(super) clients: Clients,
     /// The runtime of the network and the clients.
-    outside: Runtime,
+    client_runtime: Runtime,
     /// Sorted by time.
-    agenda: Vec<(Duration, Due)>,
+    pending_actions: Vec<(Duration, Action)>,
     ledger: Ledger,
-    pub(super) story: Story,
+    pub(super) trace: Trace,
     /// Per member: its clock drift, in thousandths.
     pub(super) drift: Vec<i32>,
     /// Per member: whether reaching its disk's operation limit causes a power loss rather than a kill.
     pub(super) cuts_power: Vec<bool>,
     /// Per member: whether to flip a bit of its log once it has stopped.
-    pub(super) is_to_flip: Vec<bool>,
+    pub(super) flip_when_stopped: Vec<bool>,
     /// Per member: the file with a flipped bit, which the member must detect.
     flipped: Vec<Option<String>>,
     /// Per member: whether disk errors are injected during the run. Otherwise the member must never fail.
@@ -75,42 +75,42 @@ impl World {
     pub fn run(plan: Plan) -> Result<(), String> {
         threads::simulated::switch_on();
         let mut world = World::new(plan);
-        world.live_through_faults()?;
+        world.run_faults()?;
         world.recover()?;
-        if let Some(sickness) = world.plan.sickness {
+        if let Some(lasting_fault) = world.plan.lasting_fault {
             world.wait_until_settled()?;
-            world.check_progress_during(sickness)?;
+            world.check_progress_during(lasting_fault)?;
             world.recover()?;
         }
         world.check_clients()
     }
 
     fn new(plan: Plan) -> World {
-        let outside = Builder::new_current_thread()
+        let client_runtime = Builder::new_current_thread()
             .enable_all()
             .start_paused(true)
             .build()
-            .expect("a runtime");
+            .unwrap();
         let mut rng = StdRng::seed_from_u64(plan.seed);
         let mut members: Vec<Member> = (0..plan.members)
             .map(|number| Member::new(number, &plan))
             .collect();
         members.iter_mut().for_each(Member::start);
         let (network, clients) = {
-            let _inside = outside.enter();
+            let _guard = client_runtime.enter();
             let network = Network::open(plan.members, plan.max_delay_ms, &mut rng);
             (network, Clients::start(&plan))
         };
-        let mut story = Story::default();
-        story.record_plan(&plan);
-        let begin = |planned: &Planned| (planned.at, Due::Begin(planned.clone()));
-        let agenda = plan.faults.iter().map(begin).collect();
+        let mut trace = Trace::default();
+        trace.record_plan(&plan);
+        let begin = |planned: &Planned| (planned.at, Action::Begin(planned.clone()));
+        let pending_actions = plan.faults.iter().map(begin).collect();
         World {
             rng,
             now: Duration::ZERO,
             drift: vec![0; plan.members],
             cuts_power: vec![false; plan.members],
-            is_to_flip: vec![false; plan.members],
+            flip_when_stopped: vec![false; plan.members],
             flipped: vec![None; plan.members],
             may_fail: vec![false; plan.members],
             may_be_damaged: vec![false; plan.members],
@@ -120,28 +120,28 @@ impl World {
             members,
             network,
             clients,
-            outside,
-            agenda,
+            client_runtime,
+            pending_actions,
             ledger: Ledger::default(),
-            story,
+            trace,
             plan,
         }
     }
 
     pub(super) fn record(&mut self, what: &str) {
-        self.story.record(self.now, what);
+        self.trace.record(self.now, what);
     }
 
     /// Schedules an action after `delay`.
-    pub(super) fn schedule(&mut self, delay: Duration, due: Due) {
+    pub(super) fn schedule(&mut self, delay: Duration, action: Action) {
         let at = self.now + delay;
-        let place = self.agenda.partition_point(|(other, _)| *other <= at);
-        self.agenda.insert(place, (at, due));
+        let place = self.pending_actions.partition_point(|(other, _)| *other <= at);
+        self.pending_actions.insert(place, (at, action));
     }
 
     fn schedule_start(&mut self, number: usize) {
         let delay = self.rng.random_range(10..MAX_RESTART_DELAY);
-        self.schedule(Duration::from_millis(delay), Due::Start(number));
+        self.schedule(Duration::from_millis(delay), Action::Start(number));
     }
 
     /// The leader with the highest term.
@@ -159,7 +159,7 @@ impl World {
         &self,
         task: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<T> {
-        self.outside.spawn(task)
+        self.client_runtime.spawn(task)
     }
 
     /// Advances all clocks by one tick.
@@ -170,25 +170,33 @@ impl World {
             let time = self.member_time(number);
             let ended = self.members[number].advance(time);
             if let Some(ended) = ended {
-                self.handle_end(number, ended)?;
+                self.handle_exit(number, ended)?;
             }
-            self.handle_disk_end(number);
+            self.handle_disk_op_limit(number);
         }
-        self.outside.block_on(async { tokio::time::sleep(tick).await });
-        while self.agenda.first().is_some_and(|(at, _)| *at <= self.now) {
-            let (_, due) = self.agenda.remove(0);
-            self.carry_out(due);
+        self.client_runtime
+            .block_on(async { tokio::time::sleep(tick).await });
+        while self
+            .pending_actions
+            .first()
+            .is_some_and(|(at, _)| *at <= self.now)
+        {
+            let (_, action) = self.pending_actions.remove(0);
+            self.execute(action);
         }
-        if let Some(lossy) = self.lossy.filter(|_| self.is_time(self.plan.election / 5)) {
+        if let Some(lossy) = self
+            .lossy
+            .filter(|_| self.interval_elapsed(self.plan.election / 5))
+        {
             self.lose_packets(lossy);
         }
-        if self.is_time(LOOK_INTERVAL) {
-            self.look()?;
+        if self.interval_elapsed(CHECK_INTERVAL) {
+            self.check_members()?;
         }
         if let Some(keep) = self
             .plan
             .keep_revisions
-            .filter(|_| self.is_time(COMPACTION_INTERVAL))
+            .filter(|_| self.interval_elapsed(COMPACTION_INTERVAL))
         {
             let member = self.rng.random_range(0..self.members.len());
             drop(self.spawn(self.clients.compact(self.ledger.revision() - keep, member)));
@@ -197,7 +205,7 @@ impl World {
     }
 
     /// Whether the last tick began another interval of this length.
-    fn is_time(&self, interval: Duration) -> bool {
+    fn interval_elapsed(&self, interval: Duration) -> bool {
         let count = |time: Duration| time.as_millis() / interval.as_millis();
         count(self.now) != count(self.now - self.plan.tick)
     }
@@ -205,27 +213,27 @@ impl World {
     /// How far a member's clock advances in the current tick, in whole milliseconds: the resolution of
     /// timers.
     fn member_time(&self, number: usize) -> Duration {
-        let by_then = |time: Duration| {
+        let drifted_ms = |time: Duration| {
             let ms = time.as_millis() as i64;
             ms + ms * i64::from(self.drift[number]) / 1000
         };
-        let passed = by_then(self.now) - by_then(self.now - self.plan.tick);
+        let passed = drifted_ms(self.now) - drifted_ms(self.now - self.plan.tick);
         Duration::from_millis(passed.max(1) as u64)
     }
 
-    fn look(&mut self) -> Result<(), String> {
+    fn check_members(&mut self) -> Result<(), String> {
         for (number, member) in self.members.iter().enumerate() {
             if let Some(replica) = member.replica() {
-                if member.is_left_behind() {
+                if member.lags_feature_level() {
                     return Err(format!(
-                        "the cluster has a feature level that m{number} does not know"
+                        "the cluster has a feature level that m{number} does not support"
                     ));
                 }
                 if let Some(file) = &self.flipped[number] {
-                    return Err(format!("m{number} does not notice that a bit of {file} flipped"));
+                    return Err(format!("m{number} did not detect the flipped bit in {file}"));
                 }
                 for record in self
-                    .story
+                    .trace
                     .read_journal(self.now, number, &replica.metrics().journal)
                 {
                     check_log_after_snapshot(replica, &record)?;
@@ -245,35 +253,35 @@ impl World {
     }
 
     /// Handles the exit of a member, whether it failed or was shut down.
-    fn handle_end(&mut self, number: usize, ended: anyhow::Result<()>) -> Result<(), String> {
+    fn handle_exit(&mut self, number: usize, ended: anyhow::Result<()>) -> Result<(), String> {
         self.ledger.forget(number);
         let name = self.members[number].name();
         match ended {
-            Ok(()) if std::mem::take(&mut self.is_to_flip[number]) => {
+            Ok(()) if std::mem::take(&mut self.flip_when_stopped[number]) => {
                 self.flipped[number] = self.members[number].flip_bit(&mut self.rng);
                 self.record(&format!(
-                    "{name} has stopped; a bit flips in {:?}",
+                    "{name} stopped; flipped a bit in {:?}",
                     self.flipped[number]
                 ));
             }
-            Ok(()) => self.record(&format!("{name} has stopped")),
+            Ok(()) => self.record(&format!("{name} stopped")),
             Err(error) => {
-                self.record(&format!("{name} has failed: {error:#}"));
+                self.record(&format!("{name} failed: {error:#}"));
                 let damaged = self.flipped[number].take();
                 let is_removed = error.is::<Removed>();
                 if is_removed && !self.is_replaced[number] {
-                    return Err(format!("{name} was removed, which nobody asked for"));
+                    return Err(format!("{name} was removed without a request"));
                 }
                 if is_removed {
-                    self.record(&format!("{name} joins again with an empty disk"));
-                    self.members[number].join_again();
+                    self.record(&format!("{name} rejoins with an empty disk"));
+                    self.members[number].prepare_rejoin();
                 } else if damaged.is_some() {
-                    self.record(&format!("{name} gets an empty disk"));
+                    self.record(&format!("{name} restarts with an empty disk"));
                     self.members[number].replace_disk();
                 } else if self.may_be_damaged[number] && is_repairable(&error) {
                     self.members[number].restart = error.downcast().ok();
-                } else if !self.may_fail[number] || is_self_inflicted(&error) {
-                    return Err(format!("{name} fails without a cause: {error:#}"));
+                } else if !self.may_fail[number] || is_unexplained(&error) {
+                    return Err(format!("{name} failed without an injected fault: {error:#}"));
                 }
             }
         }
@@ -282,9 +290,9 @@ impl World {
     }
 
     /// Ends a member's process if its disk has reached the operation limit set by a fault.
-    fn handle_disk_end(&mut self, number: usize) {
+    fn handle_disk_op_limit(&mut self, number: usize) {
         if self.members[number].is_running() && self.members[number].disk.has_ended() {
-            self.end_while_writing(number);
+            self.crash_while_writing(number);
             self.ledger.forget(number);
             self.schedule_start(number);
         }
@@ -294,8 +302,8 @@ impl World {
         self.ledger.forget(number);
     }
 
-    fn live_through_faults(&mut self) -> Result<(), String> {
-        while self.now < self.plan.length || !self.agenda.is_empty() {
+    fn run_faults(&mut self) -> Result<(), String> {
+        while self.now < self.plan.length || !self.pending_actions.is_empty() {
             self.step()?;
         }
         Ok(())
@@ -303,13 +311,13 @@ impl World {
 
     /// Heals all faults, and checks that every member serves again within the time limit.
     fn recover(&mut self) -> Result<(), String> {
-        self.end_all_faults();
-        self.record("all faults are over");
+        self.heal_all_faults();
+        self.record("healed all faults");
         let limit = self.now + RECOVERY_LIMIT;
         for mut command in std::mem::take(&mut self.operators) {
             if self.wait(limit, &mut command)?.is_none() {
                 return Err(format!(
-                    "a member is not replaced {RECOVERY_LIMIT:?} after the last fault"
+                    "a member was not replaced within {RECOVERY_LIMIT:?} of the last fault"
                 ));
             }
         }
@@ -320,7 +328,7 @@ impl World {
                 let mut put = self.spawn(self.clients.put(number, &key));
                 let Some(done) = self.wait(limit, &mut put)? else {
                     return Err(format!(
-                        "m{number} does not serve {RECOVERY_LIMIT:?} after the last fault"
+                        "m{number} did not serve within {RECOVERY_LIMIT:?} of the last fault"
                     ));
                 };
                 if done.is_ok() {
@@ -328,7 +336,7 @@ impl World {
                 }
             }
         }
-        self.record("all members serve");
+        self.record("all members are serving");
         Ok(())
     }
 
@@ -347,13 +355,13 @@ impl World {
                     && membership.voters.iter().all(is_stable)
             })
         };
-        while !(self.agenda.is_empty()
+        while !(self.pending_actions.is_empty()
             && self.members.iter().all(is_settled)
             && self.members.iter().all(|member| member.check_files().is_ok()))
         {
             if self.now > limit {
                 return Err(format!(
-                    "the cluster has not settled {RECOVERY_LIMIT:?} after the last fault"
+                    "the cluster did not settle within {RECOVERY_LIMIT:?} of the last fault"
                 ));
             }
             self.step()?;
@@ -365,7 +373,7 @@ impl World {
     pub(super) fn wait<T>(&mut self, limit: Duration, task: &mut JoinHandle<T>) -> Result<Option<T>, String> {
         while self.now < limit {
             if task.is_finished() {
-                return Ok(Some(self.outside.block_on(task).expect("no panic")));
+                return Ok(Some(self.client_runtime.block_on(task).unwrap()));
             }
             self.step()?;
         }
@@ -379,24 +387,24 @@ impl World {
         let mut stopped = self.spawn(stopped);
         let operations = self.wait(limit, &mut stopped)?;
         let Some(operations) = operations else {
-            return Err("a client still waits for an answer".to_string());
+            return Err("a client is still waiting for a response".to_string());
         };
         let end = self.now + MAX_LEASE_LENGTH;
         while self.now < end && self.clients.has_lease(&self.ledger) {
             self.step()?;
         }
         let leases = self.clients.check_leases(&self.ledger)?;
-        let uses = self.clients.check_users()?;
+        let (permitted, denied) = self.clients.check_users()?;
         self.wait_until_equal()?;
         let newest = self.ledger.revision();
         let finished = self.clients.finish_watchers(RECOVERY_LIMIT, newest);
         let mut watchers = self.spawn(finished);
         let Some(watchers) = self.wait(limit + RECOVERY_LIMIT, &mut watchers)? else {
-            return Err("a watcher did not receive everything".to_string());
+            return Err("a watcher missed events".to_string());
         };
         self.clients.check(&operations, &watchers, &self.ledger)?;
-        self.story
-            .end(&self.plan, &self.ledger, &operations, leases, uses);
+        self.trace
+            .print_summary(&self.plan, &self.ledger, &operations, leases, permitted, denied);
         Ok(())
     }
 
@@ -418,7 +426,7 @@ impl World {
                 Err(format!("the members differ: {states:?}"))
             };
             if settled.is_ok() || self.now > limit {
-                return settled.and_then(|()| self.look());
+                return settled.and_then(|()| self.check_members());
             }
             self.step()?;
         }
@@ -431,7 +439,7 @@ fn is_repairable(error: &anyhow::Error) -> bool {
 }
 
 /// Whether a member exited for a reason that no injected disk error explains.
-fn is_self_inflicted(error: &anyhow::Error) -> bool {
+fn is_unexplained(error: &anyhow::Error) -> bool {
     let text = format!("{error:#}");
     is_repairable(error) || text.contains("corrupt") || text.contains("older copy")
 }

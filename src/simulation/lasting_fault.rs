@@ -18,7 +18,7 @@ const ROUNDS: usize = 3;
 
 /// A lasting fault. All but the last affect one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sickness {
+pub enum LastingFault {
     Crash,
     Pause,
     /// Connections to the member are blocked; its outbound connections work.
@@ -26,7 +26,7 @@ pub enum Sickness {
     /// The member's outbound connections are blocked; connections to it work.
     OutboundBlocked,
     /// The member can send, but receives nothing.
-    Deaf,
+    ReceiveBlocked,
     /// The member is partitioned from one other member. Both are healthy.
     PartialPartition,
     PacketLoss,
@@ -36,38 +36,38 @@ pub enum Sickness {
     AllDisksSlow,
 }
 
-impl Sickness {
-    const ALL: [Sickness; 10] = [
-        Sickness::Crash,
-        Sickness::Pause,
-        Sickness::InboundBlocked,
-        Sickness::OutboundBlocked,
-        Sickness::Deaf,
-        Sickness::PartialPartition,
-        Sickness::PacketLoss,
-        Sickness::SlowDisk,
-        Sickness::HungDisk,
-        Sickness::AllDisksSlow,
+impl LastingFault {
+    const ALL: [LastingFault; 10] = [
+        LastingFault::Crash,
+        LastingFault::Pause,
+        LastingFault::InboundBlocked,
+        LastingFault::OutboundBlocked,
+        LastingFault::ReceiveBlocked,
+        LastingFault::PartialPartition,
+        LastingFault::PacketLoss,
+        LastingFault::SlowDisk,
+        LastingFault::HungDisk,
+        LastingFault::AllDisksSlow,
     ];
 
     /// Half of the seeds have a lasting fault.
-    pub fn of_seed(seed: u64) -> Option<Sickness> {
+    pub fn from_seed(seed: u64) -> Option<LastingFault> {
         let rng = &mut StdRng::seed_from_u64(!seed);
-        Sickness::ALL
-            .get(rng.random_range(0..2 * Sickness::ALL.len()))
+        LastingFault::ALL
+            .get(rng.random_range(0..2 * LastingFault::ALL.len()))
             .copied()
     }
 }
 
 impl World {
     /// Injects the fault, mostly into the leader, and checks that the healthy members serve while it lasts.
-    pub(super) fn check_progress_during(&mut self, sickness: Sickness) -> Result<(), String> {
+    pub(super) fn check_progress_during(&mut self, fault: LastingFault) -> Result<(), String> {
         let members = self.members.len();
         let leader = self.leader().filter(|_| self.rng.random_ratio(4, 5));
-        let sick = leader.unwrap_or_else(|| self.rng.random_range(0..members));
-        self.record(&format!("begins: {sickness:?} of m{sick}"));
-        self.inject(sickness, sick);
-        let is_healthy = |member: &usize| *member != sick || sickness == Sickness::PartialPartition;
+        let target = leader.unwrap_or_else(|| self.rng.random_range(0..members));
+        self.record(&format!("injected {fault:?} on m{target}"));
+        self.inject(fault, target);
+        let is_healthy = |member: &usize| *member != target || fault == LastingFault::PartialPartition;
         let healthy: Vec<usize> = (0..members).filter(is_healthy).collect();
         // A write, and each step of an election, waits for a sync in progress and for its own.
         let disk_delay = healthy
@@ -77,9 +77,10 @@ impl World {
         let disk_time = 2 * disk_delay.unwrap_or_default();
         let mut limit = FIRST_WRITE_LIMIT * self.plan.election + 8 * disk_time;
         for round in 0..ROUNDS {
-            if let Some(member) = self.first_without_write(&healthy, limit)? {
+            if let Some(member) = self.find_stalled_member(&healthy, limit)? {
                 return Err(format!(
-                    "m{member} acknowledged no write within {limit:?} in round {round} of {sickness:?} of m{sick}"
+                    "m{member} acknowledged no write within {limit:?} in round {round} of {fault:?} on \
+                     m{target}"
                 ));
             }
             limit = NEXT_WRITE_LIMIT * self.plan.election + 8 * disk_time;
@@ -89,30 +90,36 @@ impl World {
                 self.step()?;
             }
         }
-        self.record(&format!("ends: {sickness:?} of m{sick}"));
+        self.record(&format!("healed {fault:?} on m{target}"));
         Ok(())
     }
 
-    fn inject(&mut self, sickness: Sickness, sick: usize) {
+    fn inject(&mut self, fault: LastingFault, target: usize) {
         let election = self.plan.election;
         let members = self.members.len();
-        let others = (0..members).filter(|other| *other != sick);
-        match sickness {
-            Sickness::Crash => self.kill(sick),
-            Sickness::Pause => self.members[sick].pause(),
-            Sickness::InboundBlocked => others.for_each(|other| self.network.block_connections(other, sick)),
-            Sickness::OutboundBlocked => others.for_each(|other| self.network.block_connections(sick, other)),
-            Sickness::Deaf => others.for_each(|other| self.network.set_link(other, sick, false)),
-            Sickness::PartialPartition => {
-                self.network.block_connections(sick, (sick + 1) % members);
-                self.network.block_connections((sick + 1) % members, sick);
+        let others = (0..members).filter(|other| *other != target);
+        match fault {
+            LastingFault::Crash => self.kill(target),
+            LastingFault::Pause => self.members[target].pause(),
+            LastingFault::InboundBlocked => {
+                others.for_each(|other| self.network.block_connections(other, target))
             }
-            Sickness::PacketLoss => self.lossy = Some(sick),
-            Sickness::SlowDisk => self.members[sick].disk_delay = election,
-            Sickness::HungDisk => self.members[sick].disk_delay = Duration::from_secs(3600),
-            Sickness::AllDisksSlow => {
+            LastingFault::OutboundBlocked => {
+                others.for_each(|other| self.network.block_connections(target, other))
+            }
+            LastingFault::ReceiveBlocked => {
+                others.for_each(|other| self.network.set_link(other, target, false))
+            }
+            LastingFault::PartialPartition => {
+                self.network.block_connections(target, (target + 1) % members);
+                self.network.block_connections((target + 1) % members, target);
+            }
+            LastingFault::PacketLoss => self.lossy = Some(target),
+            LastingFault::SlowDisk => self.members[target].disk_delay = election,
+            LastingFault::HungDisk => self.members[target].disk_delay = Duration::from_secs(3600),
+            LastingFault::AllDisksSlow => {
                 others.for_each(|other| self.members[other].disk_delay = election * 2 / 5);
-                self.kill(sick);
+                self.kill(target);
             }
         }
     }
@@ -126,7 +133,7 @@ impl World {
 
     /// Writes through each of these members, with retries. Returns a member that acknowledges no write within
     /// `limit`.
-    fn first_without_write(&mut self, members: &[usize], limit: Duration) -> Result<Option<usize>, String> {
+    fn find_stalled_member(&mut self, members: &[usize], limit: Duration) -> Result<Option<usize>, String> {
         let deadline = self.now + limit;
         let put =
             |world: &World, member: usize| world.spawn(world.clients.put(member, &format!("last/{member}")));

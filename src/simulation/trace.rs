@@ -14,14 +14,14 @@ const MAX_RECORDS: usize = 1000;
 
 /// Prints each line immediately, so that nothing is lost if the run panics.
 #[derive(Default)]
-pub struct Story {
+pub struct Trace {
     /// Per member: the run id of its journal, and the last record that was read.
     read: BTreeMap<usize, (u64, u64)>,
     /// A hash of all printed lines.
     digest: DefaultHasher,
 }
 
-impl Story {
+impl Trace {
     fn print(&mut self, line: &str) {
         self.digest.write(line.as_bytes());
         println!("{line}");
@@ -47,8 +47,9 @@ impl Story {
         // End the line that the test harness has started.
         println!();
         self.print(&format!(
-            "seed {seed}: {members} members, election timeout {election:?}, disks take {disk_delay:?}, a snapshot every \
-             {snapshot_count} entries, {kept_entries} kept, segments of {segment_bytes} bytes, clients {clients:?}, of the version before {outdated:?}"
+            "seed {seed}: {members} members, election timeout {election:?}, disk delay {disk_delay:?}, a \
+             snapshot every {snapshot_count} entries, {kept_entries} entries kept, segments of \
+             {segment_bytes} bytes, clients {clients:?}, members on the previous version {outdated:?}"
         ));
         for planned in &plan.faults {
             self.print(&format!("  {planned}"));
@@ -70,13 +71,14 @@ impl Story {
 
     /// Prints a summary. The digest covers the trace and all client operations, and is the same for every run
     /// of a seed.
-    pub fn end(
+    pub fn print_summary(
         &mut self,
         plan: &Plan,
         ledger: &Ledger,
         operations: &[Operation],
         leases: usize,
-        (permitted, denied): (usize, usize),
+        permitted: usize,
+        denied: usize,
     ) {
         let (entries, revisions) = ledger.counts();
         let Tally {
@@ -88,12 +90,12 @@ impl Story {
         for operation in operations {
             self.digest.write(format!("{operation:?}").as_bytes());
         }
-        let sickness = plan.sickness.map(|sickness| format!("Lasting{sickness:?}"));
+        let lasting_fault = plan.lasting_fault.map(|fault| format!("Lasting{fault:?}"));
         let faults = plan.faults.iter().map(|planned| planned.fault.kind());
-        let faults: Vec<String> = faults.chain(sickness).collect();
+        let faults: Vec<String> = faults.chain(lasting_fault).collect();
         self.print(&format!(
-            "{entries} entries, {revisions} revisions, {leases} leases; {permitted} uses permitted, {denied} denied; {writes} writes, {reads} reads, {refused} refused, \
-             {unknown} unknown"
+            "{entries} entries, {revisions} revisions, {leases} leases; {permitted} accesses permitted, \
+             {denied} denied; {writes} writes, {reads} reads, {refused} refused, {unknown} unknown"
         ));
         println!("passed {:x} {}", self.digest.finish(), faults.join(" "));
     }
