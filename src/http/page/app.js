@@ -1,5 +1,5 @@
-// The web page of a member: the state of the cluster as that member sees it, drawn four times a second. If the member dies, the page
-// switches to another one.
+// The web page of a member: the state of the cluster as seen from that member, drawn four times a second. If
+// the member dies, the page switches to another one.
 
 import { $, formatTime, el, formatNumber, setText, formatDuration, sync } from "./dom.js";
 import { Feed, GatewayClient, withoutSlash } from "./feed.js";
@@ -58,7 +58,7 @@ function draw() {
   events.draw(selectedTime ?? Infinity);
   log.draw(sample, leader);
   const { all, good } = canary.lastMinute();
-  setText($("canary-says"), !canary.on && all === 0 ? "Switch on canary writes to measure it: up to 100 small writes a second, below pontoon/canary/."
+  setText($("canary-says"), !canary.on && all === 0 ? "Enable canary writes to measure availability: up to 100 small writes per second, under pontoon/canary/."
     : `${good} of ${all} canary writes in the last minute were acknowledged within 0.9 s. ${canary.lastError}`);
 }
 
@@ -67,8 +67,8 @@ function drawReplay() {
   const leader = Model.leader(sample);
   drawHeadline(sample, leader);
   members.draw(sample, leader, null);
-  drawTimeline(replay.now(), replay.everybody);
-  failover.draw(replay, null, replay.everybody, selectedTime);
+  drawTimeline(replay.now(), replay.allMembers);
+  failover.draw(replay, null, replay.allMembers, selectedTime);
   events.draw(selectedTime);
 }
 
@@ -82,14 +82,14 @@ function showIncident(saved) {
 }
 
 /** Draws the part of the timeline around the selected time. */
-function drawTimeline(now, everybody) {
+function drawTimeline(now, allMembers) {
   const begin = currentModel().startTime();
   const all = Math.max(5000, now - begin);
   // A short incident fills the whole width; the live timeline is never stretched.
   timeline.window = !windowSeconds || (replay && all < windowSeconds * 1000) ? all : windowSeconds * 1000;
   const end = selectedTime ? Math.min(now, Math.max(selectedTime + timeline.window / 2, begin + timeline.window)) : now;
   $("waiting").hidden = true;
-  timeline.draw(end, everybody, selectedTime);
+  timeline.draw(end, allMembers, selectedTime);
 }
 
 function drawHeadline(sample, leader) {
@@ -98,7 +98,7 @@ function drawHeadline(sample, leader) {
   setText($("head-term"), Math.max(0, ...figures.map((one) => one.term)));
   setText($("head-committed"), formatNumber(Math.max(0, ...figures.map((one) => one.committed))));
   setText($("head-rate"), `${formatNumber(sample.members.reduce((sum, member) => sum + (member.alive ? member.rate : 0), 0))}/s`);
-  // A saved incident of an earlier version has neither.
+  // Incidents saved by earlier versions lack these fields.
   const { spare, alarms = [], warnings = [] } = sample;
   setText($("head-spare"), spare === undefined ? "–" : spare === null ? "no quorum" : spare);
   $("head-spare").classList.toggle("wrong", spare === null);
@@ -115,7 +115,7 @@ feed.addEventListener("hello", ({ detail }) => {
   $("login-open").hidden = !detail.auth;
   setText($("about"), `Pontoon ${detail.version}, cluster ${detail.cluster}.`);
   faults.connect(detail.control);
-  // A cluster of `pontoon cluster` is there to be tried out: canary writes are on from the start.
+  // `pontoon cluster` is for experiments, so canary writes start enabled.
   if (detail.control && !wasConnected) setCanary(true);
   wasConnected = true;
 });
@@ -159,16 +159,16 @@ feed.addEventListener("lost", ({ detail }) => {
   const here = model.samples.at(-1)?.members.find((member) => member.here);
   // The next member usually responds at once, and the banner would only make the page jump.
   bannerTimer = setTimeout(() => ($("banner").hidden = false), BANNER_DELAY_MS);
-  setText($("banner"), `${here?.name ?? detail} does not respond: connecting to another member…`);
+  setText($("banner"), `${here?.name ?? detail} is not responding: connecting to another member…`);
 });
 
-feed.addEventListener("through", () => {
+feed.addEventListener("connected", () => {
   if (bannerTimer) announce("Connected to another member");
   clearTimeout(bannerTimer);
   $("banner").hidden = true;
 });
 
-// The clock runs on while no member is connected.
+// Keep the clock running while no member is connected.
 setInterval(() => feed.isConnected || replay || draw(), 500);
 addEventListener("resize", draw);
 
@@ -250,7 +250,7 @@ addEventListener("keydown", (event) => {
   if (typing || event.ctrlKey || event.metaKey || event.altKey) return;
   const member = event.target.closest(".member");
   if (member && faults.onKey(member, event.key)) return event.preventDefault();
-  const act = {
+  const action = {
     e: () => setExplain(!$("explain").checked),
     c: () => setCanary(!$("canary").checked),
     n: backToNow,
@@ -259,7 +259,7 @@ addEventListener("keydown", (event) => {
     o: () => $("open").click(),
     "/": () => $("prefix").focus(),
   }[event.key];
-  if (!act) return;
+  if (!action) return;
   event.preventDefault();
-  act();
+  action();
 });

@@ -4,7 +4,7 @@
 // The writes go through the JSON gateways of all members in turn, at most one at a time to each. So the gap
 // between acknowledgements measures the cluster, not the time that the page needs to find another member.
 //
-// There are at most 512 keys, below pontoon/canary/, attached to a lease, so that they are deleted after the
+// There are at most 512 keys, under pontoon/canary/, attached to a lease, so that they are deleted after the
 // page is closed. After each failover all keys are read back to look for lost writes.
 
 import { decode, encode } from "./dom.js";
@@ -12,7 +12,7 @@ import { localTime } from "./model.js";
 
 /** Short enough to resolve a failover of some tens of milliseconds. */
 const FAST_INTERVAL_MS = 10;
-/** Every write adds a revision, so a page that nobody watches writes less often. */
+/** Every write adds a revision, so an idle page writes less often. */
 const IDLE_INTERVAL_MS = 250;
 const IDLE_AFTER_MS = 600_000;
 /** A write that takes longer is drawn as slow. */
@@ -36,7 +36,7 @@ export class Canary {
     this.targets = new Map();
     /** The client URLs of members that must get no writes. */
     this.excluded = new Set();
-    /** The member that last acknowledged a write. The one that the page is connected to may be unable to. */
+    /** The member that last acknowledged a write. The connected member may be unable to write. */
     this.workingUrl = undefined;
     this.on = false;
     this.number = 0;
@@ -85,8 +85,8 @@ export class Canary {
   async keepAlive() {
     if (!this.lease) return;
     try {
-      const answer = await this.gateway.call("/v3/lease/keepalive", { ID: this.lease }, AbortSignal.timeout(5000), this.workingUrl);
-      if (Number(answer.result?.TTL ?? 0) <= 0) this.reset();
+      const response = await this.gateway.call("/v3/lease/keepalive", { ID: this.lease }, AbortSignal.timeout(5000), this.workingUrl);
+      if (Number(response.result?.TTL ?? 0) <= 0) this.reset();
     } catch {
       // Without a leader no lease is renewed. The next leader extends all of them to their full TTL.
     }
@@ -149,8 +149,8 @@ export class Canary {
   async check() {
     const [prefix, expected] = [this.prefix, new Map(this.acknowledged)];
     const end = prefix.slice(0, -1) + "0";
-    const answer = await this.gateway.call("/v3/kv/range", { key: encode(prefix), range_end: encode(end), limit: KEYS }, AbortSignal.timeout(8000), this.workingUrl);
-    const found = new Map((answer.kvs ?? []).map((kv) => [Number(decode(kv.key).slice(prefix.length)), kv]));
+    const response = await this.gateway.call("/v3/kv/range", { key: encode(prefix), range_end: encode(end), limit: KEYS }, AbortSignal.timeout(8000), this.workingUrl);
+    const found = new Map((response.kvs ?? []).map((kv) => [Number(decode(kv.key).slice(prefix.length)), kv]));
     // The lease expired meanwhile, and its keys with it: this proves nothing.
     if (prefix !== this.prefix) return null;
     // An older write that timed out may have been applied later, at a higher revision.

@@ -1,13 +1,13 @@
 // Helpers to create and update elements. Data from the cluster is only ever set as text, never as markup.
 
-/** Control characters, and those that turn the direction of the text behind them, as escapes: names and keys are others' text. */
-export const shown = (text) => String(text).replace(/[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/g,
+/** Escapes control and bidirectional formatting characters in untrusted text, such as names and keys. */
+export const escapeControls = (text) => String(text).replace(/[\u0000-\u0008\u000b-\u001f\u007f-\u009f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]/g,
   (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
 
 /** An element by its id. */
 export const $ = (id) => document.getElementById(id);
 
-/** A new element: attributes (functions are listeners), then children, which are elements or text. */
+/** Creates an element. Attributes that are functions become listeners; children are elements or text. */
 export function el(name, attributes = {}, ...children) {
   const element = document.createElement(name);
   for (const [key, value] of Object.entries(attributes)) {
@@ -15,11 +15,11 @@ export function el(name, attributes = {}, ...children) {
     else if (value !== undefined && value !== false) element.setAttribute(key, value === true ? "" : value);
   }
   const given = children.filter((child) => child !== undefined && child !== null);
-  element.append(...given.map((child) => (child instanceof Node ? child : shown(child))));
+  element.append(...given.map((child) => (child instanceof Node ? child : escapeControls(child))));
   return element;
 }
 
-/** The same in SVG. */
+/** Creates an SVG element. */
 export function svg(name, attributes = {}, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", name);
   for (const [key, value] of Object.entries(attributes)) element.setAttribute(key, value);
@@ -27,9 +27,10 @@ export function svg(name, attributes = {}, ...children) {
   return element;
 }
 
-/** Sets an element's text, only if it differs: that keeps a selection, and does not make a screen reader start again. */
+/** Sets an element's text, only if it differs, which preserves the selection and does not restart a screen
+ * reader. */
 export function setText(element, text) {
-  text = shown(text);
+  text = escapeControls(text);
   if (element.textContent !== text) element.textContent = text;
 }
 
@@ -65,8 +66,8 @@ export const setTermColour = (element, term) => element.style.setProperty("--hue
 /** A time of day, to milliseconds. */
 export function formatTime(ms) {
   const date = new Date(ms);
-  const two = (n, width = 2) => String(n).padStart(width, "0");
-  return `${two(date.getHours())}:${two(date.getMinutes())}:${two(date.getSeconds())}.${two(date.getMilliseconds(), 3)}`;
+  const pad = (n, width = 2) => String(n).padStart(width, "0");
+  return `${pad(date.getHours())}:${pad(date.getMinutes())}:${pad(date.getSeconds())}.${pad(date.getMilliseconds(), 3)}`;
 }
 
 /** A duration in a readable unit. */
@@ -82,7 +83,7 @@ export function formatBytes(bytes) {
   return `${(bytes / 1024 ** power).toFixed(power && bytes / 1024 ** power < 100 ? 1 : 0)} ${["bytes", "KiB", "MiB", "GiB", "TiB"][power]}`;
 }
 
-/** A number with gaps between thousands. */
+/** A number with thousands separators. */
 export const formatNumber = (n) => Math.round(n).toLocaleString("en").replaceAll(",", "\u202f");
 
 /** Text as base64, which the JSON gateway uses for keys and values. */

@@ -25,9 +25,9 @@ export class Events {
     const state = `${newest} ${end} ${this.model.names.size}`;
     if (this.list.dataset.drawn === state) return;
     this.list.dataset.drawn = state;
-    const shown = records.slice(Math.max(0, end - MAX_EVENTS), end).reverse();
+    const visible = records.slice(Math.max(0, end - MAX_EVENTS), end).reverse();
     // Rebuilding the whole list would block the canary for about as long as a failover takes.
-    sync(this.list, shown, (record) => `${record.key} ${this.model.name(record.member)}`, (record) => this.item(record));
+    sync(this.list, visible, (record) => `${record.key} ${this.model.name(record.member)}`, (record) => this.item(record));
   }
 
   item(record) {

@@ -53,7 +53,7 @@ export class Failover {
   constructor(closeUp, announce) {
     this.closeUp = closeUp;
     this.announce = announce;
-    /** What the canary found about the last live failover: {term, gap, check}. */
+    /** The canary's measurements of the last live failover: {term, gap, check}. */
     this.measured = {};
   }
 
@@ -104,17 +104,17 @@ export class Failover {
 }
 
 function describe(model, failover, { gap, check }, now, isLive) {
-  if (!failover) return [el("p", { class: "quiet" }, isLive ? "None yet. Kill or pause the leader to measure one." : "None up to this moment.")];
+  if (!failover) return [el("p", { class: "quiet" }, isLive ? "No failover yet. Kill or pause the leader to measure one." : "None up to this moment.")];
   const big = (value, what, kind = "") => el("div", {}, el("span", { class: `big ${kind}` }, value), el("small", {}, what));
   const { elected } = failover;
   const cause = `${model.name(failover.old)} (term ${failover.term}) ${failover.cause}.`;
   if (!elected) {
     return [el("div", { class: "watch" }, big(formatDuration(Math.max(0, now - failover.at)), "without a leader", "running")), el("p", {}, cause)];
   }
-  const watch = el("div", { class: "watch" });
-  if (gap) watch.append(big(formatDuration(gap.to - gap.from), "longest gap between writes", "gap"));
-  watch.append(big(formatDuration(Math.max(0, elected.at - failover.at)), "until the new leader"));
-  if (check) watch.append(big(String(check.lost), `writes lost, of ${check.checked} checked`, check.lost ? "bad" : "good"));
+  const stopwatch = el("div", { class: "watch" });
+  if (gap) stopwatch.append(big(formatDuration(gap.to - gap.from), "longest gap between writes", "gap"));
+  stopwatch.append(big(formatDuration(Math.max(0, elected.at - failover.at)), "until the new leader"));
+  if (check) stopwatch.append(big(String(check.lost), `writes lost, of ${check.checked} checked`, check.lost ? "bad" : "good"));
   const resolution = gap?.usual ? ` Before the failover, writes were ${formatDuration(gap.usual)} apart.` : "";
-  return [watch, el("p", {}, `${cause} ${model.name(elected.leader)} was elected in term ${elected.term}.`, el("span", { class: "quiet" }, resolution))];
+  return [stopwatch, el("p", {}, `${cause} ${model.name(elected.leader)} was elected in term ${elected.term}.`, el("span", { class: "quiet" }, resolution))];
 }

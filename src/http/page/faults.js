@@ -1,11 +1,11 @@
-// Fault injection, for clusters started by `pontoon cluster`. The member reports the address of its control API; the token comes with
-// the URL of this page.
+// Fault injection, for clusters started by `pontoon cluster`. The member reports the address of its control
+// API; the token comes with the URL of this page.
 
 import { $, el, setText, sync } from "./dom.js";
 
 /** The faults of a member that have modes: the control API's name, a label, and the modes, healthy first. */
 const DEVICES = [
-  ["firewall", "Firewall", [["open", "open"], ["inbound", "block in"], ["outbound", "block out"]]],
+  ["firewall", "Firewall", [["open", "open"], ["inbound", "block inbound"], ["outbound", "block outbound"]]],
   ["disk", "Disk", [["ok", "healthy"], ["slow", "slow"], ["hung", "hung"]]],
 ];
 
@@ -52,7 +52,7 @@ export class Faults {
       const text = await response.text();
       this.announce(response.ok ? text : `refused: ${text}`);
     } catch (error) {
-      this.announce(`pontoon cluster does not respond: ${error.message}`);
+      this.announce(`pontoon cluster is not responding: ${error.message}`);
     }
     this.refresh();
   }
@@ -60,11 +60,11 @@ export class Faults {
   /** Shows the actions that are possible on a member in its current state. */
   buttons(box, member) {
     const process = this.state?.members.find((one) => one.name === member.name);
-    const leads = member.alive && member.figures.role === "leader";
+    const isLeader = member.alive && member.figures.role === "leader";
     const acts = !process ? [] : process.state === "running"
-      ? [["kill", "Kill -9", "harm"], ["pause", "Pause"], ["stop", "Stop"], ...(leads ? [] : [["lead", "Make leader"]])]
+      ? [["kill", "Kill -9", "harm"], ["pause", "Pause"], ["stop", "Stop"], ...(isLeader ? [] : [["lead", "Make leader"]])]
       : process.state === "paused" ? [["resume", "Resume"], ["kill", "Kill -9", "harm"]]
-      : [["start", "Start"], ["wipe", "Wipe its disk", "harm"]];
+      : [["start", "Start"], ["wipe", "Wipe disk", "harm"]];
     sync(box, acts, ([act]) => act, ([act, name, kind]) =>
       el("button", { type: "button", class: kind, "data-act": act, "aria-label": `${name}: ${member.name}`, click: () => this.request(act, { member: member.name }) }, name));
   }
@@ -78,7 +78,7 @@ export class Faults {
       return el("label", {}, `${label} `, el("select", { "data-act": act, "aria-label": `${label} of ${member.name}`, change }, ...options));
     }, (label, [act, , [[healthy]]]) => {
       const select = label.querySelector("select");
-      // Set only on a change, which leaves an open list alone.
+      // Set only on a change, so that an open dropdown is not disturbed.
       if (select.dataset.mode !== process[act]) select.value = select.dataset.mode = process[act];
       label.classList.toggle("injected", process[act] !== healthy);
     });
@@ -101,24 +101,24 @@ export class Faults {
     const reverse = (pair) => links.find((link) => link.from === pair.to && link.to === pair.from);
     sync($("links-table"), pairs, (pair) => `${pair.from} ${pair.to}`, (pair) => {
       const select = el("select", { "aria-label": `Link between ${pair.from} and ${pair.to}`, change: (event) => this.link(pair, event.target.value) });
-      for (const [value, name] of [["up", "up"], ["slow", "slow, 150 ms each way"], ["cut", "cut both ways"], ["there", `cut ${pair.from} → ${pair.to}`], ["here", `cut ${pair.to} → ${pair.from}`]]) {
+      for (const [value, name] of [["up", "up"], ["slow", "slow, 150 ms each way"], ["cut", "partitioned both ways"], ["forward", `blocked ${pair.from} → ${pair.to}`], ["backward", `blocked ${pair.to} → ${pair.from}`]]) {
         select.append(el("option", { value }, name));
       }
       return el("div", { class: "linkrow" }, el("span", {}, `${pair.from} – ${pair.to}`), select);
     }, (row, pair) => {
-      const [there, here] = [pair.mode, reverse(pair)?.mode ?? "up"];
-      const value = there === here ? there : there === "cut" ? "there" : here === "cut" ? "here" : "up";
+      const [forward, backward] = [pair.mode, reverse(pair)?.mode ?? "up"];
+      const value = forward === backward ? forward : forward === "cut" ? "forward" : backward === "cut" ? "backward" : "up";
       const select = row.querySelector("select");
       if (document.activeElement !== select) select.value = value;
-      row.className = `linkrow ${there === "cut" || here === "cut" ? "cut" : there === "slow" ? "slow" : ""}`;
+      row.className = `linkrow ${forward === "cut" || backward === "cut" ? "cut" : forward === "slow" ? "slow" : ""}`;
     });
   }
 
   link(pair, value) {
     const set = (from, to, mode) => this.request("link", { from, to, mode, ms: 150 });
-    const [there, here] = { up: ["up", "up"], slow: ["slow", "slow"], cut: ["cut", "cut"], there: ["cut", "up"], here: ["up", "cut"] }[value];
-    set(pair.from, pair.to, there);
-    set(pair.to, pair.from, here);
+    const [forward, backward] = { up: ["up", "up"], slow: ["slow", "slow"], cut: ["cut", "cut"], forward: ["cut", "up"], backward: ["up", "cut"] }[value];
+    set(pair.from, pair.to, forward);
+    set(pair.to, pair.from, backward);
     setText($("announce"), `link between ${pair.from} and ${pair.to}: ${value}`);
   }
 }

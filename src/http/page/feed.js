@@ -1,6 +1,6 @@
 // The event stream of one member. When that member stops responding, the stream continues from another one.
 
-/** A member that sends nothing for so long is given up: a paused process keeps its connections open. */
+/** Switch members after this long without a message: a paused process keeps its connections open. */
 const SILENCE_TIMEOUT_MS = 2500;
 /** Pause between two rounds over all members. */
 const RETRY_MS = 400;
@@ -15,7 +15,7 @@ export class Feed extends EventTarget {
     this.open();
   }
 
-  /** Where requests go now. */
+  /** The URL of the connected member. */
   get base() {
     return this.bases[this.at];
   }
@@ -30,7 +30,7 @@ export class Feed extends EventTarget {
         this.resetWatchdog();
         if (!this.isConnected) {
           this.isConnected = true;
-          this.emit("through", this.base);
+          this.emit("connected", this.base);
         }
         this.emit(kind, JSON.parse(event.data));
       });

@@ -1,4 +1,5 @@
-// Opens a saved incident, by the button or as a file dropped on the page. The file is read in the browser and not uploaded.
+// Opens a saved incident, by the button or as a file dropped on the page. The file is read in the browser and
+// not uploaded.
 
 import { $, setText } from "./dom.js";
 import { MAX_FILE_BYTES, Replay } from "./replay.js";
@@ -27,7 +28,7 @@ export class Incident {
   async open(file) {
     if (!file) return;
     try {
-      if (file.size > MAX_FILE_BYTES) throw new Error(`it is larger than ${MAX_FILE_BYTES / 2 ** 20} MB, and no saved incident is`);
+      if (file.size > MAX_FILE_BYTES) throw new Error(`it is larger than ${MAX_FILE_BYTES / 2 ** 20} MB, the limit for a saved incident`);
       const replay = new Replay(file.name, await file.text());
       this.showStatus(`Replaying ${file.name}${replay.savedAt ? `, saved at ${formatDate(replay.savedAt)}` : ""}: ${describe(replay)}`, false);
       this.show(replay);
@@ -44,17 +45,17 @@ export class Incident {
     $("open").focus();
   }
 
-  showStatus(text, isWrong) {
+  showStatus(text, isError) {
     $("replay").hidden = false;
-    $("replay").classList.toggle("bad", isWrong);
+    $("replay").classList.toggle("bad", isError);
     setText($("replay-says"), text);
-    setText($("replay-end"), isWrong ? "Close" : "Back to live");
+    setText($("replay-end"), isError ? "Close" : "Back to live");
   }
 }
 
 const formatDate = (ms) => new Date(ms).toLocaleString([], { dateStyle: "medium", timeStyle: "medium" });
 
-function describe({ records, everybody }) {
-  const names = everybody.map((one) => one.name || one.id).join(", ");
-  return `${records.length} event${records.length === 1 ? "" : "s"} of ${names}, from ${formatDate(records[0].at)} on.`;
+function describe({ records, allMembers }) {
+  const names = allMembers.map((one) => one.name || one.id).join(", ");
+  return `${records.length} event${records.length === 1 ? "" : "s"} of ${names}, from ${formatDate(records[0].at)} onward.`;
 }

@@ -1,5 +1,5 @@
-// The key browser: list and watch a prefix, show a key's history, and edit it. An edit is a transaction that succeeds only if nobody
-// else has changed the key since it was read.
+// The key browser: list and watch a prefix, show a key's history, and edit it. An edit is a transaction that
+// succeeds only if no other client has changed the key since it was read.
 
 import { $, decode, el, encode, setText, sync } from "./dom.js";
 
@@ -96,7 +96,7 @@ export class Keys {
     }
     if (this.open?.key !== key) return;
     const line = (version) => {
-      const use = el("button", { type: "button", click: () => ($("value").value = decode(version.value)) }, "Take");
+      const use = el("button", { type: "button", click: () => ($("value").value = decode(version.value)) }, "Use");
       return el("tr", {}, el("td", {}, version.mod_revision), el("td", {}, decode(version.value).slice(0, 60)), el("td", {}, use));
     };
     const head = el("tr", {}, ...["Revision", "Value", ""].map((name) => el("th", { scope: "col" }, name)));
@@ -114,7 +114,7 @@ export class Keys {
         const compare = [{ key, target: "MOD", result: "EQUAL", mod_revision: this.base }];
         response = await this.gateway.call("/v3/kv/txn", { compare, success: [request(key)] });
         if (!response.succeeded) {
-          setText($("edit-says"), "The key has been changed meanwhile: open it again to see the new value");
+          setText($("edit-says"), "The key has changed since it was read: open it again to see the new value");
           return;
         }
       } else {
@@ -138,7 +138,8 @@ export class Keys {
     return this.change((key) => ({ request_delete_range: { key } }), "deleted");
   }
 
-  /** Watches the prefix. If the current member fails, the watch resumes at another one from the next revision. */
+  /** Watches the prefix. If the current member fails, the watch resumes at another one from the next
+   * revision. */
   async watch(on, from = 0) {
     this.watching?.abort();
     if (!on) return;
@@ -154,7 +155,7 @@ export class Keys {
           if (!result) break;
           // The start revision has been compacted: resume at the oldest one that is left.
           if (result.compact_revision) next = Number(result.compact_revision);
-          if (result.created) setText($("keys-says"), `watching from revision ${next || Number(result.header.revision) + 1} on`);
+          if (result.created) setText($("keys-says"), `watching from revision ${next || Number(result.header.revision) + 1}`);
           if (result.created && !next) next = Number(result.header.revision) + 1;
           for (const event of result.events ?? []) {
             next = Number(event.kv.mod_revision) + 1;
@@ -178,7 +179,7 @@ export class Keys {
   }
 
   showError(where, error) {
-    setText(where, error.name === "TypeError" ? "this member does not respond: try again" : error.message);
+    setText(where, error.name === "TypeError" ? "this member is not responding: try again" : error.message);
   }
 }
 

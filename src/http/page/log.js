@@ -3,7 +3,7 @@
 import { $, el, setTermColour, setText, sync } from "./dom.js";
 
 const ROWS = 12;
-const STATES = ["not in its log", "in its log", "committed", "applied", "another entry in its place"];
+const STATES = ["not in its log", "in its log", "committed", "applied", "conflicting entry"];
 
 export class Log {
   draw(sample, leader) {
@@ -12,7 +12,7 @@ export class Log {
     if (!longest) return;
     const entries = longest.figures.tail.slice(-ROWS).reverse();
     const table = $("log");
-    const head = ["Entry", "What", ...sample.members.map((member) => member.name)];
+    const head = ["Entry", "Command", ...sample.members.map((member) => member.name)];
     if (!table.tHead || table.tHead.textContent !== head.join("")) {
       const cells = head.map((name, at) => el("th", { scope: "col", class: at > 1 ? "c" : "" }, name));
       table.replaceChildren(el("thead", {}, el("tr", {}, ...cells)), el("tbody"));
@@ -40,7 +40,7 @@ function row(entry, members) {
   return line;
 }
 
-/** How far a member is with an entry: an index into STATES. */
+/** A member's progress on an entry: an index into STATES. */
 function stateOf(entry, member) {
   const figures = member.figures;
   if (!figures || entry.i > figures.last) return 0;

@@ -48,12 +48,13 @@ export class Members {
     card.classList.toggle("gone", !member.alive);
     const name = card.querySelector(".role");
     name.classList.toggle("leader", member.alive && figures.role === "leader");
-    setText(name, `${shape} ${roleText(member)}${member.voter ? "" : ", no vote"}`);
+    setText(name, `${shape} ${roleText(member)}${member.voter ? "" : ", non-voting"}`);
     setText(card.querySelector(".chip"), figures?.term ? `term ${figures.term}` : "–");
     if (figures) setTermColour(card, figures.term);
     const values = [figures?.last, figures?.committed, figures?.applied];
     card.querySelectorAll(".bar > span").forEach((bar, at) => {
-      // The width stands for the last hundred entries: a lag of one is visible, and one of a thousand leaves the bar empty.
+      // The width represents the last hundred entries: a lag of one is visible, and one of a thousand leaves
+      // the bar empty.
       bar.style.width = `${values[at] === undefined ? 0 : Math.max(0, 100 - (head - values[at]))}%`;
     });
     card.querySelectorAll(".bars .n").forEach((n, at) => {
@@ -69,7 +70,7 @@ export class Members {
     const { bytes, quota, free_disk: free, certificate_expires: expires } = figures ?? {};
     setText(facts[4], bytes === undefined ? "" : `${formatBytes(bytes)}${quota ? ` of ${formatBytes(quota)}` : ""}`);
     setText(facts[5], free ? `${formatBytes(free)} free on disk` : "");
-    setText(facts[6], expires ? `certificate until ${new Date(expires * 1000).toISOString().slice(0, 10)}` : "");
+    setText(facts[6], expires ? `certificate expires ${new Date(expires * 1000).toISOString().slice(0, 10)}` : "");
     const [acts, devices] = card.querySelectorAll(".acts");
     if (this.faults) {
       this.faults.buttons(acts, member);
@@ -125,10 +126,10 @@ function drawRing(sample, leader) {
   });
   sample.members.forEach((member, at) => {
     const [x, y] = positions[at];
-    const leads = leader?.id === member.id;
+    const isLeader = leader?.id === member.id;
     const group = svg("g", {});
     if (member.figures) setTermColour(group, member.figures.term);
-    if (leads) group.append(svg("circle", { class: "crown", cx: x, cy: y, r: 25 }));
+    if (isLeader) group.append(svg("circle", { class: "crown", cx: x, cy: y, r: 25 }));
     const inside = svg("text", { class: "in", x, y: y + 1 });
     setText(inside, member.alive ? ROLE_SYMBOLS[member.figures.role] : "✕");
     const name = svg("text", { x, y: y < 110 ? y - 30 : y + 40 });

@@ -48,7 +48,7 @@ export class Model {
     for (const member of sample.members) {
       if (member.name) this.names.set(member.id, member.name);
       const known = before?.members.find((other) => other.id === member.id);
-      // After a switch to another member: that one may not have polled this member yet, where the previous one had.
+      // After a switch, the newly connected member may not have polled this member yet.
       if (member.figures === null && known?.figures) {
         member.figures = known.figures;
         member.age_ms = known.age_ms + sample.now - before.now;
@@ -58,7 +58,7 @@ export class Model {
     }
     const links = Model.leader(sample)?.figures.links ?? {};
     for (const member of sample.members) {
-      // A member that died before anybody looked: the leader knows since when.
+      // If a member failed before the page was opened, the leader reports when.
       if (links[member.id]?.up === false) member.downSince = links[member.id].since;
     }
     this.samples.push(sample);
@@ -147,14 +147,14 @@ export class Model {
     return segments;
   }
 
-  /** The leader in a sample: of the members that claim to lead, the one in the highest term. */
+  /** The leader in a sample: of the members that claim to be the leader, the one in the highest term. */
   static leader(sample) {
     const isLeader = (member) => member.alive && member.figures.role === "leader" && member.figures.leader === member.id;
     return sample?.members.filter(isLeader).sort((a, b) => b.figures.term - a.figures.term)[0];
   }
 }
 
-/** Requests a second, smoothed over about two seconds. */
+/** Requests per second, smoothed over about two seconds. */
 function rate(member, before) {
   if (!member.figures || !before?.figures || before.figures.run !== member.figures.run) return 0;
   const seconds = (member.figures.now - before.figures.now) / 1000;

@@ -1,11 +1,14 @@
-// The model of a saved incident, a file written by `pontoon events --save`. The page shows it like the live one.
+// The model of a saved incident, a file written by `pontoon events --save`. The page shows it like the live
+// one.
 //
-// The file holds journal records only, and no samples. The samples are reconstructed: each record that changes a member's state gives a
-// new one, valid until the next. Log positions and client writes are not in the file.
+// The file holds journal records only, and no samples. The samples are reconstructed: each record that
+// changes a member's state gives a new one, valid until the next. Log positions and client writes are not in
+// the file.
 //
-// A member without records is not necessarily dead; it may be partitioned away. It counts as dead after its last record if it has
-// restarted later, or if other members reported that it does not respond and none that it does. Of a member that died before its journal
-// was collected, only the reports of the others are known: that it was the leader, and when it was lost.
+// A member without records is not necessarily dead; it may be partitioned away. It counts as dead after its
+// last record if it has restarted later, or if other members reported that it does not respond and none that
+// it does. If a member died before its journal was collected, the file has only the reports of the others:
+// that it was the leader, and when it was lost.
 
 import { Model, lossTime } from "./model.js";
 
@@ -29,18 +32,18 @@ function parse(text) {
     } catch {
       // The file was truncated in its last line, as when saving was interrupted.
       if (at > 0 && at === lines.length - 1) return;
-      throw new Error(`line ${at + 1} is no JSON: expected a file written by pontoon events --save`);
+      throw new Error(`line ${at + 1} is not valid JSON: expected a file written by pontoon events --save`);
     }
-    if (json?.format > FORMAT) throw new Error(`it has format ${json.format}, of version ${json.version}: open it in a page of that version`);
+    if (json?.format > FORMAT) throw new Error(`it has format ${json.format}, written by version ${json.version}: open it with that version`);
     if (json?.format) return heads.push(json);
     if (typeof json?.member !== "string" || typeof json.kind !== "string" || typeof json.says !== "string" || !Number.isFinite(json.at)) {
-      throw new Error(`line ${at + 1} is no event: expected a file written by pontoon events --save`);
+      throw new Error(`line ${at + 1} is not an event: expected a file written by pontoon events --save`);
     }
     json.key = `${json.member} ${json.run} ${json.seq}`;
     if (!known.has(json.key)) records.push(json);
     known.add(json.key);
   });
-  if (records.length === 0) throw new Error("there is no event in it");
+  if (records.length === 0) throw new Error("it contains no events");
   return { heads, records: records.sort((a, b) => a.at - b.at || a.seq - b.seq) };
 }
 
@@ -64,11 +67,11 @@ export class Replay extends Model {
     for (const { member, name } of records) if (name || !this.names.has(member)) this.names.set(member, String(name ?? ""));
     if (this.names.size > MAX_MEMBERS) throw new Error(`it names more than ${MAX_MEMBERS} members`);
     this.learners = new Set(named.filter((one) => one.voter === false).map((one) => one.id));
-    const everybody = [...this.names].map(([id, name]) => ({ id, name }));
-    this.everybody = everybody.sort((a, b) => (a.name || a.id).localeCompare(b.name || b.id, "en", { numeric: true }));
+    const allMembers = [...this.names].map(([id, name]) => ({ id, name }));
+    this.allMembers = allMembers.sort((a, b) => (a.name || a.id).localeCompare(b.name || b.id, "en", { numeric: true }));
   }
 
-  /** The end of the incident stands for the current time. */
+  /** The end of the incident serves as the current time. */
   now() {
     return this.end;
   }
@@ -93,7 +96,7 @@ class Reconstruction {
     /** The members named by the last membership record; null before the first. */
     this.members = null;
     this.learners = replay.learners;
-    this.runs = runs(replay.records, replay.everybody);
+    this.runs = runs(replay.records, replay.allMembers);
     for (const run of this.runs.filter((one) => one.run === UNKNOWN_RUN)) this.startRun(run);
   }
 
@@ -176,8 +179,8 @@ class Reconstruction {
   }
 
   sample(now) {
-    const is = ({ id }) => !this.members || this.members.has(id) || this.states.get(id)?.gone === null;
-    const members = this.replay.everybody.filter(is).map(({ id, name }) => {
+    const isMember = ({ id }) => !this.members || this.members.has(id) || this.states.get(id)?.gone === null;
+    const members = this.replay.allMembers.filter(isMember).map(({ id, name }) => {
       const state = this.states.get(id);
       const alive = state !== undefined && state.gone === null;
       const figures = state ? { role: state.role, term: state.term, leader: state.leader, links: state.links, problems: state.problems } : null;
@@ -188,7 +191,7 @@ class Reconstruction {
 }
 
 /** The runs of all members, from start to stop of the process: {member, run, first, last, gone, initial}. */
-function runs(records, everybody) {
+function runs(records, allMembers) {
   const all = new Map();
   for (const record of records) {
     const key = `${record.member} ${record.run}`;
@@ -197,7 +200,7 @@ function runs(records, everybody) {
     all.set(key, run);
   }
   const withRecords = new Set(records.map((record) => record.member));
-  const silent = everybody.filter(({ id }) => !withRecords.has(id));
+  const silent = allMembers.filter(({ id }) => !withRecords.has(id));
   const list = [...all.values(), ...silent.map(({ id }) => ({ member: id, run: UNKNOWN_RUN, first: records[0].at, own: [] }))];
   for (const run of list) {
     run.last = run.own.at(-1)?.at ?? run.first;
@@ -214,10 +217,10 @@ function endOf(run, next, records) {
   if (run.own.some((record) => record.kind === "stopping" || record.kind === "failed")) return run.last;
   const until = next?.first ?? Infinity;
   const later = records.filter((record) => record.member !== run.member && record.at >= run.last && record.at <= until);
-  const answered = later.findLastIndex((record) => record.kind === "link-up" && record.peer === run.member);
-  const silent = later.slice(answered + 1);
+  const lastLinkUp = later.findLastIndex((record) => record.kind === "link-up" && record.peer === run.member);
+  const silent = later.slice(lastLinkUp + 1);
   const down = silent.find((record) => record.kind === "link-down" && record.peer === run.member);
-  // Followers that lost it as their leader know best when it last responded.
+  // If it was the leader, its followers recorded most precisely when it last responded.
   const missed = silent.find((record) => record.kind === "leader-lost" && record.leader === run.member);
   if (!next && !down && missed?.why !== "crashed") return null;
   const times = [down?.at, missed && lossTime(missed)].filter((at) => at !== undefined && at >= run.last);
@@ -228,6 +231,6 @@ function endOf(run, next, records) {
 function initialState(own) {
   const role = own.find((record) => record.kind === "role");
   const term = own.find((record) => ["term", "role", "leader-elected", "leader-back"].includes(record.kind));
-  const learns = own.find((record) => record.kind === "membership")?.learners.includes(own[0]?.member);
-  return { role: role?.from ?? (learns ? "learner" : "follower"), term: (term?.kind === "term" ? term.from : term?.term) ?? 0 };
+  const isLearner = own.find((record) => record.kind === "membership")?.learners.includes(own[0]?.member);
+  return { role: role?.from ?? (isLearner ? "learner" : "follower"), term: (term?.kind === "term" ? term.from : term?.term) ?? 0 };
 }

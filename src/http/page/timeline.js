@@ -15,7 +15,8 @@ const STEPS = [5, 10, 20, 50, 100, 200, 500, ...[1, 2, 5, 10, 15, 30, 60, 120, 3
 const DETAIL_PIXELS_PER_MS = 0.15;
 
 export class Timeline {
-  /** `hint` is the element that describes the events under the pointer. `seek` gets the time that was clicked. */
+  /** `hint` is the element that describes the events under the pointer. `seek` gets the time that was
+   * clicked. */
   constructor(canvas, hint, seek) {
     this.canvas = canvas;
     this.hintBox = hint;
@@ -50,39 +51,39 @@ export class Timeline {
       this.canvas.height = Math.round(height * scale);
       this.canvas.style.height = `${height}px`;
     }
-    const paper = this.canvas.getContext("2d");
-    paper.setTransform(scale, 0, 0, scale, 0, 0);
-    paper.clearRect(0, 0, width, height);
+    const ctx = this.canvas.getContext("2d");
+    ctx.setTransform(scale, 0, 0, scale, 0, 0);
+    ctx.clearRect(0, 0, width, height);
     const begin = end - this.window;
     const x = (time) => LABEL_WIDTH + ((time - begin) / this.window) * (width - LABEL_WIDTH - 2);
-    const view = { paper, x, begin, end, width, height, colours: colours() };
+    const view = { ctx, x, begin, end, width, height, colours: colours() };
     this.view = { ...view, members, rowsAbove };
     this.drawAxis(view);
     if (this.highlight) {
       const { from, to } = this.highlight;
-      paper.fillStyle = view.colours.bad;
-      paper.globalAlpha = 0.14;
-      paper.fillRect(x(from), 0, x(to) - x(from), height - AXIS_HEIGHT);
-      paper.globalAlpha = 1;
+      ctx.fillStyle = view.colours.bad;
+      ctx.globalAlpha = 0.14;
+      ctx.fillRect(x(from), 0, x(to) - x(from), height - AXIS_HEIGHT);
+      ctx.globalAlpha = 1;
     }
     if (this.canary) this.drawWrites(view);
     members.forEach((member, at) => this.drawMember(view, member, ROW_HEIGHT * (at + rowsAbove)));
     if (mark && mark >= begin) {
-      paper.fillStyle = view.colours.text;
-      paper.fillRect(x(mark) - 1, 0, 2, height - AXIS_HEIGHT);
+      ctx.fillStyle = view.colours.text;
+      ctx.fillRect(x(mark) - 1, 0, 2, height - AXIS_HEIGHT);
     }
   }
 
-  drawLabel({ paper, colours }, text, y, bold) {
-    paper.font = `${bold ? "600 " : ""}13px system-ui, "DejaVu Sans", sans-serif`;
-    paper.fillStyle = colours.text;
-    paper.textAlign = "left";
-    paper.textBaseline = "middle";
-    paper.fillText(text, 2, y + ROW_HEIGHT / 2, LABEL_WIDTH - 6);
+  drawLabel({ ctx, colours }, text, y, bold) {
+    ctx.font = `${bold ? "600 " : ""}13px system-ui, "DejaVu Sans", sans-serif`;
+    ctx.fillStyle = colours.text;
+    ctx.textAlign = "left";
+    ctx.textBaseline = "middle";
+    ctx.fillText(text, 2, y + ROW_HEIGHT / 2, LABEL_WIDTH - 6);
   }
 
   drawWrites(view) {
-    const { paper, x, begin, colours } = view;
+    const { ctx, x, begin, colours } = view;
     this.drawLabel(view, "Writes", 0, false);
     const { skew } = this.model;
     const isDetailed = this.origin !== null || x(begin + 1) - x(begin) >= DETAIL_PIXELS_PER_MS;
@@ -90,7 +91,7 @@ export class Timeline {
     const writes = this.canary.since(begin - skew - 1000).filter((write) => write.at + skew <= view.end);
     // At a coarse scale many writes share a pixel, so the worst states are drawn last.
     for (const state of ["pending", "good", "slow", "failed"]) {
-      paper.fillStyle = colours[state];
+      ctx.fillStyle = colours[state];
       let drawnUpTo = LABEL_WIDTH;
       writes.forEach((write) => {
         if (write.state !== state) return;
@@ -103,25 +104,25 @@ export class Timeline {
         drawnUpTo = to;
         // Failed writes are drawn lower, so that they stand out without colour too.
         const top = state === "failed" ? ROW_HEIGHT - 13 : 6;
-        paper.fillRect(from, top, Math.max(state === "failed" ? 2 : 1, to - from), ROW_HEIGHT - 6 - top);
+        ctx.fillRect(from, top, Math.max(state === "failed" ? 2 : 1, to - from), ROW_HEIGHT - 6 - top);
       });
     }
   }
 
   /** A line from request to response, ending in a dot if the write was acknowledged, or in a cross. */
-  drawWrite({ paper, end }, write, left, right, top) {
+  drawWrite({ ctx, end }, write, left, right, top) {
     if (right < LABEL_WIDTH) return;
     left = Math.max(LABEL_WIDTH, left);
-    paper.fillRect(left, top + 2, right - left, 2);
+    ctx.fillRect(left, top + 2, right - left, 2);
     if (!(write.done + this.model.skew <= end)) return;
-    if (write.state === "failed") return paper.fillText("✕", right - 5, top + 3.5);
-    paper.beginPath();
-    paper.arc(right, top + 3, 3, 0, 2 * Math.PI);
-    paper.fill();
+    if (write.state === "failed") return ctx.fillText("✕", right - 5, top + 3.5);
+    ctx.beginPath();
+    ctx.arc(right, top + 3, 3, 0, 2 * Math.PI);
+    ctx.fill();
   }
 
   drawMember(view, member, y) {
-    const { paper, x, begin, end, colours } = view;
+    const { ctx, x, begin, end, colours } = view;
     this.drawLabel(view, member.name || member.id, y, true);
     for (const segment of this.model.segments(member.id)) {
       if (segment.from > end) continue;
@@ -129,22 +130,22 @@ export class Timeline {
       if (right <= left) continue;
       const isLeader = segment.alive && segment.role === "leader";
       const thick = !segment.alive ? 2 : isLeader ? ROW_HEIGHT - 8 : segment.role === "candidate" ? ROW_HEIGHT - 14 : 8;
-      paper.fillStyle = segment.alive ? colours.term(segment.term) : colours.gone;
-      paper.fillRect(left, y + (ROW_HEIGHT - thick) / 2, right - left, thick);
+      ctx.fillStyle = segment.alive ? colours.term(segment.term) : colours.gone;
+      ctx.fillRect(left, y + (ROW_HEIGHT - thick) / 2, right - left, thick);
       if (isLeader && right - left > 80) {
-        paper.fillStyle = colours.panel;
-        paper.font = '600 12px system-ui, "DejaVu Sans", sans-serif';
-        paper.fillText(`leader, term ${segment.term}`, left + 6, y + ROW_HEIGHT / 2 + 0.5, right - left - 10);
+        ctx.fillStyle = colours.panel;
+        ctx.font = '600 12px system-ui, "DejaVu Sans", sans-serif';
+        ctx.fillText(`leader, term ${segment.term}`, left + 6, y + ROW_HEIGHT / 2 + 0.5, right - left - 10);
       }
       if (!segment.alive && segment.from >= begin) {
-        paper.fillStyle = colours.bad;
-        paper.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
-        paper.fillText("✕", left + 1, y + ROW_HEIGHT / 2 + 0.5);
+        ctx.fillStyle = colours.bad;
+        ctx.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
+        ctx.fillText("✕", left + 1, y + ROW_HEIGHT / 2 + 0.5);
       }
     }
-    paper.textAlign = "center";
-    paper.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
-    paper.fillStyle = colours.text;
+    ctx.textAlign = "center";
+    ctx.font = '600 13px system-ui, "DejaVu Sans", sans-serif';
+    ctx.fillStyle = colours.text;
     const drawn = [];
     const own = this.model.records.filter((record) => MARKS[record.kind] && record.member === member.id && record.at >= begin && record.at <= end);
     // Where symbols would overlap, the one listed first in MARKS is drawn.
@@ -153,12 +154,12 @@ export class Timeline {
       const at = x(record.at);
       if (drawn.some((other) => Math.abs(other - at) < 11)) continue;
       drawn.push(at);
-      paper.fillText(MARKS[record.kind], at, y + 7);
+      ctx.fillText(MARKS[record.kind], at, y + 7);
     }
-    paper.textAlign = "left";
+    ctx.textAlign = "left";
   }
 
-  drawAxis({ paper, x, begin, end, height, width, colours }) {
+  drawAxis({ ctx, x, begin, end, height, width, colours }) {
     // The smallest step at which the labels do not overlap.
     const room = ((this.origin ? 52 : 86) * this.window) / Math.max(1, width - LABEL_WIDTH);
     const step = STEPS.find((step) => step >= room) ?? Math.ceil(room / DAY) * DAY;
@@ -167,15 +168,15 @@ export class Timeline {
       if (!this.origin) return formatTime(time).slice(0, step < 1000 ? 12 : 8);
       return step < 1000 ? `${Math.round(time - origin)} ms` : `${Math.round((time - origin) / 1000)} s`;
     };
-    paper.font = '11px system-ui, "DejaVu Sans", sans-serif';
-    paper.textAlign = "center";
+    ctx.font = '11px system-ui, "DejaVu Sans", sans-serif';
+    ctx.textAlign = "center";
     for (let time = origin + Math.ceil((begin - origin) / step) * step; time < end; time += step) {
-      paper.fillStyle = colours.line;
-      paper.fillRect(x(time), 0, 1, height - AXIS_HEIGHT);
-      paper.fillStyle = colours.quiet;
-      if (x(time) > LABEL_WIDTH + 24 && x(time) < width - 26) paper.fillText(label(time), x(time), height - AXIS_HEIGHT / 2);
+      ctx.fillStyle = colours.line;
+      ctx.fillRect(x(time), 0, 1, height - AXIS_HEIGHT);
+      ctx.fillStyle = colours.quiet;
+      if (x(time) > LABEL_WIDTH + 24 && x(time) < width - 26) ctx.fillText(label(time), x(time), height - AXIS_HEIGHT / 2);
     }
-    paper.textAlign = "left";
+    ctx.textAlign = "left";
   }
 
   /** The time under the pointer. */
