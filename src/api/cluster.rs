@@ -151,7 +151,7 @@ mod tests {
         }
         assert!(check_urls(Vec::new()).is_err());
         assert_eq!(
-            check_urls(vec!["http://b:1".into(), "http://a:1".into()]).expect("valid"),
+            check_urls(vec!["http://b:1".into(), "http://a:1".into()]).unwrap(),
             ["http://a:1", "http://b:1"]
         );
     }

@@ -25,11 +25,11 @@ const MAX_CONCURRENT_RENEWALS: usize = 1024;
 /// Renews one lease. The header has the revision from before the renewal, as in etcd.
 async fn renew(
     server: &Server,
-    who: &Credentials,
+    creds: &Credentials,
     request: LeaseKeepAliveRequest,
 ) -> Result<LeaseKeepAliveResponse, Status> {
     let header = Some(header(server, server.reader().revision()));
-    let ttl = server.keep_lease_alive(who, request.id).await.map_err(status)?;
+    let ttl = server.keep_lease_alive(creds, request.id).await.map_err(status)?;
     Ok(LeaseKeepAliveResponse {
         header,
         id: request.id,
@@ -40,24 +40,24 @@ async fn renew(
 /// One response for each request, in order, until the requests end or one fails.
 fn keep_alive_responses(
     server: Server,
-    who: Credentials,
+    creds: Credentials,
     requests: Streaming<LeaseKeepAliveRequest>,
 ) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> {
-    let caller = Arc::new((server.clone(), who));
-    let answers = requests.map(move |request| {
+    let caller = Arc::new((server.clone(), creds));
+    let responses = requests.map(move |request| {
         let caller = caller.clone();
         async move { renew(&caller.0, &caller.1, request.map_err(rewrite_limit_status)?).await }
     });
-    let answers = Box::pin(answers.buffered(MAX_CONCURRENT_RENEWALS));
+    let responses = Box::pin(responses.buffered(MAX_CONCURRENT_RENEWALS));
     let stopping = Box::pin(async move { server.wait_stopping().await });
-    futures::stream::unfold(Some((stopping, answers)), |open| async {
-        let (mut stopping, mut answers) = open?;
-        let answer = tokio::select! {
-            answer = answers.next() => answer?,
+    futures::stream::unfold(Some((stopping, responses)), |open| async {
+        let (mut stopping, mut responses) = open?;
+        let response = tokio::select! {
+            response = responses.next() => response?,
             () = &mut stopping => Err(status(Error::Stopped)),
         };
-        let open = answer.is_ok().then_some((stopping, answers));
-        Some((answer, open))
+        let open = response.is_ok().then_some((stopping, responses));
+        Some((response, open))
     })
 }
 
@@ -67,9 +67,9 @@ impl Service for Api {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
-        let granted = self.server.grant_lease(&who, request.id, request.ttl).await;
+        let granted = self.server.grant_lease(&creds, request.id, request.ttl).await;
         let mut response = granted.map_err(status)?;
         response.header = self.complete(response.header);
         Ok(Response::new(response))
@@ -79,8 +79,8 @@ impl Service for Api {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let who = credentials(&request);
-        let revoked = self.server.revoke_lease(&who, request.into_inner().id).await;
+        let creds = credentials(&request);
+        let revoked = self.server.revoke_lease(&creds, request.into_inner().id).await;
         let mut response = revoked.map_err(status)?;
         response.header = self.complete(response.header);
         Ok(Response::new(response))
@@ -92,20 +92,20 @@ impl Service for Api {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let who = credentials(&request);
-        let answers = keep_alive_responses(self.server.clone(), who, request.into_inner());
-        Ok(Response::new(answers.boxed()))
+        let creds = credentials(&request);
+        let responses = keep_alive_responses(self.server.clone(), creds, request.into_inner());
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn lease_time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         let times = self
             .server
-            .lease_time_to_live(&who, request.id)
+            .lease_time_to_live(&creds, request.id)
             .await
             .map_err(status)?;
         let mut response = LeaseTimeToLiveResponse {
@@ -118,7 +118,7 @@ impl Service for Api {
             // No such lease.
             response.ttl = -1;
         } else if request.keys {
-            let keys = self.server.lease_keys(&who, request.id).await;
+            let keys = self.server.lease_keys(&creds, request.id).await;
             response.keys = keys.map_err(status)?;
         }
         response.header = self.header();
@@ -129,8 +129,8 @@ impl Service for Api {
         &self,
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let who = credentials(&request);
-        let ids = self.server.list_leases(&who).await.map_err(status)?;
+        let creds = credentials(&request);
+        let ids = self.server.list_leases(&creds).await.map_err(status)?;
         Ok(Response::new(LeaseLeasesResponse {
             header: self.header(),
             leases: ids.into_iter().map(|id| LeaseStatus { id }).collect(),

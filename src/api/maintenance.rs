@@ -116,12 +116,12 @@ impl Service for Api {
     }
 
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         let reader = self.server.reader();
         if request.action() == AlarmAction::Get {
             self.server.barrier().wait_linearizable().await.map_err(status)?;
-            self.server.permit_user(&who).await.map_err(status)?;
+            self.server.permit_user(&creds).await.map_err(status)?;
             let is_wanted = |alarm: &AlarmMember| request.alarm == 0 || alarm.alarm == request.alarm;
             return Ok(Response::new(AlarmResponse {
                 header: self.header(),
@@ -130,7 +130,7 @@ impl Service for Api {
         }
         match self
             .server
-            .propose_as(&who, Op::Alarm(request))
+            .propose_as(&creds, Op::Alarm(request))
             .await
             .map_err(status)?
         {
@@ -195,11 +195,11 @@ impl Service for Api {
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let backup = self.server.backups().take().await;
         let backup = backup.map_err(backup_error)?;
         // Checked again, as the caller may have lost the role while the backup was written.
-        self.server.permit_root(&who).await.map_err(status)?;
+        self.server.permit_root(&creds).await.map_err(status)?;
         let header = header(&self.server, backup.revision());
         Ok(Response::new(Box::pin(snapshot_stream(backup, header))))
     }
@@ -233,7 +233,8 @@ impl Service for Api {
                 version: CLUSTER_VERSION.to_string(),
             })),
             _ => Err(Status::unimplemented(
-                "pontoon: a downgrade needs no preparation: start the older build, member by member",
+                "pontoon: a downgrade needs no preparation: restart each member in turn with the older \
+                 version",
             )),
         }
     }

@@ -11,7 +11,7 @@ use crate::server::auth::Credentials;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Policy {
     /// Any caller, including unauthenticated ones.
-    Anybody,
+    Unauthenticated,
     /// Any authenticated user.
     User,
     /// Users with the root role.
@@ -24,7 +24,7 @@ pub enum Policy {
 
 const fn policy(method: Method) -> Policy {
     match method {
-        Authenticate | AuthStatus | DiscoveryIdentify => Policy::Anybody,
+        Authenticate | AuthStatus | DiscoveryIdentify => Policy::Unauthenticated,
 
         ClusterMemberList | MaintenanceStatus => Policy::User,
 
@@ -92,7 +92,7 @@ pub fn required_role(path: &str) -> Option<Policy> {
 /// Rejects callers that the policy excludes.
 pub async fn permit(server: &Server, policy: Policy, credentials: &Credentials) -> Result<(), Error> {
     match policy {
-        Policy::Anybody | Policy::ByRequest => Ok(()),
+        Policy::Unauthenticated | Policy::ByRequest => Ok(()),
         Policy::User => server.permit_user(credentials).await,
         Policy::Root => server.permit_root(credentials).await,
     }

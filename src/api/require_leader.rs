@@ -77,7 +77,7 @@ where
             lost.await;
             status(Error::NoLeader)
         };
-        let answer = self.inner.call(request);
-        Box::pin(async move { Ok(answer.await?.map(|body| terminate_on(body, lost))) })
+        let response = self.inner.call(request);
+        Box::pin(async move { Ok(response.await?.map(|body| terminate_on(body, lost))) })
     }
 }

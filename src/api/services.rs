@@ -76,8 +76,8 @@ where
         let api = self.api.clone();
         let mut routes = self.routes.clone();
         Box::pin(async move {
-            let who = credentials_in(request.headers(), request.extensions());
-            match policy::permit(&api.server, policy, &who).await {
+            let creds = credentials_in(request.headers(), request.extensions());
+            match policy::permit(&api.server, policy, &creds).await {
                 Ok(()) => routes.call(request).await,
                 Err(refused) => Ok(refusal(request.uri().path(), refused).into_http()),
             }

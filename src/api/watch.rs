@@ -46,13 +46,13 @@ impl WatchServer {
         }
     }
 
-    fn watch(&self, who: Credentials, incoming: Streaming<WatchRequest>) -> WatchResponseBody {
+    fn watch(&self, creds: Credentials, incoming: Streaming<WatchRequest>) -> WatchResponseBody {
         let (requests, responses) = self.server.watches().open();
         let end_status = Arc::new(OnceLock::new());
         let authenticator = self.server.authenticator().clone();
         let reason = end_status.clone();
         let reader_task = tokio::spawn(async move {
-            let status = forward_requests(&authenticator, &who, incoming, &requests).await;
+            let status = forward_requests(&authenticator, &creds, incoming, &requests).await;
             reason.get_or_init(|| status);
             requests.end();
         });
@@ -71,14 +71,14 @@ impl WatchServer {
 /// does not end a watch.
 async fn forward_requests(
     authenticator: &Authenticator,
-    who: &Credentials,
+    creds: &Credentials,
     mut incoming: Streaming<WatchRequest>,
     requests: &Requests,
 ) -> Status {
     loop {
         match incoming.message().await {
             Ok(Some(request)) => {
-                if let Err(error) = requests.send(authenticator.identify(who).await, request).await {
+                if let Err(error) = requests.send(authenticator.identify(creds).await, request).await {
                     return status(error);
                 }
             }
@@ -219,28 +219,28 @@ where
                 return Ok(unknown_method(request.uri().path()).into_http());
             }
             let limit = service.server.limits().request_bytes + GRPC_OVERHEAD_BYTES;
-            let answers = OnceLock::new();
+            let responses = OnceLock::new();
             let watch = Watch {
                 service: &service,
-                answers: &answers,
+                responses: &responses,
             };
             let mut grpc = Grpc::new(ProtobufCodec::default())
                 .max_decoding_message_size(limit)
                 .accept_compressed(CompressionEncoding::Gzip);
-            let answer = grpc.streaming(watch, request).await;
-            Ok(match answers.into_inner() {
-                Some(answers) => answer.map(|_| tonic::body::Body::new(answers)),
-                None => answer,
+            let response = grpc.streaming(watch, request).await;
+            Ok(match responses.into_inner() {
+                Some(responses) => response.map(|_| tonic::body::Body::new(responses)),
+                None => response,
             })
         })
     }
 }
 
-/// The method as tonic calls it. The response body is returned through `answers`, as tonic would otherwise
+/// The method as tonic calls it. The response body is returned through `responses`, as tonic would otherwise
 /// encode the messages itself.
 struct Watch<'a> {
     service: &'a WatchServer,
-    answers: &'a OnceLock<WatchResponseBody>,
+    responses: &'a OnceLock<WatchResponseBody>,
 }
 
 impl StreamingService<WatchRequest> for Watch<'_> {
@@ -249,9 +249,9 @@ impl StreamingService<WatchRequest> for Watch<'_> {
     type Future = Ready<Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<WatchRequest>>) -> Self::Future {
-        let who = credentials(&request);
-        self.answers
-            .get_or_init(|| self.service.watch(who, request.into_inner()));
+        let creds = credentials(&request);
+        self.responses
+            .get_or_init(|| self.service.watch(creds, request.into_inner()));
         ready(Ok(Response::new(stream::empty())))
     }
 }

@@ -1,4 +1,5 @@
-//! Validates the settings and converts them for the server. An error names the setting, its value and its source.
+//! Validates the settings and converts them for the server. An error names the setting, its value and its
+//! source.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -163,10 +164,10 @@ impl Values {
             "" => {
                 // If etcd ran here without this setting, use its default directory so that its data is not
                 // ignored.
-                let [ours, etcds] =
+                let [ours, etcd_dir] =
                     ["pontoon", "etcd"].map(|ending| PathBuf::from(format!("{name}.{ending}")));
-                if !ours.exists() && etcds.exists() {
-                    etcds
+                if !ours.exists() && etcd_dir.exists() {
+                    etcd_dir
                 } else {
                     ours
                 }
@@ -242,7 +243,8 @@ impl Values {
         })
     }
 
-    /// The advertised URLs. The default is the listen URLs, with the host name in place of wildcard addresses.
+    /// The advertised URLs. The default is the listen URLs, with the host name in place of wildcard
+    /// addresses.
     fn urls_or(&self, name: &str, listen: &[String]) -> Vec<String> {
         let given = self.list(name);
         if !given.is_empty() {

@@ -1,7 +1,8 @@
 //! The types of settings, and a parser for each.
 //!
-//! A value of the wrong type is an error, never a guess: `1m` is a minute for a duration, a megabyte for a size, and
-//! invalid for a count. Errors describe what was expected; the caller adds the setting's name, value and source.
+//! A value of the wrong type is an error, never a guess: `1m` is a minute for a duration, a megabyte for a
+//! size, and invalid for a count. Errors describe what was expected; the caller adds the setting's name,
+//! value and source.
 
 use std::time::Duration;
 
@@ -36,8 +37,8 @@ pub enum Kind {
     Millis,
     /// A duration. A bare number is seconds.
     Seconds,
-    /// A `time.Duration` in etcd. Like [`Kind::Millis`], except that a negative value means zero, and that a bare
-    /// number in YAML or JSON is nanoseconds.
+    /// A `time.Duration` in etcd. Like [`Kind::Millis`], except that a negative value means zero, and that a
+    /// bare number in YAML or JSON is nanoseconds.
     GoDuration,
     /// A custom format, which is parsed where the setting is used.
     Custom,

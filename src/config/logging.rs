@@ -130,7 +130,8 @@ impl Values {
     }
 }
 
-/// Parses a list of `LEVEL` and `TARGET=LEVEL`. `tracing` would read a misspelled level as a target, and log nothing else.
+/// Parses a list of `LEVEL` and `TARGET=LEVEL`. `tracing` would read a misspelled level as a target, and log
+/// nothing else.
 fn filter(text: &str) -> anyhow::Result<String> {
     const EXPECTED: &str =
         "expected error, warn, info, debug or trace, or a filter such as warn,pontoon=debug";
@@ -189,7 +190,7 @@ mod tests {
 
     #[test]
     fn outputs_are_streams_or_files() {
-        let outputs = |text: &str| logging(&["--log-outputs", text]).expect("valid").outputs;
+        let outputs = |text: &str| logging(&["--log-outputs", text]).unwrap().outputs;
         assert_eq!(outputs("default"), [LogOutput::Stderr]);
         assert_eq!(
             outputs("stdout, /var/log/a.log,"),
@@ -207,10 +208,9 @@ mod tests {
                 "--log-rotation-config-json",
                 json,
             ];
-            logging(&given).map(|logging| logging.rotation.expect("rotated"))
+            logging(&given).map(|logging| logging.rotation.unwrap())
         };
-        let rotation =
-            rotated(r#"{"maxsize": 2, "maxage": 1, "maxbackups": 3, "compress": true}"#).expect("valid");
+        let rotation = rotated(r#"{"maxsize": 2, "maxage": 1, "maxbackups": 3, "compress": true}"#).unwrap();
         let expected = Rotation {
             bytes: 2 << 20,
             keep_for: Some(Duration::from_secs(86400)),
@@ -218,16 +218,14 @@ mod tests {
             compress: true,
         };
         assert_eq!(rotation, expected);
-        assert_eq!(rotated("{}").expect("valid").bytes, 100 << 20);
+        assert_eq!(rotated("{}").unwrap().bytes, 100 << 20);
         assert!(rotated("{\"maxsise\": 1}").is_err());
     }
 
     #[test]
     fn rotation_needs_a_file() {
-        let error = logging(&["--enable-log-rotation"])
-            .expect_err("refused")
-            .to_string();
+        let error = logging(&["--enable-log-rotation"]).unwrap_err().to_string();
         assert!(error.contains("requires a file"), "{error}");
-        assert_eq!(logging(&[]).expect("valid").rotation, None);
+        assert_eq!(logging(&[]).unwrap().rotation, None);
     }
 }

@@ -1,6 +1,7 @@
 //! The settings of a member: flags, environment variables, a file, and their validation.
 //!
-//! Each setting has a row in the table of [`settings`]. Its value comes from the first of these sources that has one:
+//! Each setting has a row in the table of [`settings`]. Its value comes from the first of these sources that
+//! has one:
 //!
 //! 1. the flag `--name`;
 //! 2. the environment, `PONTOON_NAME` before `ETCD_NAME`;

@@ -203,8 +203,8 @@ pub const SETTINGS: &[Setting] = &[
         "force-new-cluster",
         Bool,
         "false",
-        "Make this member a single-member cluster that keeps its data, after a permanent loss of quorum. Works once per \
-         data directory; after that, use pontoon recover",
+        "Make this member a single-member cluster that keeps its data, after a permanent loss of quorum. \
+         Works once per data directory; after that, use pontoon recover",
     ),
     served(
         "heartbeat-interval",
@@ -645,7 +645,7 @@ pub const SETTINGS: &[Setting] = &[
 ];
 
 /// Settings that etcd once spelled with `experimental-`, as compose files still do.
-const ONCE_EXPERIMENTAL: &[&str] = &[
+const FORMERLY_EXPERIMENTAL: &[&str] = &[
     "backend-bbolt-freelist-type",
     "bootstrap-defrag-threshold-megabytes",
     "compact-hash-check-enabled",
@@ -676,7 +676,7 @@ const ONCE_EXPERIMENTAL: &[&str] = &[
 
 /// The names of a setting, starting with the canonical one.
 pub fn spellings(name: &str) -> impl Iterator<Item = String> {
-    let once = ONCE_EXPERIMENTAL
+    let once = FORMERLY_EXPERIMENTAL
         .contains(&name)
         .then(|| format!("experimental-{name}"));
     std::iter::once(name.to_string()).chain(once)
@@ -684,8 +684,8 @@ pub fn spellings(name: &str) -> impl Iterator<Item = String> {
 
 /// Finds a setting by any of its names.
 pub fn find(name: &str) -> Option<&'static Setting> {
-    let is_it = |setting: &&Setting| spellings(setting.name).any(|spelling| spelling == name);
-    SETTINGS.iter().find(is_it)
+    let is_match = |setting: &&Setting| spellings(setting.name).any(|spelling| spelling == name);
+    SETTINGS.iter().find(is_match)
 }
 
 /// The prefixes of environment variables.

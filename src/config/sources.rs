@@ -68,8 +68,8 @@ impl Entry {
         if let (Support::Served, Value::Duration(duration)) = (setting.effect, &value) {
             ensure!(
                 duration.is_zero() || *duration >= Duration::from_millis(1),
-                "{}: must be at least 1ms. As in etcd, a bare number in YAML or JSON can mean nanoseconds: add a unit, \
-                 such as 2s",
+                "{}: must be at least 1ms. As in etcd, a bare number in YAML or JSON can mean nanoseconds: \
+                 add a unit, such as 2s",
                 label()
             );
         }
@@ -142,7 +142,8 @@ impl Values {
         label(name, text, origin)
     }
 
-    // The getters below panic if the table gives the setting another type. `config` calls each of them at every start.
+    // The getters below panic if the table gives the setting another type. `config` calls each of them at
+    // every start.
 
     /// The value of a text setting. For other types, the text that was parsed.
     pub(super) fn get(&self, name: &str) -> &str {

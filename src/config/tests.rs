@@ -21,28 +21,28 @@ pub fn gather(arguments_given: &[&str], environment: &[(&str, &str)]) -> anyhow:
 
 pub fn refusal(arguments_given: &[&str]) -> String {
     let result = gather(arguments_given, &[]).and_then(|values| values.config());
-    format!("{:#}", result.expect_err("must be refused"))
+    format!("{:#}", result.unwrap_err())
 }
 
 #[test]
 fn precedence_is_flag_then_environment_then_file_then_default() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(
         file.path(),
         "name = \"f\"\nmax-txn-ops = 7\nheartbeat-interval = \"20ms\"\n",
     )
-    .expect("written");
+    .unwrap();
     let path = file.path().to_string_lossy().into_owned();
     let environment = [
         ("ETCD_NAME", "etcd"),
         ("PONTOON_NAME", "env"),
         ("ETCD_MAX_TXN_OPS", "9"),
     ];
-    let values = gather(&["--config-file", &path, "--name", "flag"], &environment).expect("gathered");
+    let values = gather(&["--config-file", &path, "--name", "flag"], &environment).unwrap();
     assert_eq!(values.get("name"), "flag");
     assert_eq!(values.get("max-txn-ops"), "9");
     assert_eq!(
-        values.config().expect("valid").heartbeat_interval,
+        values.config().unwrap().heartbeat_interval,
         Duration::from_millis(20)
     );
     let printed = values.to_string();
@@ -54,16 +54,16 @@ fn precedence_is_flag_then_environment_then_file_then_default() {
     ] {
         assert!(printed.contains(origin), "{origin} in {printed}");
     }
-    assert_eq!(gather(&[], &environment).expect("gathered").get("name"), "env");
+    assert_eq!(gather(&[], &environment).unwrap().get("name"), "env");
 }
 
 #[test]
 fn unknown_setting_in_file_is_reported_with_its_line() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(file.path(), "\nheartbeat-intervall = 1\n").expect("written");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "\nheartbeat-intervall = 1\n").unwrap();
     let error = gather(&["--config-file", &file.path().to_string_lossy()], &[])
         .err()
-        .expect("refused")
+        .unwrap()
         .to_string();
     assert!(
         error.contains(":2: unknown setting") && error.contains("did you mean \"heartbeat-interval\""),
@@ -125,7 +125,7 @@ fn compaction_retention_is_parsed_like_etcd() {
             text,
         ];
         let config = gather(&given, &[]).and_then(|values| values.config());
-        assert_eq!(config.expect("valid").auto_compaction, expected, "{mode} {text}");
+        assert_eq!(config.unwrap().auto_compaction, expected, "{mode} {text}");
     }
     assert!(refusal(&["--auto-compaction-mode", "hourly"]).contains("periodic or revision"));
     assert!(refusal(&["--auto-compaction-retention", "soon"]).contains("expected hours, or a duration"));
@@ -137,7 +137,7 @@ fn experimental_aliases_are_accepted() {
         &["--experimental-corrupt-check-time", "10m"],
         &[("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true")],
     );
-    let config = values.and_then(|values| values.config()).expect("valid");
+    let config = values.and_then(|values| values.config()).unwrap();
     assert_eq!(config.corrupt_check_time, Some(Duration::from_secs(600)));
     assert!(config.initial_corrupt_check);
 }
@@ -150,22 +150,22 @@ fn quota_is_parsed_like_etcd() {
         ("8589934592", Some(8 << 30)),
         ("8GiB", Some(8 << 30)),
     ] {
-        let values = gather(&[&format!("--quota-backend-bytes={text}")], &[]).expect("gathered");
-        assert_eq!(values.config().expect("valid").quota_bytes, expected, "{text}");
+        let values = gather(&[&format!("--quota-backend-bytes={text}")], &[]).unwrap();
+        assert_eq!(values.config().unwrap().quota_bytes, expected, "{text}");
     }
     assert!(refusal(&["--quota-backend-bytes=-x"]).contains("--quota-backend-bytes"));
 }
 
 #[test]
 fn ignored_settings_produce_warnings() {
-    let values = gather(&["--max-wals", "5", "--enable-v2"], &[]).expect("gathered");
+    let values = gather(&["--max-wals", "5", "--enable-v2"], &[]).unwrap();
     assert_eq!(values.warnings().len(), 2);
     assert!(values.config().is_ok());
 }
 
 /// etcd flags that compose files and Helm charts set. This list only checks the names; other tests cover
 /// their behaviour.
-const OF_ETCD: &[&str] = &[
+const ETCD_FLAGS: &[&str] = &[
     "name",
     "data-dir",
     "listen-client-urls",
@@ -247,12 +247,12 @@ fn etcd_flags_are_accepted_as_flags_and_variables() {
             argument.get_long() == Some(name) || aliases.contains(&name)
         })
     };
-    let unknown: Vec<&&str> = OF_ETCD.iter().filter(|name| !is_known(name)).collect();
+    let unknown: Vec<&&str> = ETCD_FLAGS.iter().filter(|name| !is_known(name)).collect();
     assert!(unknown.is_empty(), "{unknown:?}");
     let variable = "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL";
     let values = gather(&[], &[(variable, "3s")]).and_then(|values| values.config());
     assert_eq!(
-        values.expect("valid").watch_progress_notify_interval,
+        values.unwrap().watch_progress_notify_interval,
         Duration::from_secs(3)
     );
 }
@@ -261,7 +261,7 @@ fn etcd_flags_are_accepted_as_flags_and_variables() {
 fn stream_limit_and_keepalive_are_parsed_like_etcd() {
     let connections = |given: &[&str]| {
         let config = gather(given, &[]).and_then(|values| values.config());
-        config.expect("valid").connections
+        config.unwrap().connections
     };
     for (text, expected) in [("0", None), ("4294967295", None), ("250", Some(250))] {
         let given = ["--max-concurrent-streams", text];
@@ -294,9 +294,7 @@ fn last_repeated_flag_wins_and_booleans_use_go_syntax() {
         "--quota-backend-bytes",
         "-1",
     ];
-    let config = gather(&given, &[])
-        .and_then(|values| values.config())
-        .expect("valid");
+    let config = gather(&given, &[]).and_then(|values| values.config()).unwrap();
     assert_eq!(config.name, "b");
     assert_eq!(config.listen_client_urls, ["http://b:1"]);
     assert_eq!(config.max_learners, 4);
@@ -425,7 +423,7 @@ fn units_depend_on_the_type() {
 
 #[test]
 fn empty_and_zero_values_select_the_default() {
-    let defaults = format!("{:?}", validate(&[]).expect("valid"));
+    let defaults = format!("{:?}", validate(&[]).unwrap());
     for flag in [
         "--auth-token=",
         "--auth-token-ttl=0",
@@ -465,13 +463,13 @@ fn empty_values_that_etcd_rejects_stay_errors() {
         let error = refusal(&[&format!("--{name}=")]);
         assert!(error.starts_with(&format!("--{name} \"\"")), "{error}");
     }
-    assert!(validate(&["--cors="]).expect("valid").0.http.cors.is_empty());
+    assert!(validate(&["--cors="]).unwrap().0.http.cors.is_empty());
 }
 
 #[test]
 fn out_of_range_values_that_etcd_accepts_are_replaced_with_a_warning() {
-    let values = gather(&["--max-request-bytes=104857600", "--bcrypt-cost=3"], &[]).expect("valid");
-    let config = values.config().expect("valid");
+    let values = gather(&["--max-request-bytes=104857600", "--bcrypt-cost=3"], &[]).unwrap();
+    let config = values.config().unwrap();
     assert_eq!((config.max_request_bytes, config.bcrypt_cost), (32 << 20, 10));
     let warnings = values.warnings().join("\n");
     assert!(
@@ -482,18 +480,18 @@ fn out_of_range_values_that_etcd_accepts_are_replaced_with_a_warning() {
 
 #[test]
 fn initial_cluster_need_not_list_a_member_that_has_data() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}", dir.path().display());
     let given = [&data_dir, "--initial-cluster=other=http://127.0.0.1:1"];
     assert!(refusal(&given).contains("does not include this member"));
-    std::fs::create_dir(dir.path().join("member")).expect("created");
+    std::fs::create_dir(dir.path().join("member")).unwrap();
     assert!(validate(&given).is_ok());
-    assert!(gather(&given, &[]).expect("valid").warnings()[0].contains("does not include this member"));
+    assert!(gather(&given, &[]).unwrap().warnings()[0].contains("does not include this member"));
 }
 
 #[test]
 fn secrets_are_neither_printed_nor_logged() {
-    let values = gather(&["--discovery-password=hunter2"], &[]).expect("valid");
+    let values = gather(&["--discovery-password=hunter2"], &[]).unwrap();
     let shown = format!("{values}{:?}", values.warnings());
     assert!(
         shown.contains("discovery-password") && !shown.contains("hunter2"),

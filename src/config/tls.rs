@@ -1,4 +1,5 @@
-//! Validates the TLS settings, which are the same for the client port and the peer port except for their names.
+//! Validates the TLS settings, which are the same for the client port and the peer port except for their
+//! names.
 //!
 //! The URLs determine whether a port is encrypted. A TLS setting that would have no effect is an error,
 //! because an operator who sets a CA, a revocation list or allowed names expects access to be restricted.
@@ -71,16 +72,16 @@ impl Values {
         let key = names.of("key-file");
         let ca = names.of("trusted-ca-file");
         let auto = names.of("auto-tls");
-        let makes_its_own = self.boolean(&auto);
+        let is_auto_tls = self.boolean(&auto);
         let is_served = self.is_encrypted(names.listen);
-        let may_find = names.discovery.is_some_and(|name| self.is_given(name));
-        if !is_served && !may_find && !self.is_encrypted(names.dial) {
-            if makes_its_own || [&cert, &key, &ca].iter().any(|name| self.is_given(name)) {
+        let uses_discovery = names.discovery.is_some_and(|name| self.is_given(name));
+        if !is_served && !uses_discovery && !self.is_encrypted(names.dial) {
+            if is_auto_tls || [&cert, &key, &ca].iter().any(|name| self.is_given(name)) {
                 bail!("--{cert}: certificates are configured, but no listen URL uses https://");
             }
             return Ok(Tls::Off);
         }
-        match (self.is_given(&cert), self.is_given(&key), makes_its_own) {
+        match (self.is_given(&cert), self.is_given(&key), is_auto_tls) {
             (true, true, _) => Ok(Tls::On(options)),
             (false, false, true) if self.is_given(&ca) => {
                 bail!(
@@ -184,16 +185,14 @@ mod tests {
     ];
 
     fn both(given: &[&str]) -> (Tls, Tls) {
-        let config = gather(given, &[])
-            .and_then(|values| values.config())
-            .expect("valid");
+        let config = gather(given, &[]).and_then(|values| values.config()).unwrap();
         (config.client_tls, config.peer_tls)
     }
 
     fn options(tls: Tls) -> Options {
         match tls {
             Tls::On(options) => options,
-            other => panic!("it is {other:?}"),
+            other => panic!("unexpected result: {other:?}"),
         }
     }
 
@@ -246,7 +245,7 @@ mod tests {
         let (clients, peers) = both(&[&urls[..], &FILES, &PEER_FILES, &more].concat());
         let clients = options(clients);
         let peers = options(peers);
-        let protocol = Protocol::new("", "TLS1.2", &[suite.to_string()]).expect("valid");
+        let protocol = Protocol::new("", "TLS1.2", &[suite.to_string()]).unwrap();
         assert_eq!((&clients.protocol, &peers.protocol), (&protocol, &protocol));
         assert_eq!(peers.admission.common_names, ["a", "b"]);
         assert_eq!(clients.admission.hosts, ["c"]);
@@ -257,10 +256,10 @@ mod tests {
 
     #[test]
     fn tls_is_configurable_by_environment_and_file() {
-        let file = tempfile::NamedTempFile::new().expect("a file");
+        let file = tempfile::NamedTempFile::new().unwrap();
         let text = "cipher-suites = [\"TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256\"]\ntls-max-version = \"TLS1.2\"\n\
                     listen-peer-urls = \"https://a:2\"\npeer-cert-file = \"p.pem\"\npeer-key-file = \"p.key\"\n";
-        std::fs::write(file.path(), text).expect("written");
+        std::fs::write(file.path(), text).unwrap();
         let file = file.path().to_string_lossy().into_owned();
         let environment = [
             ("ETCD_EXPERIMENTAL_PEER_SKIP_CLIENT_SAN_VERIFICATION", "true"),
@@ -272,13 +271,13 @@ mod tests {
             ),
         ];
         let values = gather(&["--config-file", &file], &environment);
-        let config = values.and_then(|values| values.config()).expect("valid");
+        let config = values.and_then(|values| values.config()).unwrap();
         let peers = options(config.peer_tls);
         let suites = [
             "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384",
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
         ];
-        let protocol = Protocol::new("TLS1.2", "TLS1.2", &suites.map(String::from)).expect("valid");
+        let protocol = Protocol::new("TLS1.2", "TLS1.2", &suites.map(String::from)).unwrap();
         assert_eq!(peers.protocol, protocol);
         assert!(!peers.admission.from_its_address);
         assert_eq!(peers.files.crl, PathBuf::from("a.crl"));
@@ -294,7 +293,7 @@ mod tests {
             "--auto-tls",
             "--peer-auto-tls",
         ];
-        for (given, said) in [
+        for (given, expected) in [
             (
                 &["--client-crl-file", "x"][..],
                 "--client-crl-file: needs --trusted-ca-file",
@@ -326,7 +325,7 @@ mod tests {
         ] {
             for given in [given.to_vec(), [&https[..], given].concat()] {
                 let error = refusal(&given);
-                assert!(error.contains(said), "{said:?} is not in {error}");
+                assert!(error.contains(expected), "{expected:?} is not in {error}");
             }
         }
         let error = refusal(&[&https[..], &["--trusted-ca-file", "x"]].concat());

@@ -87,7 +87,7 @@ mod tests {
             add_cors_headers(&options, origin, is_ours, &mut headers);
             headers
                 .get(header::ACCESS_CONTROL_ALLOW_ORIGIN)
-                .map(|origin| origin.to_str().expect("text").to_string())
+                .map(|origin| origin.to_str().unwrap().to_string())
         };
         assert_eq!(allowed(&["*"], None, false).as_deref(), Some("*"));
         assert_eq!(

@@ -169,9 +169,8 @@ mod tests {
             Bytes::from_static(b"{\"seq\":2}"),
         ];
         let records_by_member = BTreeMap::from([(0xa1, records), (0xb2, vec![])]);
-        let parsed = |max| {
-            serde_json::from_str::<serde_json::Value>(&journal_json(&records_by_member, max)).expect("JSON")
-        };
+        let parsed =
+            |max| serde_json::from_str::<serde_json::Value>(&journal_json(&records_by_member, max)).unwrap();
         assert_eq!(parsed(9), json!({"a1": [{"seq": 1}, {"seq": 2}], "b2": []}));
         assert_eq!(parsed(1), json!({"a1": [{"seq": 2}], "b2": []}));
     }

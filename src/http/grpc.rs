@@ -94,29 +94,31 @@ where
         let is_unary = call.as_ref().is_some_and(|call| call.calls.kind == "unary");
         let received = call.as_ref().map(Call::received);
         let unknown = call.is_none().then(|| request.uri().path().to_string());
-        let answer = self
+        let response = self
             .services
             .call(request.map(|body| CountedBody::new(body, None, received)));
         Box::pin(async move {
-            let answer = match deadline {
-                None => answer.await?,
-                Some(deadline) => match tokio::time::timeout_at(deadline, answer).await {
-                    Ok(answer) if is_unary => answer?,
-                    Ok(answer) => answer?.map(|body| api::terminate_on(body, deadline_status(deadline))),
+            let response = match deadline {
+                None => response.await?,
+                Some(deadline) => match tokio::time::timeout_at(deadline, response).await {
+                    Ok(response) if is_unary => response?,
+                    Ok(response) => response?.map(|body| api::terminate_on(body, deadline_status(deadline))),
                     Err(_) => deadline_exceeded().into_http(),
                 },
             };
-            let answer = match unknown {
-                Some(path) if is_nameless_refusal(answer.headers()) => api::unknown_method(&path).into_http(),
-                _ => answer,
+            let response = match unknown {
+                Some(path) if is_unimplemented_without_message(response.headers()) => {
+                    api::unknown_method(&path).into_http()
+                }
+                _ => response,
             };
-            Ok(Call::wrap_response(call, api::pace_if_bulk(answer)))
+            Ok(Call::wrap_response(call, api::pace_if_bulk(response)))
         })
     }
 }
 
 /// Whether this is the response of a generated service to an unknown method.
-fn is_nameless_refusal(headers: &HeaderMap) -> bool {
+fn is_unimplemented_without_message(headers: &HeaderMap) -> bool {
     let code = headers
         .get(Status::GRPC_STATUS)
         .map(|code| Code::from_bytes(code.as_bytes()));
@@ -196,8 +198,8 @@ impl Call {
     }
 
     /// Wraps the response, so that its status and messages are counted.
-    fn wrap_response(mut call: Option<Call>, answer: Response<tonic::body::Body>) -> CountedResponse {
-        let (mut head, body) = answer.into_parts();
+    fn wrap_response(mut call: Option<Call>, response: Response<tonic::body::Body>) -> CountedResponse {
+        let (mut head, body) = response.into_parts();
         api::rewrite_limit_error(&mut head.headers);
         let sent = call.as_ref().map(Call::sent);
         if let Some(call) = &mut call {
@@ -352,7 +354,7 @@ mod tests {
     use super::*;
 
     fn call(metrics: &Arc<Metrics>) -> Call {
-        let calls = metrics.calls("/etcdserverpb.KV/Put").expect("a method").clone();
+        let calls = metrics.calls("/etcdserverpb.KV/Put").unwrap().clone();
         Call {
             calls,
             metrics: metrics.clone(),
@@ -393,7 +395,7 @@ mod tests {
         ended.record_status(&trailers);
         drop(ended);
         drop(call(&metrics));
-        let handled = &metrics.calls("/etcdserverpb.KV/Put").expect("a method").handled;
+        let handled = &metrics.calls("/etcdserverpb.KV/Put").unwrap().handled;
         assert_eq!((handled[0].get(), handled[1].get(), handled[14].get()), (0, 1, 1));
     }
 

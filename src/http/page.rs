@@ -1,11 +1,12 @@
 //! The web page of a member, at `/` of the client port.
 //!
-//! It is plain HTML, CSS and JavaScript without a build step or a framework. The files in `page/` are compiled into the binary. The Content
-//! Security Policy allows only these scripts and styles, and connections only to the members' client URLs (the page switches to another
-//! member when its own fails) and to the control API of `pontoon cluster`, if that started the member.
+//! It is plain HTML, CSS and JavaScript without a build step or a framework. The files in `page/` are
+//! compiled into the binary. The Content Security Policy allows only these scripts and styles, and
+//! connections only to the members' client URLs (the page switches to another member when its own fails) and
+//! to the control API of `pontoon cluster`, if that started the member.
 //!
-//! The page shows what `/ui/events` sends ([`super::cluster_view`]). It reads and writes keys through the JSON gateway, with the token of the
-//! user who logged in.
+//! The page shows what `/ui/events` sends ([`super::cluster_view`]). It reads and writes keys through the
+//! JSON gateway, with the token of the user who logged in.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -85,8 +86,8 @@ fn add_security_headers(headers: &mut HeaderMap, policy: &str) {
 fn content_security_policy(members: &[String], control: Option<&str>) -> String {
     let connect: Vec<&str> = members.iter().map(String::as_str).chain(control).collect();
     format!(
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self' {}; base-uri 'none'; \
-         form-action 'none'; frame-ancestors 'none'",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self' {}; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
         connect.join(" ")
     )
 }

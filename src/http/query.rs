@@ -74,7 +74,7 @@ mod tests {
 
     fn query(text: &str) -> Query {
         let uri = format!("/x?{text}");
-        Query::of(&Request::builder().uri(uri).body(()).expect("a request"))
+        Query::of(&Request::builder().uri(uri).body(()).unwrap())
     }
 
     #[test]
@@ -90,9 +90,9 @@ mod tests {
     fn unknown_parameter_or_switch_value_is_rejected() {
         let known = ["prefix", "ttl"];
         assert!(query("prefix&ttl=5").check(&known).is_ok() && query("prefix=false").check(&known).is_ok());
-        for (text, said) in [("tll=60", "tll="), ("prefix=yes", "true or false")] {
+        for (text, expected) in [("tll=60", "tll="), ("prefix=yes", "true or false")] {
             let refused = query(text).check(&known).expect_err(text);
-            assert!(refused.message().contains(said), "{refused}");
+            assert!(refused.message().contains(expected), "{refused}");
         }
     }
 

@@ -29,9 +29,9 @@ use crate::server::bootstrap::StartupStatus;
 /// How long a request waits for the member to become ready, unless its own timeout is shorter.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// How long before its deadline a request is rejected, so that the response arrives in time.
-const ANSWER_TIME: Duration = Duration::from_millis(300);
+const DEADLINE_MARGIN: Duration = Duration::from_millis(300);
 /// Methods that report the state of a member.
-const DIAGNOSES: [&str; 2] = [
+const STATUS_METHODS: [&str; 2] = [
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Cluster/MemberList",
 ];
@@ -78,12 +78,14 @@ impl StartupResponder {
     }
 
     async fn respond(self, request: Request<Incoming>) -> Result<CountedResponse, Infallible> {
-        if self.is_for_clients && !is_diagnosis(request.uri().path()) {
-            let patience = grpc::deadline(request.headers())
+        if self.is_for_clients && !is_status_request(request.uri().path()) {
+            let max_wait = grpc::deadline(request.headers())
                 .ok()
                 .flatten()
-                .map_or(MAX_WAIT, |limit| limit.saturating_sub(ANSWER_TIME).min(MAX_WAIT));
-            if let Ok(port) = tokio::time::timeout(patience, self.port.wait()).await {
+                .map_or(MAX_WAIT, |limit| {
+                    limit.saturating_sub(DEADLINE_MARGIN).min(MAX_WAIT)
+                });
+            if let Ok(port) = tokio::time::timeout(max_wait, self.port.wait()).await {
                 return port.call(request).await;
             }
         }
@@ -91,19 +93,19 @@ impl StartupResponder {
     }
 
     fn startup_response(&self, request: &Request<Incoming>) -> Response<Body> {
-        let waits_for = self.status.describe();
+        let reason = self.status.describe();
         if is_grpc(request) {
-            return Status::unavailable(format!("{}: {waits_for}", Error::NotInCluster)).into_http();
+            return Status::unavailable(format!("{}: {reason}", Error::NotInCluster)).into_http();
         }
         if !is_host_allowed(&self.options, request) {
             return text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED);
         }
-        health::starting_response(request.uri().path(), &waits_for)
+        health::starting_response(request.uri().path(), &reason)
     }
 }
 
-fn is_diagnosis(path: &str) -> bool {
-    DIAGNOSES.contains(&path) || health::is_path(path) || path == "/version"
+fn is_status_request(path: &str) -> bool {
+    STATUS_METHODS.contains(&path) || health::is_path(path) || path == "/version"
 }
 
 impl Service<Request<Incoming>> for StartupResponder {

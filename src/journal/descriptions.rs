@@ -101,14 +101,14 @@ pub fn describe(event: &Event, names: &Names) -> String {
             granted,
             refusal,
         } => {
-            let asks = match pre {
+            let request = match pre {
                 true => format!("{} requested a pre-vote for term {term}", name(candidate)),
                 false => format!("{} requested a vote in term {term}", name(candidate)),
             };
             match granted {
-                true => format!("{asks}: granted"),
+                true => format!("{request}: granted"),
                 false => format!(
-                    "{asks}: refused{}",
+                    "{request}: refused{}",
                     refusal_reason(*refusal, names).replacen(": it", ", this member", 1)
                 ),
             }
@@ -312,7 +312,8 @@ pub fn explain(event: &Event) -> &'static str {
             "A member that can't trust its disk or its state stops, rather than return wrong data."
         }
         Event::Damaged { .. } => {
-            "A file does not hold what was written to it. The member stops serving until it has a healthy copy."
+            "A file does not hold what was written to it. The member stops serving until it has a healthy \
+             copy."
         }
         Event::Repaired { .. } => {
             "No data was lost, but the disk may be failing: check it, and replace it if so."
@@ -362,7 +363,8 @@ pub fn explain(event: &Event) -> &'static str {
              after a crash."
         }
         Event::Asked { granted: false, .. } => {
-            "A vote is refused if the candidate lacks entries that may be committed, or if there is a healthy leader."
+            "A vote is refused if the candidate lacks entries that may be committed, or if there is a \
+             healthy leader."
         }
         Event::LeaderElected { .. } => {
             "A majority voted for it. Their logs contain every acknowledged write, and so does the leader's."
@@ -376,10 +378,12 @@ pub fn explain(event: &Event) -> &'static str {
                  one, it is presumed dead."
             }
             LeaderLossReason::Crashed => {
-                "The kernel closes the connections of a dead process, so the election starts without a timeout."
+                "The kernel closes the connections of a dead process, so the election starts without a \
+                 timeout."
             }
             LeaderLossReason::Unfit => {
-                "Another voter is better placed, so the followers stop supporting this leader and elect a new one."
+                "Another voter is better placed, so the followers stop supporting this leader and elect a \
+                 new one."
             }
             LeaderLossReason::Superseded => {
                 "Once a member has voted in a later term, it no longer follows the leader of an earlier \
@@ -397,7 +401,8 @@ pub fn explain(event: &Event) -> &'static str {
             "The successor starts an election at once, so writes pause for only milliseconds."
         }
         Event::Problem(_) => {
-            "Members exchange health reports. If the leader has a problem, leadership moves to a better-placed voter."
+            "Members exchange health reports. If the leader has a problem, leadership moves to a \
+             better-placed voter."
         }
         Event::ProblemCleared(_) => {
             "Leadership stays where it is, unless --leader-priority prefers another member."

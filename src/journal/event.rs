@@ -361,7 +361,7 @@ mod tests {
                 more: 0,
             },
         ] {
-            let json = serde_json::to_value(&event).expect("JSON");
+            let json = serde_json::to_value(&event).unwrap();
             assert_eq!(json["kind"], event.kind());
         }
     }

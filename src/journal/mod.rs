@@ -204,7 +204,7 @@ mod tests {
             why: event::LeaderLossReason::Silent,
             silent_ms: 1004,
         });
-        let json = serde_json::to_value(&journal.records_after(0, 1)[0]).expect("JSON");
+        let json = serde_json::to_value(&journal.records_after(0, 1)[0]).unwrap();
         assert_eq!(json["kind"], "leader-lost");
         assert_eq!(json["leader"], "ffffffffffffffff");
         assert_eq!(json["silent_ms"], 1004);

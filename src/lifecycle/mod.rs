@@ -112,7 +112,8 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
                 ShutdownReason::Signal | ShutdownReason::Removed => (closed, None),
             }
         }
-        // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the state.
+        // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the
+        // state.
         Err(failure) => (Err(failure), replica.damage()),
     };
     let Some(damage) = damage else { return ended };
@@ -250,7 +251,7 @@ async fn serve(
     tokio::select! {
         ready = enter_cluster(config, data_dir, &server, bootstrap) => ready?,
         // A member that is catching up must not fill its disk.
-        () = server.quota_guard().clone().measure() => unreachable!("it runs until it is aborted"),
+        () = server.quota_guard().clone().measure() => unreachable!("the task runs until it is aborted"),
         reason = shutdown.wait() => return Ok(reason),
     }
     let mut background = background::start(config, &server, &bootstrap.peer_info);
@@ -287,7 +288,7 @@ async fn enter_cluster(
     bootstrap::join_or_bootstrap(server.replica(), bootstrap).await?;
     data_dir
         .discard_pending_restore()
-        .context("cannot remove the restored state, which is not needed any more")?;
+        .context("cannot remove the restored state, which is no longer needed")?;
     let own = wiring::member_record(config, server.member_id());
     let is_published = |record: &MemberRecord| record.id == own.id && !record.told_peer_urls.is_empty();
     if !server.reader().members().iter().any(is_published) {
@@ -353,9 +354,9 @@ fn removed(config: &Config, id: u64) -> Removed {
 
 fn rolled_back(config: &Config) -> anyhow::Error {
     anyhow::anyhow!(
-        "--data-dir {} is an older copy of this member's data, such as a VM snapshot. The member may have forgotten votes \
-         and acknowledged writes, so it must not resume. Empty the directory and start it again: it rejoins under a new id. \
-         If no majority is left, see `pontoon recover --help`",
+        "--data-dir {} is an older copy of this member's data, such as a VM snapshot. The member may have \
+         forgotten votes and acknowledged writes, so it must not resume. Empty the directory and start it \
+         again: it rejoins under a new id. If no majority is left, see `pontoon recover --help`",
         config.data_dir.display()
     )
 }

@@ -20,8 +20,8 @@ impl fmt::Display for Removed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "member {:?} ({:x}) was removed from its cluster and cannot rejoin under this id: to bring it back, \
-             remove --data-dir {} and add the member again",
+            "member {:?} ({:x}) was removed from its cluster and cannot rejoin under this id: to bring it \
+             back, remove --data-dir {} and add the member again",
             self.name,
             self.id,
             self.data_dir.display()

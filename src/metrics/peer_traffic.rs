@@ -86,13 +86,13 @@ impl PeerTraffic {
     }
 
     /// Records a probe: its round-trip time, or None if there was no response.
-    pub fn record_probe(&self, answered_after: Option<Duration>) {
-        if let Some(took) = answered_after {
+    pub fn record_probe(&self, round_trip: Option<Duration>) {
+        if let Some(took) = round_trip {
             self.round_trips.observe(took);
             self.last_round_trip.store(took.as_micros() as u64, Relaxed);
         }
-        let answered_before = self.is_active.swap(answered_after.is_some(), Relaxed);
-        if answered_before && answered_after.is_none() {
+        let responded_before = self.is_active.swap(round_trip.is_some(), Relaxed);
+        if responded_before && round_trip.is_none() {
             self.disconnections.increment();
         }
     }
@@ -104,7 +104,7 @@ impl PeerTraffic {
     }
 
     /// Whether the peer responded to the last probe.
-    pub fn answers(&self) -> bool {
+    pub fn is_responding(&self) -> bool {
         self.is_active.load(Relaxed)
     }
 }
@@ -150,10 +150,10 @@ mod tests {
     fn only_members_are_counted_and_removed_ones_are_dropped() {
         let traffic = PeerTrafficMap::default();
         traffic.set_peers(&BTreeSet::from([1, 2]));
-        traffic.peer(2).expect("a member").sent_bytes.add(7);
+        traffic.peer(2).unwrap().sent_bytes.add(7);
         assert!(traffic.peer(3).is_none());
         traffic.set_peers(&BTreeSet::from([2, 3]));
-        assert_eq!(traffic.peer(2).expect("a member").sent_bytes.get(), 7);
+        assert_eq!(traffic.peer(2).unwrap().sent_bytes.get(), 7);
         let ids: Vec<u64> = traffic.all().keys().copied().collect();
         assert_eq!(ids, [2, 3]);
     }
@@ -162,9 +162,9 @@ mod tests {
     fn a_disconnection_is_counted_once() {
         let exchange = PeerTraffic::new();
         exchange.record_probe(None);
-        assert!(!exchange.answers());
-        for answered in [Some(Duration::from_millis(1)), None, None] {
-            exchange.record_probe(answered);
+        assert!(!exchange.is_responding());
+        for responded in [Some(Duration::from_millis(1)), None, None] {
+            exchange.record_probe(responded);
         }
         assert_eq!(exchange.disconnections.get(), 1);
         assert_eq!(

@@ -394,7 +394,7 @@ mod tests {
     fn round_trip(payload: Payload) {
         let mut entry = Entry::new(new_log_id(3, 7, 42), payload);
         let bytes = entry.encoded();
-        let mut back = Entry::decode(bytes.clone()).expect("an encoded entry can be decoded");
+        let mut back = Entry::decode(bytes.clone()).unwrap();
         assert_eq!(back, entry);
         assert_eq!(back.encoded(), bytes, "a decoded entry keeps its bytes");
     }
@@ -424,16 +424,16 @@ mod tests {
         });
         let nodes: BTreeMap<u64, Node> = nodes.collect();
         let joint = vec![BTreeSet::from([1, 2]), BTreeSet::from([1, 3])];
-        let membership = Membership::new(joint, nodes).expect("every voter has a node");
+        let membership = Membership::new(joint, nodes).unwrap();
         round_trip(EntryPayload::Membership(membership.clone()));
         let stored = StoredMembership::new(Some(new_log_id(1, 1, 1)), membership);
         assert_eq!(
-            decode_stored_membership(encode_stored_membership(&stored)).expect("decoded"),
+            decode_stored_membership(encode_stored_membership(&stored)).unwrap(),
             stored
         );
         let none = StoredMembership::default();
         assert_eq!(
-            decode_stored_membership(encode_stored_membership(&none)).expect("decoded"),
+            decode_stored_membership(encode_stored_membership(&none)).unwrap(),
             none
         );
     }
@@ -441,11 +441,11 @@ mod tests {
     #[test]
     fn votes_and_log_ids_round_trip() {
         for vote in [Vote::new(4, 9), Vote::new_committed(4, 9)] {
-            assert_eq!(decode_vote(&encode_vote(&vote)).expect("decoded"), vote);
+            assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);
             assert_eq!(from_wire_vote(to_wire_vote(&vote)), vote);
         }
         let log_id = new_log_id(1, 2, 3);
-        assert_eq!(decode_log_id(&encode_log_id(&log_id)).expect("decoded"), log_id);
+        assert_eq!(decode_log_id(&encode_log_id(&log_id)).unwrap(), log_id);
     }
 
     #[test]
@@ -465,7 +465,7 @@ mod tests {
             role: Role::Replacing(9),
         };
         let membership = Membership::new(vec![BTreeSet::from([1])], BTreeMap::from([(1, node)]));
-        let membership = membership.expect("a voter");
+        let membership = membership.unwrap();
         let stored = StoredMembership::new(Some(new_log_id(1, 1, 1)), membership.clone());
         let entry = |payload| Entry::new(new_log_id(3, 7, 42), payload).encoded();
         let samples = [

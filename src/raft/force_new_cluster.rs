@@ -14,7 +14,7 @@
 //! **Isolation from the old members.** The survivor gets a new cluster id first
 //! (`server/data_dir/force_new_cluster.rs`), and members refuse requests from another cluster. If a majority
 //! of the old members returns, they form the old cluster with the old id. Then there are two stores, which
-//! clients can tell apart by the cluster id. For this reason the recovery is never automatic.
+//! clients can distinguish by the cluster id. For this reason the recovery is never automatic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -82,7 +82,7 @@ pub fn inspect(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
 pub fn force_single_voter(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
     let log = OpenedLog::open(storage)?;
     let me = storage.member_id;
-    let Some((me_node, _)) = log.summary.members.get(&me) else {
+    let Some((own_node, _)) = log.summary.members.get(&me) else {
         log.wal.close()?;
         return Err(OpenError::State(format!(
             "its log has no membership with member {me:x}: there is nothing to recover"
@@ -90,7 +90,7 @@ pub fn force_single_voter(storage: &MemberStorage) -> Result<LogSummary, OpenErr
     };
     let only_me = Node {
         role: Role::Initial,
-        ..me_node.clone()
+        ..own_node.clone()
     };
     let membership = Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, only_me)]));
     let membership = membership.map_err(io::Error::other)?;
@@ -204,14 +204,14 @@ mod tests {
     fn three() -> Membership<u64, Node> {
         let nodes = (1..=3).map(|id| (id, Node::default()));
         let nodes: BTreeMap<u64, Node> = nodes.collect();
-        Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).expect("valid")
+        Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap()
     }
 
     #[test]
     fn survivor_keeps_its_log_and_becomes_sole_member_in_a_higher_term() {
         let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
         let storage = storage(&fs);
-        let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).expect("opened");
+        let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).unwrap();
         let payloads = [
             EntryPayload::Membership(three()),
             EntryPayload::Blank,
@@ -225,15 +225,15 @@ mod tests {
         wal.save_committed(encode_log_id(&new_log_id(4, 1, 1)));
         // A vote in an election without a winner.
         wal.save_vote(encode_vote(&Vote::new(7, 2)), Box::new(|_| {}));
-        wal.close().expect("closed");
+        wal.close().unwrap();
 
-        let found = force_single_voter(&storage).expect("recovered");
+        let found = force_single_voter(&storage).unwrap();
         assert_eq!(found.members.len(), 3);
         assert_eq!(
             (found.term, found.last, found.possibly_uncommitted()),
             (7, Some((4, 2)), 1)
         );
-        let now = inspect(&storage).expect("inspected");
+        let now = inspect(&storage).unwrap();
         assert_eq!(now.members.keys().collect::<Vec<_>>(), [&3]);
         assert_eq!((now.term, now.last), (8, Some((8, 3))));
     }
@@ -242,11 +242,11 @@ mod tests {
     fn member_with_pending_removal_is_recoverable() {
         let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
         let storage = storage(&fs);
-        let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).expect("opened");
+        let wal = Wal::open(fs, &storage.wal_dir, WalOptions::default()).unwrap();
         let without = |id: u64| {
             let nodes = (1..=3).filter(|other| *other != id);
             let nodes: BTreeMap<u64, Node> = nodes.map(|id| (id, Node::default())).collect();
-            Membership::new(vec![nodes.keys().copied().collect()], nodes).expect("valid")
+            Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap()
         };
         let memberships = [three(), without(3), without(3)].into_iter().zip(0..);
         let entries = memberships.map(|(membership, index)| {
@@ -254,10 +254,10 @@ mod tests {
             (index, Entry::new(new_log_id(4, 1, index), payload).encoded())
         });
         wal.append(entries.collect(), Box::new(|_| {}));
-        wal.close().expect("closed");
-        let found = force_single_voter(&storage).expect("recovered");
+        wal.close().unwrap();
+        let found = force_single_voter(&storage).unwrap();
         assert!(found.is_removed && found.members.len() == 3);
-        let now = inspect(&storage).expect("inspected");
+        let now = inspect(&storage).unwrap();
         assert_eq!(now.members.keys().collect::<Vec<_>>(), [&3]);
         assert!(!now.is_removed);
     }
@@ -274,28 +274,22 @@ mod tests {
         for log in [0..0, 0..4, 0..15] {
             let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
             let storage = storage(&fs);
-            let wal = Wal::open(fs.clone(), &storage.wal_dir, WalOptions::default()).expect("opened");
+            let wal = Wal::open(fs.clone(), &storage.wal_dir, WalOptions::default()).unwrap();
             let blank = |index| Entry::new(new_log_id(2, 2, index), EntryPayload::Blank).encoded();
             let entries = log.clone().map(|index| (index, blank(index)));
             wal.append(entries.collect(), Box::new(|_| {}));
-            wal.close().expect("closed");
-            let snapshots = SnapshotStore::open(fs, &storage.snapshot_dir).expect("opened");
-            let snapshot = snapshots
-                .prepare(meta.clone(), std::iter::empty())
-                .expect("written");
-            snapshots
-                .mark_installed(&snapshot.snapshot, &meta)
-                .expect("durable");
+            wal.close().unwrap();
+            let snapshots = SnapshotStore::open(fs, &storage.snapshot_dir).unwrap();
+            let snapshot = snapshots.prepare(meta.clone(), std::iter::empty()).unwrap();
+            snapshots.mark_installed(&snapshot.snapshot, &meta).unwrap();
 
-            let found = force_single_voter(&storage).expect("recovered");
+            let found = force_single_voter(&storage).unwrap();
             assert_eq!((found.members.len(), found.last), (3, Some((4, 9))), "{log:?}");
             // Open the log as a normal startup does.
-            let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, WalOptions::default()).expect("valid");
-            LogStore::new(wal.clone())
-                .reconcile_with_snapshot(&at)
-                .expect("readable");
-            wal.close().expect("closed");
-            let now = inspect(&storage).expect("inspected");
+            let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, WalOptions::default()).unwrap();
+            LogStore::new(wal.clone()).reconcile_with_snapshot(&at).unwrap();
+            wal.close().unwrap();
+            let now = inspect(&storage).unwrap();
             assert_eq!(now.members.keys().collect::<Vec<_>>(), [&3], "{log:?}");
             assert_eq!(now.last, Some((5, 10)), "{log:?}");
         }
@@ -304,9 +298,7 @@ mod tests {
     #[test]
     fn empty_disk_is_rejected() {
         let fs: Arc<dyn Fs> = Arc::new(SimFs::default());
-        let refusal = force_single_voter(&storage(&fs))
-            .expect_err("refused")
-            .to_string();
+        let refusal = force_single_voter(&storage(&fs)).unwrap_err().to_string();
         assert!(refusal.contains("nothing to recover"), "{refusal}");
     }
 }

@@ -128,8 +128,10 @@ impl Identity {
     }
 }
 
-fn mismatch(what: &str, meant: u64, is: u64) -> Status {
-    Status::failed_precondition(format!("request for {what} {meant:x} reached {what} {is:x}"))
+fn mismatch(what: &str, expected: u64, actual: u64) -> Status {
+    Status::failed_precondition(format!(
+        "request for {what} {expected:x} reached {what} {actual:x}"
+    ))
 }
 
 #[cfg(test)]

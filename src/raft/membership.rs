@@ -177,7 +177,7 @@ mod tests {
     fn three() -> Membership {
         let nodes = (1..=3).map(|id| (id, node(Role::Initial)));
         let nodes: BTreeMap<u64, Node> = nodes.collect();
-        Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).expect("valid")
+        Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap()
     }
 
     fn add(id: u64, role: Role, instead_of: Option<u64>) -> Change {
@@ -208,8 +208,8 @@ mod tests {
 
     #[test]
     fn invalid_changes_are_rejected() {
-        let joint = apply_change(&three(), &add(4, Role::Replacing(1), None)).expect("a change");
-        let joint = apply_change(&joint, &Change::Replace { old: 1, new: 4 }).expect("a change");
+        let joint = apply_change(&three(), &add(4, Role::Replacing(1), None)).unwrap();
+        let joint = apply_change(&joint, &Change::Replace { old: 1, new: 4 }).unwrap();
         let alone =
             apply_change(&three(), &Change::Remove(1)).and_then(|two| apply_change(&two, &Change::Remove(2)));
         for (now, change) in [
@@ -222,7 +222,7 @@ mod tests {
             (&three(), Change::LeaveJoint),
             (&three(), Change::Remove(4)),
             (&joint, Change::Remove(2)),
-            (&alone.expect("a change"), Change::Remove(3)),
+            (&alone.unwrap(), Change::Remove(3)),
         ] {
             assert_eq!(apply_change(now, &change), None, "{change:?} of {}", show(now));
         }
@@ -232,7 +232,7 @@ mod tests {
     fn new_members_are_listed_as_learners_unless_added_as_voters() {
         let mut now = three();
         for (id, role) in [(4, Role::Added), (5, Role::Joining), (6, Role::Learner)] {
-            now = apply_change(&now, &add(id, role, None)).expect("a change");
+            now = apply_change(&now, &add(id, role, None)).unwrap();
         }
         let learners: Vec<(u64, bool)> = member_specs(&now).iter().map(|s| (s.id, s.is_learner)).collect();
         assert_eq!(
@@ -246,7 +246,7 @@ mod tests {
                 (6, true)
             ]
         );
-        let promoted = apply_change(&now, &Change::Promote(5)).expect("a change");
+        let promoted = apply_change(&now, &Change::Promote(5)).unwrap();
         assert!(!member_specs(&promoted)[4].is_learner);
         let unclaimed: Vec<u64> = member_specs(&now)
             .iter()

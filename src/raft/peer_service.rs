@@ -77,8 +77,8 @@ pub enum MembershipRequest {
 /// Serves lease times; implemented by the lessor.
 #[tonic::async_trait]
 pub trait LeaseClock: Send + Sync {
-    /// Answers a batch of queries, or refuses them.
-    async fn answer(&self, request: peer::LeaseClockRequest) -> peer::LeaseClockReply;
+    /// Handles a batch of queries, or refuses them.
+    async fn respond(&self, request: peer::LeaseClockRequest) -> peer::LeaseClockReply;
 }
 
 /// The gRPC service for peer requests.
@@ -117,13 +117,14 @@ impl PeerService {
 
     async fn run_in_background<T: Send + 'static>(
         &self,
-        answer: impl Future<Output = T> + Send + 'static,
+        task: impl Future<Output = T> + Send + 'static,
     ) -> Result<T, Status> {
-        self.background.spawn(answer).await.map_err(stopping)
+        self.background.spawn(task).await.map_err(stopping)
     }
 }
 
-/// Refuses a request for another member or cluster. Stops this member if the sender has seen more of its log than it has.
+/// Refuses a request for another member or cluster. Stops this member if the sender has seen more of its log
+/// than it has.
 fn check_target(replica: &Replica, target: Option<peer::Target>) -> Result<(), Status> {
     replica.identity().check(target)?;
     let checked = replica.rollback().check(target.and_then(|target| target.seen));
@@ -233,7 +234,7 @@ impl Peer for PeerService {
         };
         self.replica
             .peers()
-            .record_vote_answer(&raft_request, request.pre_vote, &reply);
+            .record_vote_response(&raft_request, request.pre_vote, &reply);
         Ok(Response::new(peer::VoteReply {
             vote: Some(to_wire_vote(&reply.vote)),
             granted: reply.vote_granted,
@@ -267,7 +268,7 @@ impl Peer for PeerService {
         let replies = request.into_inner().map(move |probe| {
             let probe = probe?;
             check_target(&replica, probe.target)?;
-            Ok(inbound.answer(probe))
+            Ok(inbound.respond(probe))
         });
         Ok(Response::new(Box::pin(replies)))
     }
@@ -385,8 +386,8 @@ impl Peer for PeerService {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
         let lease_clock = self.lease_clock.clone();
-        let answer = self.run_in_background(async move { lease_clock.answer(request).await });
-        Ok(Response::new(answer.await?))
+        let reply = self.run_in_background(async move { lease_clock.respond(request).await });
+        Ok(Response::new(reply.await?))
     }
 
     async fn checksum(
@@ -420,8 +421,8 @@ impl Peer for PeerService {
         if request.opened && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
-        let (answer, reply) = oneshot::channel();
-        let queued = MembershipRequest::Join(request, answer);
+        let (reply_tx, reply) = oneshot::channel();
+        let queued = MembershipRequest::Join(request, reply_tx);
         self.membership_requests.send(queued).await.map_err(stopping)?;
         Ok(Response::new(reply.await.map_err(stopping)?))
     }
@@ -435,8 +436,8 @@ impl Peer for PeerService {
         let change = request
             .change
             .ok_or_else(|| Status::invalid_argument("no change"))?;
-        let (answer, reply) = oneshot::channel();
-        let queued = MembershipRequest::Change(change, answer);
+        let (reply_tx, reply) = oneshot::channel();
+        let queued = MembershipRequest::Change(change, reply_tx);
         self.membership_requests.send(queued).await.map_err(stopping)?;
         Ok(Response::new(reply.await.map_err(stopping)?))
     }
@@ -453,8 +454,9 @@ pub(crate) async fn handle_append(
     Ok((!is_quiet || result.is_err()).then(|| append_reply(result)))
 }
 
-/// Passes a heartbeat to Raft. openraft responds only when all earlier appends are durable, so slow disks would make
-/// a healthy leader lose its quorum. But a heartbeat confirms nothing except the vote, which is known without the disk.
+/// Passes a heartbeat to Raft. openraft responds only when all earlier appends are durable, so slow disks
+/// would make a healthy leader lose its quorum. But a heartbeat confirms nothing except the vote, which is
+/// known without the disk.
 async fn heartbeat(
     replica: &Replica,
     request: peer::AppendRequest,

@@ -16,8 +16,8 @@
 //! granted, so a restarted voter holds no older one. For the same reason a voter responds from the log's copy
 //! of its vote, without calling openraft ([`LogStore::vote`](super::log::log_store::LogStore)).
 //!
-//! **A follower's request carries its own vote**, taken after its reads began. With three voters, that and the
-//! leader's own vote are a quorum, so the read index costs one round trip between the two.
+//! **A follower's request carries its own vote**, taken after its reads began. With three voters, that and
+//! the leader's own vote are a quorum, so the read index costs one round trip between the two.
 //!
 //! A newer leader under a membership that is not known locally yet must have been elected by a quorum of a
 //! known membership, because joint consensus changes one step at a time. The argument applies to that first
@@ -27,8 +27,8 @@
 //! substitute: openraft matches an old response to any later append that ends with the same entry, so it
 //! could confirm a deposed leader whose connection has just recovered.
 //!
-//! **Batching.** One round serves all reads that were queued when it began. Reads that arrive during a round wait for
-//! the next one.
+//! **Batching.** One round serves all reads that were queued when it began. Reads that arrive during a round
+//! wait for the next one.
 //!
 //! **Hedging.** A round first queries just enough voters for a quorum, preferring those that responded in the
 //! previous round. It queries the others if one of them disagrees or is late.
@@ -149,8 +149,8 @@ async fn run_rounds(
 /// The leader's Raft state when a round begins.
 struct LeaderState {
     vote: Vote,
-    /// The commit index. `None` until an entry of this leader's own term is committed: earlier leaders' entries may
-    /// be missing from it.
+    /// The commit index. `None` until an entry of this leader's own term is committed: earlier leaders'
+    /// entries may be missing from it.
     committed: Option<LogId>,
     voters: Vec<BTreeSet<u64>>,
     nodes: Vec<(u64, Node)>,
@@ -217,17 +217,17 @@ async fn confirming_quorum(
 ) -> Option<BTreeSet<u64>> {
     let mut quorum = BTreeSet::from([me]);
     let (first, mut rest) = split_first_quorum(me, leader, recent);
-    let ask = |(id, node)| async move { (id, voters.vote_of(id, node, limit).await) };
-    let mut responses: FuturesUnordered<_> = first.into_iter().map(ask).collect();
+    let request_vote = |(id, node)| async move { (id, voters.vote_of(id, node, limit).await) };
+    let mut responses: FuturesUnordered<_> = first.into_iter().map(request_vote).collect();
     let mut hedge_delay = pin!(tokio::time::sleep(HEDGE_DELAY));
     while !is_quorum(&leader.voters, &quorum) {
-        let answer = tokio::select! {
-            answer = responses.next() => Some(answer?),
+        let response = tokio::select! {
+            response = responses.next() => Some(response?),
             () = &mut hedge_delay, if !rest.is_empty() => None,
         };
-        match answer {
+        match response {
             Some((id, vote)) if is_vote_for(vote, leader.vote) => drop(quorum.insert(id)),
-            _ => responses.extend(rest.drain(..).map(ask)),
+            _ => responses.extend(rest.drain(..).map(request_vote)),
         }
     }
     Some(quorum)
@@ -245,18 +245,18 @@ fn split_first_quorum<'a>(
     let others = leader.nodes.iter().filter(|(id, _)| *id != me);
     let mut first: Voters<'a> = others.map(|(id, node)| (*id, node)).collect();
     first.sort_by_key(|(id, _)| !recent.contains(id));
-    let mut asked = BTreeSet::from([me]);
+    let mut queried = BTreeSet::from([me]);
     let enough = first.iter().position(|(id, _)| {
-        let enough = is_quorum(&leader.voters, &asked);
-        asked.insert(*id);
+        let enough = is_quorum(&leader.voters, &queried);
+        queried.insert(*id);
         enough
     });
     let rest = enough.map_or(Vec::new(), |enough| first.split_off(enough));
     (first, rest)
 }
 
-/// Whether a voter's vote is for this leader. The voter may not know yet that the election was won, so only the
-/// leader id is compared.
+/// Whether a voter's vote is for this leader. The voter may not know yet that the election was won, so only
+/// the leader id is compared.
 fn is_vote_for(vote: Option<Vote>, leaders: Vote) -> bool {
     vote.is_some_and(|vote| vote.leader_id == leaders.leader_id)
 }

@@ -1,7 +1,8 @@
 //! Detects a member that was started from an older copy of its data directory, such as a VM snapshot.
 //!
-//! Such a member has forgotten votes and entries that it acknowledged. If it resumed, it could vote twice in a term, or help
-//! elect a leader that lacks committed entries. Its own disk looks perfectly healthy, so only the others can notice.
+//! Such a member has forgotten votes and entries that it acknowledged. If it resumed, it could vote twice in
+//! a term, or help elect a leader that lacks committed entries. Its own disk looks perfectly healthy, so only
+//! the others can notice.
 //!
 //! The durable end of a member's write-ahead log only ever grows. Members report it in their responses to
 //! votes, appends and probes. Each member stores the latest position of every peer and sends it back with
@@ -49,7 +50,8 @@ impl RollbackCheck {
         }
     }
 
-    /// Checks a position that another member has seen. The error describes the rollback, and is returned from then on.
+    /// Checks a position that another member has seen. The error describes the rollback, and is returned from
+    /// then on.
     pub fn check(&self, seen: Option<DiskPosition>) -> Result<(), &str> {
         if let Some(seen) = seen {
             // Writes from this run must not mask data missing from an earlier run. A position from this run
@@ -126,14 +128,14 @@ mod tests {
             segment_bytes: 4096,
             ..WalOptions::default()
         };
-        RollbackCheck::new(Wal::open(Arc::new(fs), Path::new("/wal"), options).expect("opened"))
+        RollbackCheck::new(Wal::open(Arc::new(fs), Path::new("/wal"), options).unwrap())
     }
 
     fn vote(check: &RollbackCheck) {
         let (tx, rx) = mpsc::channel();
         let saved = Box::new(move |saved| drop(tx.send(saved)));
         check.wal.save_vote(Bytes::from_static(b"a vote"), saved);
-        rx.recv().expect("a result").expect("saved");
+        rx.recv().unwrap().unwrap();
     }
 
     #[test]
@@ -148,7 +150,13 @@ mod tests {
 
         let restored = open(copy);
         (0..200).for_each(|_| vote(&restored));
-        assert!(restored.check(seen).is_err(), "its later writes hide nothing");
-        assert!(restored.check(None).is_err(), "it refuses all further requests");
+        assert!(
+            restored.check(seen).is_err(),
+            "later writes do not mask the rollback"
+        );
+        assert!(
+            restored.check(None).is_err(),
+            "the member refuses all further requests"
+        );
     }
 }

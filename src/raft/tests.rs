@@ -71,8 +71,8 @@ fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
 }
 
 fn state_machine(fs: Arc<dyn Fs>) -> StateMachine {
-    let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).expect("opened");
-    let (state, _) = State::open(memory(), Options::default()).expect("opened");
+    let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).unwrap();
+    let (state, _) = State::open(memory(), Options::default()).unwrap();
     StateMachine::new(state, AppliedMeta::default(), context(Arc::new(snapshots)))
 }
 
@@ -130,14 +130,14 @@ impl StoreBuilder<Types, LogStore, Gapless> for Builder {
             segment_bytes: 1 << 16,
             ..WalOptions::default()
         };
-        let wal = Wal::open(fs.clone(), &PathBuf::from("/wal"), options).expect("opened");
+        let wal = Wal::open(fs.clone(), &PathBuf::from("/wal"), options).unwrap();
         Ok(((), LogStore::new(wal), Gapless(state_machine(fs))))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stores_pass_openraft_conformance_suite() {
-    Suite::test_all(Builder).await.expect("conformant");
+    Suite::test_all(Builder).await.unwrap();
 }
 
 fn command(op: Op) -> CommandBytes {
@@ -154,7 +154,7 @@ async fn apply_entries(machine: &mut StateMachine, entries: impl Iterator<Item =
         let payload = openraft::EntryPayload::Normal(command(op));
         let entry = <Entry as openraft::entry::RaftEntry>::new(log_id, payload);
         let entries = futures::stream::iter([Ok((entry, None))]);
-        machine.apply(entries).await.expect("applied");
+        machine.apply(entries).await.unwrap();
     }
 }
 
@@ -193,32 +193,29 @@ async fn installed_snapshot_reproduces_the_state() {
     let last = apply(&mut from, writes.chain([compact])).await;
     let mut builder = from.get_snapshot_builder().await;
     // This write comes after the snapshot was begun, and is not in it.
-    let before = from.reader().hash_kv(0).expect("readable");
+    let before = from.reader().hash_kv(0).unwrap();
     apply_from(&mut from, last + 1, [put(1, 1)].into_iter()).await;
-    let snapshot = builder.build_snapshot().await.expect("built");
+    let snapshot = builder.build_snapshot().await.unwrap();
     assert_eq!(snapshot.meta.last_log_id, Some(new_log_id(1, 1, last)));
 
     let (revoked_tx, mut revoked) = watch::channel(false);
-    let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).expect("opened");
+    let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).unwrap();
     let context = StateMachineContext {
         token_sink: Arc::new(move |change| {
             let _ = revoked_tx.send(change == TokenChange::AllRevoked);
         }),
         ..context(Arc::new(snapshots))
     };
-    let (state, _) = State::open(memory(), Options::default()).expect("opened");
+    let (state, _) = State::open(memory(), Options::default()).unwrap();
     let mut to = StateMachine::new(state, AppliedMeta::default(), context);
     let reader = to.reader();
     apply(&mut to, (0..50).map(|at| put(at, 0))).await;
     to.install_snapshot(&snapshot.meta, snapshot.snapshot)
         .await
-        .expect("installed");
+        .unwrap();
+    assert_eq!(to.applied_state().await.unwrap().0, Some(new_log_id(1, 1, last)));
     assert_eq!(
-        to.applied_state().await.expect("known").0,
-        Some(new_log_id(1, 1, last))
-    );
-    assert_eq!(
-        reader.hash_kv(0).expect("readable"),
+        reader.hash_kv(0).unwrap(),
         before,
         "a reader that was opened before sees the new state"
     );
@@ -235,16 +232,11 @@ async fn installed_snapshot_reproduces_the_state() {
 async fn preloaded_snapshot_is_installed_without_reloading() {
     let mut from = state_machine(Arc::new(SimFs::default()));
     let last = apply(&mut from, (0..100).map(|at| put(at, at))).await;
-    let sent = from
-        .get_snapshot_builder()
-        .await
-        .build_snapshot()
-        .await
-        .expect("built");
+    let sent = from.get_snapshot_builder().await.build_snapshot().await.unwrap();
 
     let fs = Arc::new(SimFs::default());
     let dir = PathBuf::from("/snapshots");
-    let snapshots = Arc::new(SnapshotStore::open(fs.clone(), &dir).expect("opened"));
+    let snapshots = Arc::new(SnapshotStore::open(fs.clone(), &dir).unwrap());
     let engines = Arc::new(AtomicUsize::new(0));
     let opened = engines.clone();
     let fresh_engine = move || {
@@ -255,38 +247,31 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
         defragmenter: Defragmenter::new(EngineDirs::on_sled("/nowhere".into()), Arc::new(fresh_engine)),
         ..context(snapshots.clone())
     };
-    let (state, _) = State::open(memory(), Options::default()).expect("opened");
+    let (state, _) = State::open(memory(), Options::default()).unwrap();
     let mut to = StateMachine::new(state, AppliedMeta::default(), context);
     let loader = to.loader();
     let ahead = loader.load_ahead(sent.clone(), snapshots.clone()).await;
-    let ahead = ahead.expect("loaded");
+    let ahead = ahead.unwrap();
     assert_eq!(engines.load(Ordering::Relaxed), 1);
     assert!(
         snapshots.current().is_none() && to.reader().revision() == 1,
         "nothing has changed yet"
     );
-    to.install_snapshot(&ahead.meta, ahead.snapshot)
-        .await
-        .expect("installed");
-    assert_eq!(engines.load(Ordering::Relaxed), 1, "it was not loaded again");
+    to.install_snapshot(&ahead.meta, ahead.snapshot).await.unwrap();
+    assert_eq!(
+        engines.load(Ordering::Relaxed),
+        1,
+        "the snapshot was not loaded again"
+    );
     assert_eq!(to.reader().revision(), 101);
     let current = snapshots.current().and_then(|current| current.meta.last_log_id);
     assert_eq!(current, Some(new_log_id(1, 1, last)));
 
     // A leader that missed the response resends the snapshot. The first copy stays intact.
-    drop(loader.load_ahead(sent, snapshots.clone()).await.expect("loaded"));
-    let found = SnapshotStore::open(fs, &dir)
-        .expect("whole")
-        .current()
-        .expect("there");
+    drop(loader.load_ahead(sent, snapshots.clone()).await.unwrap());
+    let found = SnapshotStore::open(fs, &dir).unwrap().current().unwrap();
     assert!(!found.snapshot.value_files().is_empty());
-    assert!(
-        found
-            .snapshot
-            .records()
-            .expect("opened")
-            .all(|record| record.is_ok())
-    );
+    assert!(found.snapshot.records().unwrap().all(|record| record.is_ok()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -305,7 +290,7 @@ async fn next_change_ignores_earlier_changes() {
 async fn stopped_raft_reports_no_changes() {
     let cluster = Cluster::start(Duration::from_millis(500), false, false).await;
     let raft = &cluster.members[0].raft;
-    raft.shutdown().await.expect("it stops");
+    raft.shutdown().await.unwrap();
     let changed = next_change(raft.server_metrics());
     assert!(changed.now_or_never().is_none(), "a retry loop would spin");
 }

@@ -49,7 +49,7 @@ pub struct ClusterHealth {
 /// Assesses one member's view of the cluster at `now`, in milliseconds since the Unix epoch.
 pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
     let voters = members.iter().filter(|member| member.voter);
-    let in_touch = voters.clone().filter(|member| has_leader(member)).count();
+    let connected = voters.clone().filter(|member| has_leader(member)).count();
     let mut warnings = Vec::new();
     for (member, figures) in members
         .iter()
@@ -63,7 +63,7 @@ pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
         );
     }
     ClusterHealth {
-        spare: in_touch.checked_sub(voters.count() / 2 + 1),
+        spare: connected.checked_sub(voters.count() / 2 + 1),
         alarms: alarms(members),
         warnings,
     }
@@ -91,7 +91,7 @@ fn alarms(members: &[MemberSnapshot]) -> Vec<String> {
         };
         members.iter().filter_map(running).any(has)
     };
-    let said = |name: &str| match name {
+    let describe = |name: &str| match name {
         "NOSPACE" => "NOSPACE: writes are refused".to_string(),
         name => format!("{name}: members have different data"),
     };
@@ -99,7 +99,7 @@ fn alarms(members: &[MemberSnapshot]) -> Vec<String> {
         .iter()
         .copied()
         .filter(|name| raised(name))
-        .map(said)
+        .map(describe)
         .collect()
 }
 
@@ -107,7 +107,7 @@ fn quota(figures: &Value) -> Option<String> {
     let size = figures["bytes"].as_u64()?;
     let quota = figures["quota"].as_u64()?;
     let percent = (size * 100).checked_div(quota)?;
-    (percent >= MAX_QUOTA_PERCENT).then(|| format!("{percent} % of the quota is used"))
+    (percent >= MAX_QUOTA_PERCENT).then(|| format!("{percent}% of the quota is used"))
 }
 
 fn disk(figures: &Value) -> Option<String> {
@@ -163,12 +163,20 @@ mod tests {
                 .map(|(number, (age, leader))| member(number, age, leader));
             assess(&members.collect::<Vec<_>>(), NOW).spare
         };
-        let well = (Some(0), Some("1"));
-        assert_eq!(cluster([well, well, well]), Some(1));
-        assert_eq!(cluster([well, well, (Some(0), None)]), Some(0), "cut off");
-        assert_eq!(cluster([well, well, (Some(9000), Some("1"))]), Some(0), "silent");
+        let healthy = (Some(0), Some("1"));
+        assert_eq!(cluster([healthy, healthy, healthy]), Some(1));
         assert_eq!(
-            cluster([well, (None, None), (Some(0), None)]),
+            cluster([healthy, healthy, (Some(0), None)]),
+            Some(0),
+            "partitioned"
+        );
+        assert_eq!(
+            cluster([healthy, healthy, (Some(9000), Some("1"))]),
+            Some(0),
+            "silent"
+        );
+        assert_eq!(
+            cluster([healthy, (None, None), (Some(0), None)]),
             None,
             "no majority"
         );
@@ -176,9 +184,9 @@ mod tests {
 
     #[test]
     fn impending_problems_produce_warnings() {
-        for (field, value, said) in [
+        for (field, value, expected) in [
             ("alarms", json!(["NOSPACE"]), "NOSPACE: writes are refused"),
-            ("bytes", json!(81), "n1: 81 % of the quota is used"),
+            ("bytes", json!(81), "n1: 81% of the quota is used"),
             ("free_disk", json!(5 << 20), "n1: the disk has 5.0 MiB left"),
             (
                 "certificate_expires",
@@ -188,13 +196,13 @@ mod tests {
             ("certificate_expires", json!(1), "n1: its certificate has expired"),
         ] {
             let mut members = [member(1, Some(0), Some("1"))];
-            let said_of = |members: &[MemberSnapshot]| {
+            let messages_of = |members: &[MemberSnapshot]| {
                 let health = assess(members, NOW);
                 [health.alarms, health.warnings].concat()
             };
-            assert_eq!(said_of(&members), Vec::<String>::new());
-            members[0].figures.as_mut().expect("a status")[field] = value;
-            assert_eq!(said_of(&members), [said]);
+            assert_eq!(messages_of(&members), Vec::<String>::new());
+            members[0].figures.as_mut().unwrap()[field] = value;
+            assert_eq!(messages_of(&members), [expected]);
         }
     }
 }

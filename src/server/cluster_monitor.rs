@@ -1,4 +1,5 @@
-//! The state of the whole cluster, as seen from one member: for the web page, `pontoon top` and `pontoon events`.
+//! The state of the whole cluster, as seen from one member: for the web page, `pontoon top` and `pontoon
+//! events`.
 //!
 //! While there are subscribers, this member polls the others a few times a second for their status and new
 //! journal records. It keeps each member's last response, so the data remains available if that member dies.
@@ -116,7 +117,7 @@ pub struct ClusterSnapshot {
 pub struct Subscription {
     monitor: ClusterMonitor,
     /// How many records of each member this subscriber has received.
-    handed_out: BTreeMap<u64, u64>,
+    delivered: BTreeMap<u64, u64>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -157,7 +158,7 @@ impl ClusterMonitor {
             .send_modify(|subscribers| *subscribers += 1);
         Some(Subscription {
             monitor: self.clone(),
-            handed_out: BTreeMap::new(),
+            delivered: BTreeMap::new(),
             _permit: permit,
         })
     }
@@ -275,7 +276,7 @@ impl Subscription {
         let mut events = BTreeMap::new();
         let replica = &self.monitor.inner.replica;
         let me = replica.identity().member_id();
-        let own_seen = self.handed_out.entry(me).or_default();
+        let own_seen = self.delivered.entry(me).or_default();
         let own = replica
             .metrics()
             .journal
@@ -286,7 +287,7 @@ impl Subscription {
             events.insert(me, own.iter().map(json).collect());
         }
         for (id, other) in self.monitor.others().iter() {
-            let seen = self.handed_out.entry(*id).or_default();
+            let seen = self.delivered.entry(*id).or_default();
             let (all, records) = other.records.after(*seen);
             *seen = all;
             if !records.is_empty() {
@@ -322,7 +323,7 @@ mod tests {
         assert_eq!(records.dropped, 5);
         let (seen, rest) = records.after(3);
         assert_eq!(seen, MAX_JOURNAL_RECORDS as u64 + 5);
-        assert_eq!(rest[0], "5", "two of them are gone");
+        assert_eq!(rest[0], "5", "two records were dropped");
         assert_eq!(rest.len(), MAX_JOURNAL_RECORDS);
     }
 }

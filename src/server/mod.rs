@@ -1,8 +1,8 @@
 //! One running member: everything between the services ([`api`](crate::api), [`http`](crate::http)) and the
 //! replicated state ([`raft`](crate::raft)).
 //!
-//! [`crate::lifecycle`] drives a member from startup to shutdown. [`Server`] is the handle that the services use to
-//! authenticate a request, propose a write through the log, or make a read linearizable.
+//! [`crate::lifecycle`] drives a member from startup to shutdown. [`Server`] is the handle that the services
+//! use to authenticate a request, propose a write through the log, or make a read linearizable.
 //!
 //! * [`wiring`]: assembles the components from the configuration
 //! * [`environment`]: a member's file system, threads and shutdown trigger
@@ -187,14 +187,14 @@ impl Server {
         self.long_work.throttle().note_other_request();
         self.quota_guard.admit(&op).await?;
         if !self.reader().auth().enabled() {
-            return self.proposer.propose_for(Caller::default().who(), op).await;
+            return self.proposer.propose_for(Caller::default().principal(), op).await;
         }
         for _ in 0..MAX_AUTH_ATTEMPTS {
             let caller = self.authenticator.identify(credentials).await?;
-            match self.proposer.propose_for(caller.who(), op.clone()).await {
+            match self.proposer.propose_for(caller.principal(), op.clone()).await {
                 // The member that rejected the write may have applied more entries than this one.
                 Err(Error::AuthOldRevision) => self.barrier.wait_linearizable().await?,
-                answer => return answer,
+                response => return response,
             }
         }
         Err(Error::AuthOldRevision)
@@ -209,11 +209,11 @@ impl Server {
         read: impl FnOnce(&Reader) -> Result<T, E>,
     ) -> Result<T, E> {
         let auth = self.authorize(credentials, &permit).await?;
-        let answer = read(self.reader());
+        let response = read(self.reader());
         if !Arc::ptr_eq(&auth, &self.reader().auth()) {
             self.authorize(credentials, &permit).await?;
         }
-        answer
+        response
     }
 
     /// Checks a caller's permission against the current users and roles, and returns that auth state.
@@ -225,7 +225,7 @@ impl Server {
         for _ in 0..MAX_AUTH_ATTEMPTS {
             let auth = self.reader().auth();
             let caller = self.authenticator.identify(credentials).await?;
-            match permit(&auth, &caller.who()) {
+            match permit(&auth, &caller.principal()) {
                 Err(Error::AuthOldRevision) => {}
                 permitted => return permitted.map(|()| auth),
             }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::metrics::Metrics;
-use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
+use crate::raft::replica::{Interrupted, LeaderBackoff, Replica};
 use crate::tasks::batch::gather;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
@@ -62,13 +62,13 @@ impl ReadBarrier {
         let (waiter, index) = oneshot::channel();
         self.waiters.send(waiter).await.map_err(|_| Error::Stopped)?;
         let health = self.replica.health();
-        let error = |gave_up, timeout| match gave_up {
-            GaveUp::Timeout => timeout,
-            GaveUp::Unavailable => Error::NoLeader,
+        let error = |interrupted, timeout| match interrupted {
+            Interrupted::Timeout => timeout,
+            Interrupted::Unavailable => Error::NoLeader,
         };
         let index = health.limit(deadline, index).await;
         let index = index
-            .map_err(|gave_up| error(gave_up, Error::Timeout))?
+            .map_err(|interrupted| error(interrupted, Error::Timeout))?
             .map_err(|_| Error::Stopped)?;
         if is_injected(InjectedBug::ReadBeforeApply) {
             return Ok(());
@@ -78,7 +78,7 @@ impl ReadBarrier {
         match health.limit(deadline, reached).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(Error::Stopped),
-            Err(gave_up) => Err(error(gave_up, Error::TimeoutWaitAppliedIndex)),
+            Err(interrupted) => Err(error(interrupted, Error::TimeoutWaitAppliedIndex)),
         }
     }
 }

@@ -61,8 +61,8 @@ impl Restart {
         let count = previous.map_or(1, |previous| previous.count + 1);
         if count > MAX_RESTARTS {
             return anyhow!(
-                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: replace its disk, and start it with an \
-                 empty --data-dir"
+                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: replace its disk, and \
+                 start it with an empty --data-dir"
             );
         }
         let members = replica.reader().members().into_iter();
@@ -77,8 +77,8 @@ impl Restart {
     }
 }
 
-/// If a run ended with a [`Restart`], replaces this process by a new run of the same command. Otherwise, or if that fails,
-/// returns the error.
+/// If a run ended with a [`Restart`], replaces this process by a new run of the same command. Otherwise, or
+/// if that fails, returns the error.
 pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
     let Some(Ok(restart)) = error.downcast_ref::<Restart>().map(serde_json::to_string) else {
         return error;
@@ -151,8 +151,8 @@ async fn repair(
         Ok(RepairSource::OwnState) => Ok("its own applied state".to_string()),
         Ok(RepairSource::Peer(name)) => Ok(name),
         Err(error @ RepairError::NoHealthyCopy(_)) => Err(anyhow!(
-            "{what}; {error}. The damaged files were kept. Start another member that has this data and then this one \
-             again, or restore a backup with `pontoon snapshot restore`"
+            "{what}; {error}. The damaged files were kept. Start another member that has this data and then \
+             this one again, or restore a backup with `pontoon snapshot restore`"
         )),
         Err(RepairError::Local(error)) => {
             Err(anyhow::Error::new(error).context(format!("cannot repair {what}")))

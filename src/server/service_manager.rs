@@ -1,6 +1,7 @@
 //! Notifies systemd, if the unit requests that (`Type=notify`, `WatchdogSec=`).
 //!
-//! Sending never blocks: the socket queues only a few messages, and a busy service manager must not stall the member.
+//! Sending never blocks: the socket queues only a few messages, and a busy service manager must not stall the
+//! member.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -47,7 +48,8 @@ async fn notify(states: &[NotifyState<'_>]) {
     }
 }
 
-/// Returns false if the socket's queue is full. `sd_notify::notify` would block, and does not support abstract sockets.
+/// Returns false if the socket's queue is full. `sd_notify::notify` would block, and does not support
+/// abstract sockets.
 fn try_notify(states: &[NotifyState<'_>]) -> bool {
     let Some(name) = socket() else { return true };
     let message: String = states.iter().map(|state| format!("{state}\n")).collect();

@@ -87,8 +87,8 @@ impl Member {
         let known = environment.feature_level;
         if level > known {
             bail!(
-                "the cluster has feature level {level}, this version of pontoon knows {known}: start the version that ran \
-                 before, or a newer one"
+                "the cluster has feature level {level}, but this version of pontoon supports up to {known}: \
+                 start the version that ran before, or a newer one"
             );
         }
         data_dir.mark_opened()?;
@@ -352,15 +352,15 @@ fn check_restored(
     }
     if existing_only {
         bail!(
-            "--data-dir was restored for a new cluster: start it without --join and --initial-cluster-state existing, \
-             or join with an empty directory"
+            "--data-dir was restored for a new cluster: start it without --join and --initial-cluster-state \
+             existing, or join with an empty directory"
         );
     }
     let is_for = |restored: &str, given: &str| restored.is_empty() || restored == given;
     if !is_for(&origin.initial_cluster, &me.initial_cluster) || !is_for(&origin.token, &me.token) {
         bail!(
-            "--data-dir was restored with --initial-cluster {:?} and --initial-cluster-token {:?}: start it with the \
-             same, or restore it again",
+            "--data-dir was restored with --initial-cluster {:?} and --initial-cluster-token {:?}: start it \
+             with the same, or restore it again",
             origin.initial_cluster,
             origin.token
         );

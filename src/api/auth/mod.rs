@@ -41,7 +41,7 @@ impl Api {
             .await
             .map_err(status)?;
         let auth = self.server.reader().auth();
-        let who = caller.who();
+        let who = caller.principal();
         let permitted = match auth.permit_user(&who) {
             Ok(()) if or_if(&auth, who.user) => Ok(()),
             Ok(()) => auth.permit_root(&who),
@@ -231,11 +231,11 @@ impl Service for Api {
         request: Request<AuthRoleGetRequest>,
     ) -> Result<Response<AuthRoleGetResponse>, Status> {
         let role = &request.get_ref().role;
-        let has_it = |auth: &state::auth::Auth, user: &str| {
+        let has_role = |auth: &state::auth::Auth, user: &str| {
             auth.user(user)
                 .is_ok_and(|roles| roles.iter().any(|own| own == role))
         };
-        let auth = self.read_auth(&credentials(&request), has_it).await?;
+        let auth = self.read_auth(&credentials(&request), has_role).await?;
         Ok(Response::new(AuthRoleGetResponse {
             header: self.header(),
             perm: auth.role(role).map_err(status)?,

@@ -17,13 +17,17 @@ use crate::server::auth::{Credentials, key_login};
 use crate::state::USER_KEYS_LEVEL;
 
 impl Api {
-    async fn change_keys(&self, who: &Credentials, change: Change) -> Result<Option<ResponseHeader>, Status> {
+    async fn change_keys(
+        &self,
+        creds: &Credentials,
+        change: Change,
+    ) -> Result<Option<ResponseHeader>, Status> {
         self.server
             .wait_feature_level(USER_KEYS_LEVEL)
             .await
             .map_err(status)?;
         let op = Op::Auth(AuthChange { change: Some(change) });
-        self.server.propose_as(who, op).await.map_err(status)?;
+        self.server.propose_as(creds, op).await.map_err(status)?;
         Ok(self.header())
     }
 }
@@ -31,11 +35,11 @@ impl Api {
 #[tonic::async_trait]
 impl Service for Api {
     async fn add(&self, request: Request<AddKeyRequest>) -> Result<Response<AddKeyResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let AddKeyRequest { user, key } = request.into_inner();
         let key = key_login::check_key(key.unwrap_or_default()).map_err(status)?;
         let change = Change::UserAddKey(UserKey { user, key: Some(key) });
-        let header = self.change_keys(&who, change).await?;
+        let header = self.change_keys(&creds, change).await?;
         Ok(Response::new(AddKeyResponse { header }))
     }
 
@@ -43,24 +47,24 @@ impl Service for Api {
         &self,
         request: Request<RevokeKeyRequest>,
     ) -> Result<Response<RevokeKeyResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let RevokeKeyRequest { user, blob } = request.into_inner();
         let key = PublicKey {
             blob,
             ..PublicKey::default()
         };
         let change = Change::UserRevokeKey(UserKey { user, key: Some(key) });
-        let header = self.change_keys(&who, change).await?;
+        let header = self.change_keys(&creds, change).await?;
         Ok(Response::new(RevokeKeyResponse { header }))
     }
 
     /// Permitted for root and for the owner of the keys.
     async fn list(&self, request: Request<ListKeysRequest>) -> Result<Response<ListKeysResponse>, Status> {
         self.server.barrier().wait_linearizable().await.map_err(status)?;
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let user = request.into_inner().user;
         let keys = self.server.read_as(
-            &who,
+            &creds,
             |auth, principal| {
                 if principal.user == user {
                     auth.permit_user(principal)

@@ -19,8 +19,8 @@
 //!
 //! Errors have the code UNKNOWN and etcd's text, as in etcd.
 //!
-//! [`queue`] implements the queue operations, and [`lock_queue`](pontoon_proto::lock_queue) builds the keys and
-//! requests.
+//! [`queue`] implements the queue operations, and [`lock_queue`](pontoon_proto::lock_queue) builds the keys
+//! and requests.
 
 mod queue;
 

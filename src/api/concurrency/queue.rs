@@ -135,8 +135,8 @@ impl QueueClient {
     }
 
     async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let answer = self.api.txn(self.request(request)).await;
-        Ok(answer.map_err(refused)?.into_inner())
+        let response = self.api.txn(self.request(request)).await;
+        Ok(response.map_err(refused)?.into_inner())
     }
 
     /// Executes an idempotent transaction, and retries it while there is no leader or its outcome is unknown.
@@ -160,8 +160,8 @@ impl QueueClient {
     }
 
     pub(super) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Status> {
-        let answer = self.api.range(self.request(request)).await;
-        Ok(answer.map_err(refused)?.into_inner())
+        let response = self.api.range(self.request(request)).await;
+        Ok(response.map_err(refused)?.into_inner())
     }
 
     /// Uses the given lease, or grants a new one if `lease` is 0.
@@ -169,8 +169,8 @@ impl QueueClient {
         if lease != 0 {
             return Ok(Session { lease, is_own: true });
         }
-        let who = credentials(&self.request(()));
-        let granted = self.api.server.grant_lease(&who, 0, SESSION_TTL).await;
+        let creds = credentials(&self.request(()));
+        let granted = self.api.server.grant_lease(&creds, 0, SESSION_TTL).await;
         Ok(Session {
             lease: granted.map_err(status).map_err(refused)?.id,
             is_own: false,
@@ -394,9 +394,9 @@ impl QueueClient {
     /// Watches with the caller's permissions. The watch is cancelled if they are revoked.
     async fn watch<const N: usize>(&self, wanted: [WatchCreateRequest; N]) -> Result<WatchEvents, Status> {
         let (requests, responses) = self.api.server.watches().open();
-        let who = credentials(&self.request(()));
+        let creds = credentials(&self.request(()));
         for request in wanted {
-            let caller = self.api.server.authenticator().identify(&who).await;
+            let caller = self.api.server.authenticator().identify(&creds).await;
             requests.create(caller, &request).await.map_err(status)?;
         }
         Ok(WatchEvents { responses })

@@ -47,7 +47,7 @@ const MAX_COMPRESSED_BYTES: usize = 1 << 20;
 
 /// A read, which may have to be retried.
 struct Read<R, T> {
-    who: Credentials,
+    creds: Credentials,
     request: R,
     permit: fn(&Auth, &Principal<'_>, &R) -> Result<(), Error>,
     /// Performs the read. Returns the counts of the operations that ran, even on failure.
@@ -87,7 +87,7 @@ impl Api {
     {
         let read = Arc::new(read);
         let long_work = self.server.long_work();
-        let (answer, counts) = loop {
+        let (response, counts) = loop {
             let attempt = match size {
                 ReadSize::Short => self.try_read(size, &read).await,
                 _ => {
@@ -107,7 +107,7 @@ impl Api {
         }
         self.server.metrics().ranges.add(counts.ranges);
         self.server.metrics().txns.add(counts.txns);
-        answer.map_err(|error| read_error(&self.server, error))
+        response.map_err(|error| read_error(&self.server, error))
     }
 
     async fn try_read<R, T>(&self, size: ReadSize, read: &Read<R, T>) -> Result<Counted<T>, Error> {
@@ -115,8 +115,8 @@ impl Api {
             let reader = reader.with_budget(self.server.long_work().budget(size));
             Ok((read.run)(&reader, &read.request))
         };
-        let permit = |auth: &Auth, who: &Principal<'_>| (read.permit)(auth, who, &read.request);
-        self.server.read_as(&read.who, permit, run).await
+        let permit = |auth: &Auth, creds: &Principal<'_>| (read.permit)(auth, creds, &read.request);
+        self.server.read_as(&read.creds, permit, run).await
     }
 
     /// Reads a range with `run`, after the read barrier if the request is linearizable.
@@ -128,7 +128,7 @@ impl Api {
         if !request.get_ref().serializable && self.server.replica().is_learner() {
             return Err(learner_filter::not_supported(request.metadata().as_ref()));
         }
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         state::check_range(&request).map_err(status)?;
         if !request.serializable {
@@ -139,7 +139,7 @@ impl Api {
         self.read(
             size,
             Read {
-                who,
+                creds,
                 request,
                 permit,
                 run,
@@ -157,21 +157,21 @@ impl Api {
         Ok((header(&self.server, revision), range))
     }
 
-    async fn read_txn(&self, who: Credentials, request: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn read_txn(&self, creds: Credentials, request: TxnRequest) -> Result<TxnResponse, Status> {
         let size = self.server.reader().txn_size(&request);
         let read = Read {
-            who,
+            creds,
             request,
             // Read-only: there are no leases to check.
-            permit: |auth, who, request| auth.permit_txn(who, request, &|_, _| None),
+            permit: |auth, creds, request| auth.permit_txn(creds, request, &|_, _| None),
             run: Reader::read_txn,
         };
         self.read(size, read).await
     }
 
-    async fn write_txn(&self, who: &Credentials, mut request: TxnRequest) -> Result<TxnResponse, Status> {
+    async fn write_txn(&self, creds: &Credentials, mut request: TxnRequest) -> Result<TxnResponse, Status> {
         let deferred = DeferredRanges::take(self.server.reader(), &mut request);
-        let reply = self.server.propose_as(who, Op::Txn(request)).await;
+        let reply = self.server.propose_as(creds, Op::Txn(request)).await;
         let reply::Response::Txn(mut response) = reply.map_err(status)? else {
             return Err(unexpected());
         };
@@ -217,7 +217,7 @@ impl Service for Api {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         state::check_range(&request).map_err(status)?;
         if !state::is_in_key_order(&request) {
@@ -233,8 +233,8 @@ impl Service for Api {
         let chunks = self
             .server
             .read_as(
-                &who,
-                |auth, who| auth.permit_range(who, &request),
+                &creds,
+                |auth, creds| auth.permit_range(creds, &request),
                 |reader| reader.range_chunks(&request),
             )
             .await
@@ -247,12 +247,12 @@ impl Service for Api {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         state::check_put(&request).map_err(status)?;
         match self
             .server
-            .propose_as(&who, Op::Put(request))
+            .propose_as(&creds, Op::Put(request))
             .await
             .map_err(status)?
         {
@@ -268,11 +268,11 @@ impl Service for Api {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         state::check_delete_range(&request).map_err(status)?;
         let deferred = DeferredPrevKvs::of(self.server.reader(), &request);
-        let reply = self.server.propose_as(&who, Op::DeleteRange(request)).await;
+        let reply = self.server.propose_as(&creds, Op::DeleteRange(request)).await;
         let reply::Response::DeleteRange(mut response) = reply.map_err(status)? else {
             return Err(unexpected());
         };
@@ -285,16 +285,16 @@ impl Service for Api {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         state::check_txn(&request, self.server.limits().txn_ops as usize).map_err(status)?;
         let mut response = if state::is_read_only(&request) {
             if !state::all_serializable(&request) {
                 self.server.barrier().wait_linearizable().await.map_err(status)?;
             }
-            self.read_txn(who, request).await?
+            self.read_txn(creds, request).await?
         } else {
-            self.write_txn(&who, request).await?
+            self.write_txn(&creds, request).await?
         };
         response.header = self.complete(response.header);
         self.maybe_large(response)
@@ -304,13 +304,13 @@ impl Service for Api {
         &self,
         request: Request<CompactionRequest>,
     ) -> Result<Response<CompactionResponse>, Status> {
-        let who = credentials(&request);
+        let creds = credentials(&request);
         let request = request.into_inner();
         let revision = request.revision;
         let physical = request.physical;
         match self
             .server
-            .propose_as(&who, Op::Compact(request))
+            .propose_as(&creds, Op::Compact(request))
             .await
             .map_err(status)?
         {

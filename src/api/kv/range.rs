@@ -43,10 +43,10 @@ where
             message: &message,
         };
         let mut grpc = Grpc::new(ProtobufCodec::default()).max_decoding_message_size(limit);
-        let answer = grpc.unary(range, request).await;
+        let response = grpc.unary(range, request).await;
         Ok(match message.into_inner() {
-            Some(message) => answer.map(|_| body(message)),
-            None => answer,
+            Some(message) => response.map(|_| body(message)),
+            None => response,
         })
     })
 }
@@ -73,9 +73,9 @@ impl<'a> UnaryService<RangeRequest> for Range<'a> {
         let Range { api, message } = *self;
         Box::pin(async move {
             let (header, range) = api.encoded_range(request).await?;
-            let answer = complete(header, range)?;
-            let response = api.response((), answer.first.len() + total_len(&answer.rest));
-            message.get_or_init(|| answer);
+            let encoded = complete(header, range)?;
+            let response = api.response((), encoded.first.len() + total_len(&encoded.rest));
+            message.get_or_init(|| encoded);
             response
         })
     }
@@ -173,10 +173,10 @@ mod tests {
                 more,
                 count,
             };
-            let sent = body(complete(header, range).expect("it is short"));
+            let sent = body(complete(header, range).unwrap());
             let mut received = Streaming::new_response(decoder(), sent, StatusCode::OK, None, None);
-            assert_eq!(received.message().await.expect("well formed"), Some(whole));
-            assert_eq!(received.message().await.expect("well formed"), None);
+            assert_eq!(received.message().await.unwrap(), Some(whole));
+            assert_eq!(received.message().await.unwrap(), None);
         }
     }
 

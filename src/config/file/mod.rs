@@ -151,7 +151,10 @@ impl File<'_> {
 
     fn add_section(&mut self, section: &Section, entries: Vec<Entry>) -> anyhow::Result<()> {
         for Entry { key, line, node } in entries {
-            let other = section.renamed.iter().find(|(there, _)| *there == key);
+            let other = section
+                .renamed
+                .iter()
+                .find(|(name_in_section, _)| *name_in_section == key);
             let name = match other {
                 Some((_, name)) => name.to_string(),
                 None => format!("{}{key}", section.prefix),

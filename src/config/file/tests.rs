@@ -7,9 +7,9 @@ use super::super::{Config, Values};
 
 /// Writes a file with this name and text, and loads it together with the flags and environment.
 fn given(name: &str, text: &str, flags: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Values> {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join(name);
-    std::fs::write(&path, text).expect("written");
+    std::fs::write(&path, text).unwrap();
     let path = path.to_string_lossy();
     gather(&[&["--config-file", &path][..], flags].concat(), environment)
 }
@@ -22,8 +22,8 @@ fn config(name: &str, text: &str) -> Config {
 /// The error message for an invalid file. Asserts that it names the file.
 fn refusal(name: &str, text: &str) -> String {
     let result = given(name, text, &[], &[]).and_then(|values| values.config());
-    let error = format!("{:#}", result.expect_err("must be refused"));
-    assert!(error.contains(name), "no file is named: {error}");
+    let error = format!("{:#}", result.unwrap_err());
+    assert!(error.contains(name), "the error must name the file: {error}");
     error
 }
 
@@ -91,8 +91,8 @@ tls-max-version: 'TLS1.3'
 
 #[test]
 fn every_key_of_etcds_sample_file_is_accepted() {
-    let values = given("etcd.conf.yml", SAMPLE, &[], &[]).expect("accepted");
-    let config = values.config().expect("valid");
+    let values = given("etcd.conf.yml", SAMPLE, &[], &[]).unwrap();
+    let config = values.config().unwrap();
     assert_eq!(config.name, "default");
     assert_eq!(config.data_dir.to_string_lossy(), "default.pontoon");
     assert_eq!(config.snapshot_count, 10_000);
@@ -159,10 +159,10 @@ fn bare_numbers_use_etcds_units_in_yaml_and_json() {
     assert_eq!(yaml.watch_progress_notify_interval, Duration::from_secs(5));
     let toml = config("a.toml", "grpc-keepalive-timeout = 3000\n");
     assert_eq!(toml.connections.ping_timeout, Duration::from_secs(3));
-    let said = refusal("a.json", "{\"grpc-keepalive-timeout\": 3000}");
+    let error = refusal("a.json", "{\"grpc-keepalive-timeout\": 3000}");
     assert!(
-        said.contains("grpc-keepalive-timeout") && said.contains("nanoseconds"),
-        "{said}"
+        error.contains("grpc-keepalive-timeout") && error.contains("nanoseconds"),
+        "{error}"
     );
 }
 
@@ -174,8 +174,8 @@ fn flags_and_environment_override_the_file() {
         ("ETCD_MAX_TXN_OPS", "9"),
     ];
     let text = "name: file\ndata-dir: here\nmax-txn-ops: 1\nmax-learners: 2\n";
-    let values = given("a.yml", text, &["--max-txn-ops", "8"], &environment).expect("accepted");
-    let config = values.config().expect("valid");
+    let values = given("a.yml", text, &["--max-txn-ops", "8"], &environment).unwrap();
+    let config = values.config().unwrap();
     assert_eq!(
         (config.name.as_str(), config.max_txn_ops, config.max_learners),
         ("env", 8, 2)
@@ -186,18 +186,18 @@ fn flags_and_environment_override_the_file() {
 
 #[test]
 fn environment_variable_selects_the_file() {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("etcd.yml");
-    std::fs::write(&path, "name: n7\n").expect("written");
+    std::fs::write(&path, "name: n7\n").unwrap();
     for variable in ["ETCD_CONFIG_FILE", "PONTOON_CONFIG_FILE"] {
-        let values = gather(&[], &[(variable, &path.to_string_lossy())]).expect("gathered");
+        let values = gather(&[], &[(variable, &path.to_string_lossy())]).unwrap();
         assert_eq!(values.get("name"), "n7", "{variable}");
     }
 }
 
 #[test]
 fn file_errors_report_cause_and_line() {
-    for (name, text, said) in [
+    for (name, text, expected) in [
         (
             "a.yml",
             "name: a\nmax-txn-opps: 1\n",
@@ -206,7 +206,8 @@ fn file_errors_report_cause_and_line() {
         (
             "a.yml",
             "client-transport-security:\n  cert-file: x\npeer-transport-security:\n  cert-fil: y\n",
-            "a.yml:4: unknown setting \"peer-transport-security: cert-fil\": did you mean \"peer-cert-file\"?",
+            "a.yml:4: unknown setting \"peer-transport-security: cert-fil\": did you mean \
+             \"peer-cert-file\"?",
         ),
         ("a.yml", "\nname: a\nname: b\n", "line 3"),
         (
@@ -263,11 +264,12 @@ fn file_errors_report_cause_and_line() {
         ),
     ] {
         let error = refusal(name, text);
-        assert!(error.contains(said), "{text}\n{said:?} is not in {error:?}");
+        assert!(
+            error.contains(expected),
+            "{text}\n{expected:?} is not in {error:?}"
+        );
     }
-    let error = gather(&["--config-file", "/nowhere/a.yml"], &[])
-        .err()
-        .expect("refused");
+    let error = gather(&["--config-file", "/nowhere/a.yml"], &[]).err().unwrap();
     assert!(
         format!("{error:#}").contains("--config-file /nowhere/a.yml: "),
         "{error:#}"
@@ -284,22 +286,22 @@ fn utf8_and_utf16_with_byte_order_marks_are_decoded() {
             .collect()
     };
     let with_mark = [&[0xef, 0xbb, 0xbf], text.as_bytes()].concat();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("settings.yaml");
     for bytes in [
         with_mark,
         utf16(0xfeff, u16::to_le_bytes),
         utf16(0xfeff, u16::to_be_bytes),
     ] {
-        std::fs::write(&path, &bytes).expect("written");
+        std::fs::write(&path, &bytes).unwrap();
         let config =
             gather(&["--config-file", &path.to_string_lossy()], &[]).and_then(|values| values.config());
-        assert_eq!(config.expect("valid").name, "n1", "{:x?}", &bytes[..4]);
+        assert_eq!(config.unwrap().name, "n1", "{:x?}", &bytes[..4]);
     }
-    std::fs::write(&path, b"name: \xe9t\xe9\n").expect("written");
+    std::fs::write(&path, b"name: \xe9t\xe9\n").unwrap();
     let error = gather(&["--config-file", &path.to_string_lossy()], &[])
         .err()
-        .expect("Latin-1");
+        .unwrap();
     assert!(format!("{error:#}").contains("save it as UTF-8"), "{error:#}");
 }
 

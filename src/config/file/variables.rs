@@ -65,8 +65,8 @@ fn value(text: &str) -> Result<&str, &'static str> {
 }
 
 fn without_comment(text: &str) -> &str {
-    let mut befores = text.match_indices('#').map(|(at, _)| &text[..at]);
-    befores
+    let mut prefixes = text.match_indices('#').map(|(at, _)| &text[..at]);
+    prefixes
         .find(|before| before.ends_with(char::is_whitespace))
         .unwrap_or(text)
         .trim()

@@ -22,7 +22,7 @@ impl<'de> DeserializeSeed<'de> for KnownFields<'_> {
 }
 
 /// Passes non-message values through to the protobuf library, which reports the type that it expected.
-macro_rules! take_as_it_is {
+macro_rules! pass_through {
     ($($visit:ident: $type:ty),*) => {
         $(fn $visit<E: Error>(self, value: $type) -> Result<Value, E> {
             Ok(Value::from(value))
@@ -37,7 +37,7 @@ impl<'de> Visitor<'de> for KnownFields<'_> {
         write!(out, "{} as JSON", self.0.full_name())
     }
 
-    take_as_it_is!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_f64: f64, visit_str: &str);
+    pass_through!(visit_bool: bool, visit_i64: i64, visit_u64: u64, visit_f64: f64, visit_str: &str);
 
     fn visit_unit<E: Error>(self) -> Result<Value, E> {
         Ok(Value::Null)

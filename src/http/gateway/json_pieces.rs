@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn joined_pieces_equal_whole_message_json() {
-        let named = |name: &str| pb::REFLECTION.get_message_by_name(name).expect("a message");
+        let named = |name: &str| pb::REFLECTION.get_message_by_name(name).unwrap();
         let mut messages = Vec::new();
         for pairs in [0, 1, 2, 3000] {
             messages.push((named("etcdserverpb.RangeResponse"), range(pairs).encode_to_vec()));
@@ -262,15 +262,15 @@ mod tests {
         messages.push((named("etcdserverpb.TxnResponse"), txn.encode_to_vec()));
         messages.push((named("etcdserverpb.TxnResponse"), Vec::new()));
         for (of, encoded) in messages {
-            let whole = to_json(&decode(&of, encoded.clone().into()).expect("valid")).expect("JSON");
-            let mut pieces = JsonPieces::new(&of, encoded.into()).expect("valid");
+            let whole = to_json(&decode(&of, encoded.clone().into()).unwrap()).unwrap();
+            let mut pieces = JsonPieces::new(&of, encoded.into()).unwrap();
             let mut joined = Vec::new();
             while let Some(piece) = pieces.next() {
-                let piece = piece.expect("valid");
+                let piece = piece.unwrap();
                 assert!(piece.len() < 2 * PIECE_BYTES);
                 joined.extend(piece);
             }
-            let parse = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).expect("JSON");
+            let parse = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).unwrap();
             assert_eq!(parse(&joined), parse(&whole));
         }
     }
@@ -279,7 +279,7 @@ mod tests {
     fn a_truncated_message_is_an_error() {
         let of = pb::REFLECTION
             .get_message_by_name("etcdserverpb.RangeResponse")
-            .expect("a message");
+            .unwrap();
         let encoded = range(2).encode_to_vec();
         assert!(JsonPieces::new(&of, Bytes::from(encoded[..encoded.len() - 3].to_vec())).is_err());
         assert!(JsonPieces::new(&of, Bytes::from_static(&[0xff; 20])).is_err());

@@ -95,7 +95,7 @@ impl Gateway {
         }
         let (head, body) = request.into_parts();
         match self.call(route, &head.headers, body).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(status) => error_response(&status),
         }
     }
@@ -123,7 +123,7 @@ impl Gateway {
             )
             .await?]))
         };
-        self.answer(route, headers, requests).await
+        self.invoke(route, headers, requests).await
     }
 
     /// The route of a path.
@@ -138,7 +138,7 @@ impl Gateway {
 
     /// Calls the method with parsed requests. For a server-streaming method, each frame of the response body
     /// is one line.
-    pub async fn answer(
+    pub async fn invoke(
         &self,
         route: &Route,
         headers: &HeaderMap,
@@ -153,33 +153,37 @@ impl Gateway {
         }
         let method = route.method.clone();
         if route.is_server_streaming {
-            let answers = grpc.streaming(request, method, DynamicCodec).await?.into_inner();
-            return self.lines(route, answers).await;
+            let responses = grpc.streaming(request, method, DynamicCodec).await?.into_inner();
+            return self.lines(route, responses).await;
         }
-        let answer = grpc
+        let response = grpc
             .client_streaming(request, method, DynamicCodec)
             .await?
             .into_inner();
         Ok(success(
-            json_body(&self.long_work, &route.response_type, answer).await?,
+            json_body(&self.long_work, &route.response_type, response).await?,
         ))
     }
 
     /// Formats a response stream as lines. Waits for the first response, because an error there determines
     /// the HTTP status.
-    async fn lines(&self, route: &Route, answers: tonic::Streaming<Bytes>) -> Result<Response<Body>, Status> {
-        let mut answers = answers.fuse();
-        let first = answers.next().await;
+    async fn lines(
+        &self,
+        route: &Route,
+        responses: tonic::Streaming<Bytes>,
+    ) -> Result<Response<Body>, Status> {
+        let mut responses = responses.fuse();
+        let first = responses.next().await;
         let status = match &first {
             Some(Err(status)) => status_code(status.code()),
             _ => StatusCode::OK,
         };
         let long_work = self.long_work.clone();
         let of = route.response_type.clone();
-        let lines = stream::iter(first).chain(answers).then(move |answer| {
+        let lines = stream::iter(first).chain(responses).then(move |response| {
             let long_work = long_work.clone();
             let of = of.clone();
-            async move { Ok::<_, Status>(Frame::data(Bytes::from(line(&long_work, &of, answer).await))) }
+            async move { Ok::<_, Status>(Frame::data(Bytes::from(line(&long_work, &of, response).await))) }
         });
         let mut response = success(Body::new(StreamBody::new(lines)));
         *response.status_mut() = status;
@@ -315,9 +319,9 @@ async fn next_object(
 }
 
 /// One response of a stream, or the error that ended it.
-async fn line(long_work: &LongWork, of: &MessageDescriptor, answer: Result<Bytes, Status>) -> Vec<u8> {
-    let text = match answer {
-        Ok(answer) => json_text(long_work, of, answer).await,
+async fn line(long_work: &LongWork, of: &MessageDescriptor, response: Result<Bytes, Status>) -> Vec<u8> {
+    let text = match response {
+        Ok(response) => json_text(long_work, of, response).await,
         Err(status) => Err(status),
     };
     text.map_or_else(
@@ -385,19 +389,19 @@ mod tests {
     #[test]
     fn gateway_paths_match_etcd() {
         let ours: Vec<(String, bool, bool)> = annotated_methods()
-            .expect("routes")
+            .unwrap()
             .into_iter()
             .map(|(path, method)| (path, method.is_client_streaming(), method.is_server_streaming()))
             .collect();
-        let mut etcds: Vec<(String, bool, bool)> = ETCD
+        let mut etcd_routes: Vec<(String, bool, bool)> = ETCD
             .split_whitespace()
             .map(|path| {
                 let name = path.trim_matches('>').trim_start_matches("/v3/");
                 (format!("/v3/{name}"), path.starts_with('>'), path.ends_with('>'))
             })
             .collect();
-        etcds.sort();
-        assert_eq!(ours, etcds);
+        etcd_routes.sort();
+        assert_eq!(ours, etcd_routes);
     }
 
     #[test]
@@ -422,7 +426,7 @@ mod tests {
     fn error_has_fields_for_old_and_new_clients() {
         let status = Status::failed_precondition("etcdserver: not leader");
         assert_eq!(error_response(&status).status(), 400);
-        let line = String::from_utf8(stream_error(&status)).expect("text");
+        let line = String::from_utf8(stream_error(&status)).unwrap();
         let error = r#"{"error":{"grpc_code":9,"http_code":400,"message":"etcdserver: not leader","http_status":"Bad Request"}}"#;
         assert_eq!(line, format!("{error}\n"));
     }

@@ -103,7 +103,7 @@ pub struct JsonObjectSplitter {
     /// The number of bytes that were scanned.
     seen: usize,
     depth: usize,
-    in_text: bool,
+    in_string: bool,
     is_escaped: bool,
 }
 
@@ -140,9 +140,9 @@ impl JsonObjectSplitter {
     fn step(&mut self, byte: u8) -> bool {
         match byte {
             _ if self.is_escaped => self.is_escaped = false,
-            b'\\' if self.in_text => self.is_escaped = true,
-            b'"' => self.in_text = !self.in_text,
-            _ if self.in_text => {}
+            b'\\' if self.in_string => self.is_escaped = true,
+            b'"' => self.in_string = !self.in_string,
+            _ if self.in_string => {}
             b'{' => self.depth += 1,
             b'}' => {
                 self.depth = self.depth.saturating_sub(1);
@@ -161,14 +161,14 @@ mod tests {
     use super::*;
 
     fn message(name: &str) -> MessageDescriptor {
-        pb::REFLECTION.get_message_by_name(name).expect("a message")
+        pb::REFLECTION.get_message_by_name(name).unwrap()
     }
 
     /// Parses `json` and formats it again.
     fn round_trip(name: &str, json: &str) -> String {
         let message =
             from_json(&message(name), json.as_bytes()).unwrap_or_else(|error| panic!("{json}: {error}"));
-        String::from_utf8(to_json(&message).expect("JSON")).expect("text")
+        String::from_utf8(to_json(&message).unwrap()).unwrap()
     }
 
     #[test]
@@ -235,15 +235,15 @@ mod tests {
                 r#"{"permType":"READWRITE","key":"YQ=="}"#,
             ),
         ] {
-            let actual: serde_json::Value = serde_json::from_str(&round_trip(name, input)).expect("JSON");
-            let expected: serde_json::Value = serde_json::from_str(printed).expect("JSON");
+            let actual: serde_json::Value = serde_json::from_str(&round_trip(name, input)).unwrap();
+            let expected: serde_json::Value = serde_json::from_str(printed).unwrap();
             assert_eq!(actual, expected, "{input}");
         }
     }
 
     #[test]
     fn parse_error_names_the_field() {
-        for (name, json, said) in [
+        for (name, json, expected) in [
             ("RangeRequest", r#"{"key":"Zm*v"}"#, "key: "),
             ("RangeRequest", r#"{"key":"YQ==","limit":"x"}"#, "limit: "),
             (
@@ -269,7 +269,7 @@ mod tests {
         ] {
             let of = message(&format!("etcdserverpb.{name}"));
             let error = from_json(&of, json.as_bytes()).expect_err(json);
-            assert!(error.message().starts_with(said), "{json}: {error}");
+            assert!(error.message().starts_with(expected), "{json}: {error}");
         }
     }
 
@@ -291,7 +291,7 @@ mod tests {
             assert!(!error.message().is_empty(), "{bad}");
         }
         let deep = "{\"success\":[{\"request_txn\":".repeat(10_000);
-        from_json(&message("etcdserverpb.TxnRequest"), deep.as_bytes()).expect_err("too deep");
+        from_json(&message("etcdserverpb.TxnRequest"), deep.as_bytes()).unwrap_err();
     }
 
     #[test]
@@ -329,7 +329,7 @@ mod tests {
             objects.push(bytes);
             while let Some(object) = objects.pop() {
                 if let Ok(message) = from_json(&of, &object) {
-                    to_json(&message).expect("what was read can be written");
+                    to_json(&message).unwrap();
                 }
             }
             let _ = from_json(&of, bytes);

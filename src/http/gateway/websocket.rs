@@ -63,7 +63,7 @@ pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Incomin
             let io = TokioIo::new(upgraded);
             let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
             if let Err(error) = serve(&gateway, route, &headers, socket).await {
-                tracing::debug!(%error, "a WebSocket ended early");
+                tracing::debug!(%error, "WebSocket closed with an error");
             }
         }
     });
@@ -102,17 +102,17 @@ async fn serve<S>(
 where
     S: Stream<Item = Result<Message, tungstenite::Error>> + Sink<Message, Error = tungstenite::Error>,
 {
-    let (mut answers, mut messages) = socket.split();
+    let (mut responses, mut messages) = socket.split();
     let (requests, received) = mpsc::channel(MAX_WAITING);
     let refusal = tokio::select! {
         // The client closed the socket or sent an invalid request.
         refusal = receive(gateway, route, &mut messages, requests) => refusal,
-        sent = send(gateway, route, headers, received, &mut answers) => return sent,
+        sent = send(gateway, route, headers, received, &mut responses) => return sent,
     };
     if let Err(status) = refusal {
-        answers.send(text(stream_error(&status))).await?;
+        responses.send(text(stream_error(&status))).await?;
     }
-    answers.close().await
+    responses.close().await
 }
 
 /// Forwards requests until the client closes the socket.
@@ -141,14 +141,14 @@ async fn send(
     route: &Route,
     headers: &HeaderMap,
     received: mpsc::Receiver<DynamicMessage>,
-    answers: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
+    responses: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
 ) -> Result<(), tungstenite::Error> {
     let requests = stream::unfold(received, |mut received| async move {
         Some((received.recv().await?, received))
     });
     let most = if route.is_client_streaming { usize::MAX } else { 1 };
     let response = gateway
-        .answer(route, headers, Box::pin(requests.take(most)))
+        .invoke(route, headers, Box::pin(requests.take(most)))
         .await;
     let mut body = response
         .unwrap_or_else(|status| error_response(&status))
@@ -156,13 +156,13 @@ async fn send(
     if route.is_server_streaming {
         while let Some(Ok(frame)) = body.frame().await {
             if let Ok(line) = frame.into_data() {
-                answers.send(text(line.to_vec())).await?;
+                responses.send(text(line.to_vec())).await?;
             }
         }
     } else if let Ok(whole) = body.collect().await {
-        answers.send(text(whole.to_bytes().to_vec())).await?;
+        responses.send(text(whole.to_bytes().to_vec())).await?;
     }
-    answers.close().await
+    responses.close().await
 }
 
 /// Converts a line to a text message without the newline. The line is JSON, so it is valid UTF-8.

@@ -130,15 +130,15 @@ mod tests {
             }),
             prev_kv: None,
         };
-        let answer = WatchResponse {
+        let response = WatchResponse {
             events: vec![event(EventType::Put, "x\ny"), event(EventType::Delete, "")],
             ..WatchResponse::default()
         };
         assert_eq!(
-            watch_lines(Ok(answer.clone()), false),
+            watch_lines(Ok(response.clone()), false),
             "7\tPUT\ta b\tx\\ny\n7\tDELETE\ta b\n"
         );
-        assert_eq!(watch_lines(Ok(answer), true), "7\tPUT\ta b\n7\tDELETE\ta b\n");
+        assert_eq!(watch_lines(Ok(response), true), "7\tPUT\ta b\n7\tDELETE\ta b\n");
         let lost = Err(Status::unavailable("etcdserver: no leader"));
         assert_eq!(watch_lines(lost, false), "0\tERROR\tetcdserver: no leader\n");
         let gone = WatchResponse {

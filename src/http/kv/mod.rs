@@ -40,7 +40,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
 use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
-use pontoon_proto::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::watch_client::WatchClient;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{
@@ -90,14 +90,14 @@ impl KvEndpoint {
         };
         let result = match request.query.check(parameters(&head.method)) {
             Err(unknown) => Err(unknown),
-            Ok(()) => self.answer(&head.method, &request, body).await,
+            Ok(()) => self.dispatch(&head.method, &request, body).await,
         };
         result.unwrap_or_else(|status| {
             text_response(kv_status_code(&status), format!("{}\n", status.message()))
         })
     }
 
-    async fn answer(&self, method: &Method, request: &KvRequest, body: Incoming) -> KvResult {
+    async fn dispatch(&self, method: &Method, request: &KvRequest, body: Incoming) -> KvResult {
         match *method {
             Method::GET | Method::HEAD if request.query.is_set("watch") => self.watch(request).await,
             Method::GET | Method::HEAD if request.query.is_set("prefix") => self.list(request).await,
@@ -410,8 +410,8 @@ fn with_revision_header(mut response: Response<Body>, header: Option<&ResponseHe
 }
 
 fn deleted(responses: &[pontoon_proto::pb::etcdserverpb::ResponseOp]) -> i64 {
-    let of = |response: &OpAnswer| match response {
-        OpAnswer::ResponseDeleteRange(done) => done.deleted,
+    let of = |response: &OpResponse| match response {
+        OpResponse::ResponseDeleteRange(done) => done.deleted,
         _ => 0,
     };
     responses

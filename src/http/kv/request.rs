@@ -118,10 +118,7 @@ mod tests {
     use super::*;
 
     fn request(query: &str, headers: &[(http::HeaderName, &'static str)]) -> KvRequest {
-        let http_request = Request::builder()
-            .uri(format!("/kv/k?{query}"))
-            .body(())
-            .expect("a request");
+        let http_request = Request::builder().uri(format!("/kv/k?{query}")).body(()).unwrap();
         let headers = headers
             .iter()
             .map(|(name, value)| (name.clone(), HeaderValue::from_static(value)));
@@ -145,10 +142,10 @@ mod tests {
     fn etags_become_comparisons() {
         let condition = |headers: &[_]| request("", headers).condition();
         let target = |headers: &[_]| {
-            let compare = condition(headers).expect("understood").expect("a condition");
+            let compare = condition(headers).unwrap().unwrap();
             (compare.result(), compare.target_union)
         };
-        assert_eq!(condition(&[]).expect("understood"), None);
+        assert_eq!(condition(&[]).unwrap(), None);
         let seven = (CompareResult::Equal, Some(TargetUnion::ModRevision(7)));
         assert_eq!(target(&[(header::IF_MATCH, "\"7\"")]), seven);
         let new = (CompareResult::Equal, Some(TargetUnion::ModRevision(0)));
@@ -156,10 +153,7 @@ mod tests {
         let any = (CompareResult::Greater, Some(TargetUnion::ModRevision(0)));
         assert_eq!(target(&[(header::IF_MATCH, "*")]), any);
         for bad in [(header::IF_MATCH, "x"), (header::IF_NONE_MATCH, "\"7\"")] {
-            assert_eq!(
-                condition(&[bad]).expect_err("refused").code(),
-                Code::InvalidArgument
-            );
+            assert_eq!(condition(&[bad]).unwrap_err().code(), Code::InvalidArgument);
         }
     }
 }

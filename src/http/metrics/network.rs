@@ -89,7 +89,7 @@ const PAIRS: [Pair; 3] = [
         "etcd_network_active_peers",
         "gauge",
         "Whether the peer responded to the last probe.",
-        |exchange| u64::from(exchange.answers()),
+        |exchange| u64::from(exchange.is_responding()),
     ),
     (
         "etcd_network_disconnected_peers_total",
@@ -175,7 +175,7 @@ mod tests {
     fn peer_labels_are_hex_ids() {
         let metrics = Metrics::default();
         metrics.peer_traffic.set_peers(&BTreeSet::from([0xab]));
-        let exchange = metrics.peer_traffic.peer(0xab).expect("a member");
+        let exchange = metrics.peer_traffic.peer(0xab).unwrap();
         exchange.sent_bytes.add(7);
         exchange.record_probe(Some(Duration::from_millis(1)));
         let mut page = MetricsText(String::new());

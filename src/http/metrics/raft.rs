@@ -10,7 +10,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     // openraft keeps reporting a lost leader, and a leader without followers reports itself. etcd reports no
     // leader in both cases.
     let leader = status.leader.filter(|_| server.replica().has_quorum_contact());
-    let leads = leader == Some(server.member_id());
+    let is_leader = leader == Some(server.member_id());
     page.gauge(
         "etcd_server_has_leader",
         "Whether this member has a leader.",
@@ -19,7 +19,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     page.gauge(
         "etcd_server_is_leader",
         "Whether this member is the leader.",
-        u8::from(leads),
+        u8::from(is_leader),
     );
     page.gauge(
         "etcd_server_is_learner",
@@ -94,7 +94,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
         "The feature level: the set of commands that all members support.",
         server.reader().feature_level(),
     );
-    page.gauge("pontoon_raft_term", "Raft's term.", status.term);
+    page.gauge("pontoon_raft_term", "The current Raft term.", status.term);
     page.gauge(
         "pontoon_raft_last_index",
         "Index of the last entry in this member's log.",

@@ -128,7 +128,7 @@ type Column = (&'static str, &'static str, fn(&MethodCalls) -> &Counter);
 
 fn calls(page: &mut MetricsText, all: &[&MethodCalls]) {
     let kinds: [Column; 3] = [
-        ("grpc_server_started_total", "Calls begun.", |calls| {
+        ("grpc_server_started_total", "RPCs started.", |calls| {
             &calls.started
         }),
         (

@@ -66,7 +66,7 @@ mod tests {
     fn applied_meta_round_trips() {
         for applied in [None, Some(new_log_id(2, 3, 4))] {
             let meta = AppliedMeta::new(applied, StoredMembership::default());
-            assert_eq!(AppliedMeta::decode(&meta.encode()).expect("decoded"), meta);
+            assert_eq!(AppliedMeta::decode(&meta.encode()).unwrap(), meta);
         }
         assert!(AppliedMeta::decode(&Bytes::new()).is_err());
         assert!(AppliedMeta::decode(&Bytes::from_static(&[1, 2, 3])).is_err());

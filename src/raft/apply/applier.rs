@@ -90,7 +90,7 @@ pub struct StateMachineContext {
     /// Counters and the journal.
     pub metrics: Arc<Metrics>,
     /// Dropped when the state machine has stopped and everything is durable.
-    #[expect(dead_code, reason = "only dropped, after everything else")]
+    #[expect(dead_code, reason = "held so that it is dropped last")]
     pub closed: tokio::sync::oneshot::Sender<()>,
 }
 
@@ -321,8 +321,8 @@ impl Applier {
             term: log_id.leader_id.term,
             index: log_id.index,
         };
-        let is_answered = is_proposed_here || self.context.forwarded_proposals.is_pending(id);
-        let outcome = self.state.try_apply(position, command, is_answered, budget);
+        let has_responder = is_proposed_here || self.context.forwarded_proposals.is_pending(id);
+        let outcome = self.state.try_apply(position, command, has_responder, budget);
         let Some(outcome) = outcome.map_err(io::Error::other)? else {
             return Ok(None);
         };

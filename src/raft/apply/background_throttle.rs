@@ -58,7 +58,7 @@ impl CpuTime {
 /// Whether the other threads of the process are busy.
 struct OtherThreads {
     measured_at: Instant,
-    at_measure: CpuTime,
+    cpu_at_last_measurement: CpuTime,
     are_busy: bool,
 }
 
@@ -70,10 +70,12 @@ impl OtherThreads {
         if passed < MEASURE_INTERVAL {
             return;
         }
-        let own = cpu.own.saturating_sub(self.at_measure.own);
-        let others_cpu = cpu.others_cpu.saturating_sub(self.at_measure.others_cpu);
+        let own = cpu.own.saturating_sub(self.cpu_at_last_measurement.own);
+        let others_cpu = cpu
+            .others_cpu
+            .saturating_sub(self.cpu_at_last_measurement.others_cpu);
         self.are_busy = others_cpu > passed / BUSY_SHARE + own / 2;
-        (self.measured_at, self.at_measure) = (now, cpu);
+        (self.measured_at, self.cpu_at_last_measurement) = (now, cpu);
     }
 }
 
@@ -86,7 +88,7 @@ impl BackgroundThrottle {
             began: now,
             others: OtherThreads {
                 measured_at: now,
-                at_measure: CpuTime::now(),
+                cpu_at_last_measurement: CpuTime::now(),
                 are_busy: false,
             },
         }
@@ -136,7 +138,7 @@ mod tests {
         let began = Instant::now();
         let mut others = OtherThreads {
             measured_at: began,
-            at_measure: CpuTime::default(),
+            cpu_at_last_measurement: CpuTime::default(),
             are_busy: false,
         };
         let by = |ms| CpuTime {

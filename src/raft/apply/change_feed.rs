@@ -235,8 +235,7 @@ mod tests {
 
     impl World {
         fn new() -> World {
-            let (state, _) =
-                State::open(Arc::new(MemoryEngine::default()), Options::default()).expect("opened");
+            let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
             let feed = ChangeFeed::default();
             World { state, feed }
         }
@@ -253,7 +252,7 @@ mod tests {
                 op: Some(Op::Put(put)),
             };
             let position = EntryPosition { term: 1, index: 1 };
-            let outcome = self.state.apply(position, &command).expect("applied");
+            let outcome = self.state.apply(position, &command).unwrap();
             self.state.publish(Bytes::new());
             let mut new = NewRevisions::default();
             new.add(outcome.revision, outcome.change_count);

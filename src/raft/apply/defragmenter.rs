@@ -19,7 +19,7 @@ use crate::storage::{Engine, EngineDirs};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DefragmentError {
     /// The disk has too little free space for the copy.
-    #[error("defragmenting needs {needed} bytes of free space, the disk of --data-dir has {free}")]
+    #[error("defragmenting needs {needed} bytes of free space, but the disk of --data-dir has {free}")]
     NoRoom {
         /// Bytes needed.
         needed: u64,

@@ -54,7 +54,7 @@ impl PersistThread {
             persister,
             wake,
             failure,
-            thread: Some(thread.expect("a thread can be spawned at startup")),
+            thread: Some(thread.expect("failed to spawn the persist thread")),
         }
     }
 

@@ -87,7 +87,7 @@ impl StateMachine {
         Thread::start("apply", async move {
             run(&applier, queue, &unfinished, &failure).await;
         })
-        .expect("a thread can be spawned at startup");
+        .expect("failed to spawn the apply thread");
         machine
     }
 
@@ -104,7 +104,7 @@ impl StateMachine {
 
     /// The whole state between two batches, and the last entry in it.
     pub async fn backup(&self) -> io::Result<(SnapshotSource, Option<LogId>)> {
-        self.ask(|applier| (applier.snapshot(), applier.applied_meta().applied))
+        self.run_on_apply_thread(|applier| (applier.snapshot(), applier.applied_meta().applied))
             .await
     }
 
@@ -134,15 +134,15 @@ impl StateMachine {
         self.queue(Box::new(apply)).await
     }
 
-    /// Runs `question` on the apply thread after all queued tasks, and returns its result.
-    async fn ask<T: Send + 'static>(
+    /// Runs `query` on the apply thread after all queued tasks, and returns its result.
+    async fn run_on_apply_thread<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Applier) -> T + Send + 'static,
+        query: impl FnOnce(&mut Applier) -> T + Send + 'static,
     ) -> io::Result<T> {
         let (tx, rx) = oneshot::channel();
         let task = move |applier: &mut Applier| {
             // The receiver is gone if openraft is stopping.
-            let _ = tx.send(question(applier));
+            let _ = tx.send(query(applier));
             Ok(())
         };
         self.queue(Box::new(task)).await?;
@@ -206,7 +206,7 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        self.ask(|applier| {
+        self.run_on_apply_thread(|applier| {
             let applied_meta = applier.applied_meta();
             (applied_meta.applied, applied_meta.membership.clone())
         })
@@ -257,7 +257,7 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
-        let source = self.ask(|applier| (applier.snapshot(), applier.applied_meta().clone()));
+        let source = self.run_on_apply_thread(|applier| (applier.snapshot(), applier.applied_meta().clone()));
         SnapshotBuilder {
             source: source.await.ok(),
             snapshots: self.snapshots.clone(),
@@ -271,7 +271,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let loaded = self.loader.load(file.clone()).await?;
         let applied_meta = AppliedMeta::decode(loaded.raft_meta())?;
         if applied_meta.applied != meta.last_log_id {
-            return Err(io::Error::other("the snapshot differs from its description"));
+            return Err(io::Error::other("the snapshot does not match its metadata"));
         }
         // The snapshot must be durable before it replaces the state, as the log before it is purged next.
         let snapshots = self.snapshots.clone();
@@ -280,7 +280,7 @@ impl RaftStateMachine<Types> for StateMachine {
             .await
             .map_err(io::Error::other)??;
         let old = self
-            .ask(move |applier| {
+            .run_on_apply_thread(move |applier| {
                 assert!(
                     applied_meta.applied >= applier.applied_meta().applied,
                     "a snapshot would undo applied entries"

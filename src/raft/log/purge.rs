@@ -42,7 +42,7 @@ impl Default for Limits {
 
 /// The constraints on purging.
 #[derive(Debug, Clone, Copy)]
-pub struct Needs {
+pub struct Constraints {
     /// Index of the last entry that a snapshot covers.
     pub covered: u64,
     /// The size of that snapshot in bytes.
@@ -75,7 +75,7 @@ struct Contents {
 }
 
 /// Decides how far to purge the log, if purging is worthwhile.
-pub fn decide(wal: &Wal, needs: Needs, limits: Limits, budget: DiskBudget) -> Option<Purge> {
+pub fn decide(wal: &Wal, needs: Constraints, limits: Limits, budget: DiskBudget) -> Option<Purge> {
     let max_kept_bytes = if needs.is_disk_low {
         budget.segment_bytes
     } else {
@@ -92,7 +92,7 @@ pub fn decide(wal: &Wal, needs: Needs, limits: Limits, budget: DiskBudget) -> Op
 }
 
 impl Contents {
-    fn decide(&self, needs: Needs, limits: Limits, budget: DiskBudget) -> Option<Purge> {
+    fn decide(&self, needs: Constraints, limits: Limits, budget: DiskBudget) -> Option<Purge> {
         let state_bytes = if needs.is_disk_low { 0 } else { needs.state_bytes };
         let is_forced = self.bytes > budget.max_log_bytes(state_bytes);
         let is_waiting = !is_forced && !is_injected(InjectedBug::LogPurgedInTransit);
@@ -103,9 +103,9 @@ impl Contents {
             .min(needs.covered)
             .min(needed_after);
         let entries = (upto + 1).saturating_sub(self.first);
-        let is_worth_it = entries >= limits.min_purged
+        let is_worthwhile = entries >= limits.min_purged
             || self.bytes.saturating_sub(self.kept_bytes) >= budget.segment_bytes;
-        (entries > 0 && is_worth_it).then_some(Purge { upto, is_forced })
+        (entries > 0 && is_worthwhile).then_some(Purge { upto, is_forced })
     }
 }
 
@@ -125,8 +125,8 @@ mod tests {
         }
     }
 
-    fn covered(covered: u64) -> Needs {
-        Needs {
+    fn covered(covered: u64) -> Constraints {
+        Constraints {
             covered,
             state_bytes: 100 * MIB,
             needed_after: None,
@@ -134,7 +134,7 @@ mod tests {
         }
     }
 
-    fn purge(log: Contents, needs: Needs) -> Option<(u64, bool)> {
+    fn purge(log: Contents, needs: Constraints) -> Option<(u64, bool)> {
         let purge = log.decide(needs, Limits::default(), DiskBudget::default())?;
         Some((purge.upto, purge.is_forced))
     }
@@ -145,13 +145,17 @@ mod tests {
         assert_eq!(
             purge(log(10_000, 9, 4), covered(5000)),
             Some((5000, false)),
-            "only what a snapshot covers"
+            "only entries covered by a snapshot are purged"
         );
-        assert_eq!(purge(log(1000, 9, 8), covered(20_000)), None, "too few");
+        assert_eq!(
+            purge(log(1000, 9, 8), covered(20_000)),
+            None,
+            "too few entries to purge"
+        );
         assert_eq!(
             purge(log(140, 100, 64), covered(150)),
             Some((139, false)),
-            "few, but large"
+            "few entries, but large ones"
         );
         assert_eq!(purge(log(0, 0, 0), covered(0)), None);
         assert_eq!(purge(log(5000, 90, 60), covered(99)), None);
@@ -160,16 +164,16 @@ mod tests {
 
     #[test]
     fn retention_for_a_lagging_member_scales_with_state_size() {
-        let needs = Needs {
+        let needs = Constraints {
             needed_after: Some(3000),
             ..covered(20_000)
         };
         assert_eq!(purge(log(10_000, 392, 4), needs), Some((3000, false)));
         assert_eq!(purge(log(10_000, 393, 4), needs), Some((9999, true)));
-        let on_a_low_disk = Needs {
+        let low_disk = Constraints {
             is_disk_low: true,
             ..needs
         };
-        assert_eq!(purge(log(10_000, 193, 4), on_a_low_disk), Some((9999, true)));
+        assert_eq!(purge(log(10_000, 193, 4), low_disk), Some((9999, true)));
     }
 }

@@ -120,7 +120,7 @@ mod tests {
 
     /// The commit index and entry count of the next request, if it is sent without delay.
     fn sent(stream: &mut (impl Stream<Item = Request> + Unpin)) -> Option<(u64, usize)> {
-        let request = stream.next().now_or_never()?.expect("it goes on");
+        let request = stream.next().now_or_never()?.unwrap();
         Some((request.leader_commit?.index, request.entries.len()))
     }
 
@@ -128,18 +128,18 @@ mod tests {
     async fn commit_index_is_sent_with_the_next_entries() {
         let leader = Leader::new();
         let appended = watch::Sender::new(1);
-        let asked = leader.clone();
-        let requests = poll_fn(move |_| asked.lock().expect("no panic").request());
+        let shared = leader.clone();
+        let requests = poll_fn(move |_| shared.lock().unwrap().request());
         let mut stream = Box::pin(delay_commit_updates(requests, appended.subscribe(), LONG));
         assert_eq!(sent(&mut stream), Some((1, 0)), "the first is not delayed");
         let append = |last| {
-            leader.lock().expect("no panic").last = last;
+            leader.lock().unwrap().last = last;
             appended.send_replace(last);
         };
         append(4);
         assert_eq!(sent(&mut stream), Some((1, 3)), "entries are not delayed");
         for committed in [3, 4] {
-            leader.lock().expect("no panic").committed = committed;
+            leader.lock().unwrap().committed = committed;
             assert_eq!(sent(&mut stream), None);
         }
         append(5);
@@ -150,33 +150,33 @@ mod tests {
     #[tokio::test]
     async fn commit_index_is_sent_alone_if_no_entries_follow() {
         let leader = Leader::new();
-        let asked = leader.clone();
-        let requests = poll_fn(move |_| asked.lock().expect("no panic").request());
+        let shared = leader.clone();
+        let requests = poll_fn(move |_| shared.lock().unwrap().request());
         let appended = watch::Sender::new(1);
         let mut stream = Box::pin(delay_commit_updates(
             requests,
             appended.subscribe(),
             Duration::ZERO,
         ));
-        stream.next().await.expect("the first");
-        leader.lock().expect("no panic").last = 2;
-        stream.next().await.expect("an entry");
-        leader.lock().expect("no panic").committed = 2;
-        let request = stream.next().await.expect("it goes on");
+        stream.next().await.unwrap();
+        leader.lock().unwrap().last = 2;
+        stream.next().await.unwrap();
+        leader.lock().unwrap().committed = 2;
+        let request = stream.next().await.unwrap();
         assert_eq!(request.leader_commit, Some(new_log_id(1, 1, 2)));
     }
 
     #[tokio::test]
     async fn empty_request_does_not_delay_the_next() {
         // A new leader probes for the match index with several streams of one request each.
-        let Poll::Ready(question) = Leader::new().lock().expect("no panic").request() else {
+        let Poll::Ready(request) = Leader::new().lock().unwrap().request() else {
             panic!("there is a request");
         };
         let appended = watch::Sender::new(1);
-        let requests = futures::stream::iter(question);
+        let requests = futures::stream::iter(request);
         let mut stream = Box::pin(delay_commit_updates(requests, appended.subscribe(), LONG));
         assert_eq!(sent(&mut stream), Some((1, 0)));
-        let next = stream.next().now_or_never().expect("the stream ends at once");
+        let next = stream.next().now_or_never().unwrap();
         assert!(next.is_none());
     }
 }

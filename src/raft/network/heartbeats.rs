@@ -11,7 +11,7 @@
 //! ```
 //!
 //! As a result, a leader detects quorum loss one round trip later. Nothing else depends on when a heartbeat
-//! was answered: reads are confirmed separately ([`read_index`](crate::raft::read_index)).
+//! got a response: reads are confirmed separately ([`read_index`](crate::raft::read_index)).
 
 use std::future::Future;
 use std::sync::Arc;
@@ -25,21 +25,21 @@ use crate::raft::{LogId, Types};
 /// Maximum unanswered heartbeats. An unresponsive peer gets no more until they time out.
 const MAX_IN_FLIGHT: usize = 32;
 
-type Answer = Result<StreamAppendResult<Types>, Status>;
+type HeartbeatResult = Result<StreamAppendResult<Types>, Status>;
 
 /// The heartbeats of one leader to one peer.
 pub(super) struct Heartbeats {
-    answers_tx: mpsc::Sender<(Option<LogId>, Answer)>,
-    answers: Mutex<mpsc::Receiver<(Option<LogId>, Answer)>>,
+    results_tx: mpsc::Sender<(Option<LogId>, HeartbeatResult)>,
+    results: Mutex<mpsc::Receiver<(Option<LogId>, HeartbeatResult)>>,
     in_flight: Arc<Semaphore>,
 }
 
 impl Default for Heartbeats {
     fn default() -> Self {
-        let (answers_tx, answers) = mpsc::channel(MAX_IN_FLIGHT);
+        let (results_tx, results) = mpsc::channel(MAX_IN_FLIGHT);
         Heartbeats {
-            answers_tx,
-            answers: Mutex::new(answers),
+            results_tx,
+            results: Mutex::new(results),
             in_flight: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
         }
     }
@@ -51,30 +51,30 @@ impl Heartbeats {
     pub async fn exchange(
         &self,
         prev: Option<LogId>,
-        heartbeat: impl Future<Output = Answer> + Send + 'static,
-    ) -> Answer {
+        heartbeat: impl Future<Output = HeartbeatResult> + Send + 'static,
+    ) -> HeartbeatResult {
         if let Ok(permit) = self.in_flight.clone().try_acquire_owned() {
-            let answers = self.answers_tx.clone();
+            let results = self.results_tx.clone();
             tokio::spawn(async move {
-                let answer = heartbeat.await;
+                let result = heartbeat.await;
                 // The queue has room for every heartbeat in flight. It is closed if this member is no longer
                 // the leader.
-                let _ = answers.send((prev, answer)).await;
+                let _ = results.send((prev, result)).await;
                 drop(permit);
             });
         }
-        let mut answers = self.answers.lock().await;
-        let mut next = answers.recv().await;
+        let mut results = self.results.lock().await;
+        let mut next = results.recv().await;
         // Only the latest response counts, unless an earlier one reports a higher vote.
         while !matches!(next, Some((_, Ok(Err(StreamAppendError::HigherVote(_))))))
-            && let Ok(later) = answers.try_recv()
+            && let Ok(later) = results.try_recv()
         {
             next = Some(later);
         }
         match next {
             // The conflict concerns an entry that openraft is no longer checking.
-            Some((asked, Ok(Err(StreamAppendError::Conflict(_))))) if asked != prev => Ok(Ok(prev)),
-            Some((_, answer)) => answer,
+            Some((requested, Ok(Err(StreamAppendError::Conflict(_))))) if requested != prev => Ok(Ok(prev)),
+            Some((_, result)) => result,
             None => Err(Status::unavailable("this member is stopping")),
         }
     }
@@ -89,29 +89,32 @@ mod tests {
     use crate::raft::entry::new_log_id;
 
     /// A heartbeat whose response is controlled by the test.
-    fn heartbeat() -> (oneshot::Sender<Answer>, impl Future<Output = Answer> + Send) {
-        let (answer, answered) = oneshot::channel();
-        (answer, async { answered.await.expect("the test answers") })
+    fn heartbeat() -> (
+        oneshot::Sender<HeartbeatResult>,
+        impl Future<Output = HeartbeatResult> + Send,
+    ) {
+        let (result, result_rx) = oneshot::channel();
+        (result, async { result_rx.await.unwrap() })
     }
 
-    fn conflict(at: LogId) -> Answer {
+    fn conflict(at: LogId) -> HeartbeatResult {
         Ok(Err(StreamAppendError::Conflict(at)))
     }
 
     #[tokio::test]
     async fn late_response_counts_for_the_next_heartbeat() {
         let heartbeats = Heartbeats::default();
-        let mut unanswered = Vec::new();
+        let mut pending = Vec::new();
         for _ in 0..3 {
-            let (answer, heartbeat) = heartbeat();
+            let (result, heartbeat) = heartbeat();
             assert!(
                 heartbeats.exchange(None, heartbeat).now_or_never().is_none(),
-                "openraft gives up"
+                "openraft times out"
             );
-            unanswered.push(answer);
+            pending.push(result);
         }
-        for answer in unanswered {
-            answer.send(Ok(Ok(None))).expect("it waits");
+        for result in pending {
+            result.send(Ok(Ok(None))).unwrap();
             let never = std::future::pending();
             assert!(matches!(heartbeats.exchange(None, never).await, Ok(Ok(None))));
         }
@@ -122,15 +125,15 @@ mod tests {
         let heartbeats = Heartbeats::default();
         let old = new_log_id(1, 1, 5);
         let new = new_log_id(1, 1, 9);
-        let (answer_old, first) = heartbeat();
+        let (old_tx, first) = heartbeat();
         assert!(heartbeats.exchange(Some(old), first).now_or_never().is_none());
-        answer_old.send(conflict(old)).expect("it waits");
-        let (answer_new, second) = heartbeat();
-        let answer = heartbeats.exchange(Some(new), second).await;
-        assert!(matches!(answer, Ok(Ok(last)) if last == Some(new)));
-        answer_new.send(conflict(new)).expect("it waits");
+        old_tx.send(conflict(old)).unwrap();
+        let (new_tx, second) = heartbeat();
+        let result = heartbeats.exchange(Some(new), second).await;
+        assert!(matches!(result, Ok(Ok(last)) if last == Some(new)));
+        new_tx.send(conflict(new)).unwrap();
         let never = std::future::pending();
-        let answer = heartbeats.exchange(Some(new), never).await;
-        assert!(matches!(answer, Ok(Err(StreamAppendError::Conflict(at))) if at == new));
+        let result = heartbeats.exchange(Some(new), never).await;
+        assert!(matches!(result, Ok(Err(StreamAppendError::Conflict(at))) if at == new));
     }
 }

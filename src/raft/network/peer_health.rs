@@ -25,8 +25,8 @@ use tonic::Status;
 
 use crate::journal::{Event, Id, Journal};
 
-/// How long a snapshot waits for a heartbeat. A member may be so slow that every heartbeat times out, and still be able to
-/// receive a snapshot.
+/// How long a snapshot waits for a heartbeat. A member may be so slow that every heartbeat times out, and
+/// still be able to receive a snapshot.
 const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 
 /// The health of each peer.
@@ -45,7 +45,7 @@ pub struct Link {
 }
 
 struct Peer {
-    /// Whether it answered the last heartbeat; true before the first.
+    /// Whether it responded to the last heartbeat; true before the first.
     answers_heartbeats: watch::Sender<bool>,
     /// The state in the last link event in the journal; `None` before the first event.
     link: Option<Link>,
@@ -65,7 +65,7 @@ impl Default for Peer {
 
 impl Peer {
     /// Records the state of the link. Returns whether it changed.
-    fn turn(&mut self, is_up: bool, since: u64) -> bool {
+    fn set_link_state(&mut self, is_up: bool, since: u64) -> bool {
         let is_new = self.link.is_none_or(|link| link.is_up != is_up);
         if is_new {
             self.link = Some(Link { is_up, since });
@@ -79,27 +79,27 @@ impl PeerHealth {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records whether a heartbeat was answered.
-    pub fn record_heartbeat(&self, id: u64, answered: bool) {
+    /// Records whether a heartbeat got a response.
+    pub fn record_heartbeat(&self, id: u64, responded: bool) {
         let mut peers = self.lock();
-        let answers = &peers.entry(id).or_default().answers_heartbeats;
-        answers.send_if_modified(|answers| std::mem::replace(answers, answered) != answered);
+        let responds = &peers.entry(id).or_default().answers_heartbeats;
+        responds.send_if_modified(|responds| std::mem::replace(responds, responded) != responded);
     }
 
-    /// Whether the peer answered the last heartbeat.
+    /// Whether the peer responded to the last heartbeat.
     pub fn answers_heartbeats(&self, id: u64) -> bool {
         *self.lock().entry(id).or_default().answers_heartbeats.borrow()
     }
 
-    /// Waits until the peer answers a heartbeat, for [`MAX_SNAPSHOT_DELAY`] at most.
+    /// Waits until the peer responds to a heartbeat, for [`MAX_SNAPSHOT_DELAY`] at most.
     pub async fn wait_for_heartbeat(&self, id: u64) {
-        let mut answers = self.lock().entry(id).or_default().answers_heartbeats.subscribe();
+        let mut responds = self.lock().entry(id).or_default().answers_heartbeats.subscribe();
         // An error means that the wait timed out or that the peer is no longer a member.
-        let _ = tokio::time::timeout(MAX_SNAPSHOT_DELAY, answers.wait_for(|answers| *answers)).await;
+        let _ = tokio::time::timeout(MAX_SNAPSHOT_DELAY, responds.wait_for(|responds| *responds)).await;
     }
 
-    /// Records the outcome of a request that was sent at `sent_at`, and journals it if the link went up or down. The link
-    /// is down after `max_silence` without a response.
+    /// Records the outcome of a request that was sent at `sent_at`, and journals it if the link went up or
+    /// down. The link is down after `max_silence` without a response.
     pub fn record_response(
         &self,
         journal: &Journal,
@@ -114,14 +114,14 @@ impl PeerHealth {
             match response {
                 Ok(()) => {
                     peer.silent_since = None;
-                    peer.turn(true, journal.now())
+                    peer.set_link_state(true, journal.now())
                         .then_some(Event::LinkUp { peer: Id(id) })
                 }
                 Err(status) => {
                     let silence = peer.silent_since.get_or_insert(sent_at).elapsed();
                     let is_down = silence >= max_silence || is_connect_error(status);
                     let since = journal.now().saturating_sub(silence.as_millis() as u64);
-                    (is_down && peer.turn(false, since)).then(|| Event::LinkDown {
+                    (is_down && peer.set_link_state(false, since)).then(|| Event::LinkDown {
                         peer: Id(id),
                         why: root_cause(status),
                     })
@@ -171,7 +171,7 @@ mod tests {
     fn link_changes_are_journaled_once_and_brief_outages_are_ignored() {
         let health = PeerHealth::default();
         let journal = Journal::default();
-        let timeout = Status::unavailable("no answer in time");
+        let timeout = Status::unavailable("request timed out");
         let lines = || -> Vec<String> {
             let records = journal.records_after(0, 99);
             records.into_iter().map(|record| record.says).collect()
@@ -187,7 +187,7 @@ mod tests {
         health.record_response(&journal, 2, Instant::now(), hour, Ok(()));
         assert_eq!(
             lines()[1..],
-            ["2 is unreachable: no answer in time", "2 is reachable"]
+            ["2 is unreachable: request timed out", "2 is reachable"]
         );
         health.retain(&BTreeSet::new());
         assert_eq!(health.link(2), None);

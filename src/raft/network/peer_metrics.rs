@@ -247,10 +247,10 @@ mod tests {
             if let Some(from) = from {
                 request.headers_mut().insert(FROM, from);
             }
-            let response = service.call(request).await.expect("an answer");
-            response.into_body().collect().await.expect("a body");
+            let response = service.call(request).await.unwrap();
+            response.into_body().collect().await.unwrap();
         }
-        let exchange = metrics.peer_traffic.peer(0xa1).expect("a member");
+        let exchange = metrics.peer_traffic.peer(0xa1).unwrap();
         assert_eq!((exchange.received_bytes.get(), exchange.sent_bytes.get()), (5, 3));
         assert!(metrics.peer_traffic.peer(0xb2).is_none());
     }
@@ -269,7 +269,7 @@ mod tests {
         body.frame().await;
         metrics.peer_traffic.set_peers(&BTreeSet::from([0xa1]));
         body.frame().await;
-        let exchange = metrics.peer_traffic.peer(0xa1).expect("a member");
+        let exchange = metrics.peer_traffic.peer(0xa1).unwrap();
         assert_eq!(exchange.received_bytes.get(), 5);
     }
 }

@@ -165,7 +165,7 @@ impl Peers {
         all.iter().filter_map(Weak::upgrade).map(|index| *index).collect()
     }
 
-    /// Whether the member `id` answered the last heartbeat.
+    /// Whether the member `id` responded to the last heartbeat.
     pub fn answers_heartbeats(&self, id: u64) -> bool {
         self.health.answers_heartbeats(id)
     }
@@ -215,7 +215,7 @@ impl Peers {
     }
 
     /// Records the response to a candidate.
-    pub fn record_vote_answer(
+    pub fn record_vote_response(
         &self,
         request: &VoteRequest<Types>,
         pre_vote: bool,
@@ -333,7 +333,7 @@ pub async fn with_timeout<T>(
 ) -> Result<T, Status> {
     match timeout(limit, call).await {
         Ok(reply) => Ok(reply?.into_inner()),
-        Err(_) => Err(Status::unavailable("no answer in time")),
+        Err(_) => Err(Status::unavailable("request timed out")),
     }
 }
 
@@ -365,11 +365,11 @@ mod tests {
         peers.set_addresses(2, &two);
         assert_eq!(peers.url(2, &node), "http://b:1");
         assert!(peers.client_at("http://b:1", ChannelKind::Control).is_ok());
-        assert_eq!(peers.channels.lock().expect("not poisoned").len(), 1);
+        assert_eq!(peers.channels.lock().unwrap().len(), 1);
         peers.set_addresses(2, &["http://c:1".to_string()]);
         assert_eq!(peers.url(2, &node), "http://c:1");
         assert!(
-            peers.channels.lock().expect("not poisoned").is_empty(),
+            peers.channels.lock().unwrap().is_empty(),
             "the old connection is closed"
         );
         peers.set_addresses(2, &[]);

@@ -112,14 +112,14 @@ impl VoteEventRecorder {
 
 /// Derives the reason for a rejected vote.
 fn refusal(request: &VoteRequest<Types>, response: &VoteResponse<Types>) -> VoteRefusal {
-    let asked = &request.vote.leader_id;
+    let requested = &request.vote.leader_id;
     let held = &response.vote.leader_id;
-    if held.term > asked.term {
+    if held.term > requested.term {
         return VoteRefusal::LaterTerm {
             voter_term: held.term,
         };
     }
-    if held.term == asked.term && held.node_id != asked.node_id {
+    if held.term == requested.term && held.node_id != requested.node_id {
         return VoteRefusal::Voted {
             voted_for: Id(held.node_id),
         };
@@ -150,8 +150,8 @@ mod tests {
 
     #[test]
     fn refusal_reason_is_derived_from_the_response() {
-        let asked = request(7, 2, 9);
-        let why = |response| refusal(&asked, &response);
+        let requested = request(7, 2, 9);
+        let why = |response| refusal(&requested, &response);
         assert_eq!(why(refused(8, 3, 9)), VoteRefusal::LaterTerm { voter_term: 8 });
         assert_eq!(why(refused(7, 3, 9)), VoteRefusal::Voted { voted_for: Id(3) });
         assert_eq!(
@@ -168,11 +168,11 @@ mod tests {
     fn repeated_campaigns_with_the_same_result_are_journaled_once() {
         let recorder = VoteEventRecorder::default();
         let journal = Journal::default();
-        let timeout = Status::unavailable("no answer in time");
+        let timeout = Status::unavailable("request timed out");
         for last in 10..13 {
-            let asked = request(7, 2, 9);
-            recorder.record_campaign(&journal, &asked, true);
-            recorder.record_response(&journal, 3, &asked, true, Err(&timeout), Duration::ZERO);
+            let requested = request(7, 2, 9);
+            recorder.record_campaign(&journal, &requested, true);
+            recorder.record_response(&journal, 3, &requested, true, Err(&timeout), Duration::ZERO);
             recorder.record_request(&journal, &request(7, 3, 9), true, &refused(6, 1, last));
         }
         let kinds = || -> Vec<&str> {
@@ -180,9 +180,16 @@ mod tests {
             records.iter().map(|record| record.event.kind()).collect()
         };
         assert_eq!(kinds(), ["campaign", "vote", "asked"]);
-        let asked = request(7, 2, 9);
-        recorder.record_response(&journal, 3, &asked, true, Ok(&refused(6, 1, 9)), Duration::ZERO);
-        recorder.record_campaign(&journal, &asked, false);
+        let requested = request(7, 2, 9);
+        recorder.record_response(
+            &journal,
+            3,
+            &requested,
+            true,
+            Ok(&refused(6, 1, 9)),
+            Duration::ZERO,
+        );
+        recorder.record_campaign(&journal, &requested, false);
         assert_eq!(kinds()[3..], ["vote", "campaign"]);
     }
 }

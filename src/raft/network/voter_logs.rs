@@ -1,11 +1,11 @@
 //! Shortens a new leader's search for the end of each follower's log.
 //!
-//! openraft finds it by binary search, with a round trip for each step, and commits nothing meanwhile. But a voter
-//! has reported its last entry with its vote. If the leader's log has that entry too, the logs are equal up to it
-//! (Raft's log matching property), so the steps before it need no request.
+//! openraft finds it by binary search, with a round trip for each step, and commits nothing meanwhile. But a
+//! voter has reported its last entry with its vote. If the leader's log has that entry too, the logs are
+//! equal up to it (Raft's log matching property), so the steps before it need no request.
 //!
-//! The voter has those entries on disk, and only a later leader can remove them. They are from earlier terms, so
-//! counting them commits nothing: the leader's own first entry still goes to the voter.
+//! The voter has those entries on disk, and only a later leader can remove them. They are from earlier terms,
+//! so counting them commits nothing: the leader's own first entry still goes to the voter.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,7 +23,8 @@ struct VoterLog {
     election: LeaderId,
     /// Its last entry, which is durable.
     last: LogId,
-    /// The search has passed this index. A request that does not advance it begins replication, and must be sent.
+    /// The search has passed this index. A request that does not advance it begins replication, and must be
+    /// sent.
     searched: Option<u64>,
 }
 
@@ -43,7 +44,8 @@ impl VoterLogs {
         voters.insert(voter, log);
     }
 
-    /// The last log id of `request`, if the voter is known to have it. `is_in_log` checks the leader's own log.
+    /// The last log id of `request`, if the voter is known to have it. `is_in_log` checks the leader's own
+    /// log.
     pub fn skip(
         &self,
         voter: u64,
@@ -87,7 +89,7 @@ mod tests {
             logs.skip(2, &request, |_| logs_match).is_some()
         };
         assert!(!skips(5, 50, false), "the voter's log has diverged");
-        assert!(!skips(6, 50, true), "it voted in another election");
+        assert!(!skips(6, 50, true), "the voter voted in another election");
         assert!(!skips(5, 101, true));
         assert!(skips(5, 50, true) && skips(5, 100, true));
         assert!(!skips(5, 100, true), "replication begins here");

@@ -3,8 +3,8 @@
 //! An append has a fixed cost, however many commands it has: an fsync on each member, a message to each
 //! follower, and about twenty thread switches (docs/internals/decisions.md). openraft appends everything
 //! queued when it wakes, but it would wake at the first command, ahead of the tasks that are about to send
-//! others. Commands therefore go first to a task that [gathers](crate::tasks::batch) them, and then sends them to
-//! openraft together.
+//! others. Commands therefore go first to a task that [gathers](crate::tasks::batch) them, and then sends
+//! them to openraft together.
 
 use bytes::Bytes;
 use openraft::errors::ClientWriteError;
@@ -40,7 +40,8 @@ pub struct ProposalBatcher {
 }
 
 impl ProposalBatcher {
-    /// Starts the task that sends batches to openraft. It ends when this is dropped, or when Raft has stopped.
+    /// Starts the task that sends batches to openraft. It ends when this is dropped, or when Raft has
+    /// stopped.
     pub fn start(raft: Raft) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(run_batches(raft, proposals));

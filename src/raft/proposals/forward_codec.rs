@@ -19,7 +19,8 @@ use crate::raft::ProposeError;
 use crate::raft::Reply;
 use crate::state::has_deferred_prev_kvs;
 
-/// The largest reply that is sent. A full batch of them is encoded within milliseconds, and fits into one message.
+/// The largest reply that is sent. A full batch of them is encoded within milliseconds, and fits into one
+/// message.
 const MAX_REPLY_BYTES: usize = 16 << 10;
 
 /// The outcome of a command that another member forwarded.
@@ -67,7 +68,7 @@ fn reply_to_wire(reply: Reply) -> Bytes {
 }
 
 fn reply_from_wire(bytes: Bytes) -> Result<Reply, ProposeError> {
-    let unreadable = |why: String| ProposeError::Unknown(format!("the leader's answer can't be read: {why}"));
+    let unreadable = |why: String| ProposeError::Unknown(format!("cannot decode the leader's reply: {why}"));
     let reply = command::Reply::decode(bytes).map_err(|error| unreadable(error.to_string()))?;
     match reply.response {
         Some(reply::Response::Error(text)) => Error::parse(&text)

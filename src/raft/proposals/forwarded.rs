@@ -1,4 +1,5 @@
-//! Outcomes of commands that this member forwarded to a leader, learned from the entries that it applies itself.
+//! Outcomes of commands that this member forwarded to a leader, learned from the entries that it applies
+//! itself.
 //!
 //! A follower applies every committed entry, and each command carries a random id. A forwarded command is
 //! registered in a table under the leader that it is sent to (a [`LeaderId`]: a term and its leader), until
@@ -102,9 +103,13 @@ impl ForwardedProposals {
 
     /// Records the leader's responses. *Unknown* leaves the command in the table, as its entry may still be
     /// applied.
-    pub fn record_responses(&self, by: LeaderId, answers: impl IntoIterator<Item = (u64, ProposalOutcome)>) {
+    pub fn record_responses(
+        &self,
+        by: LeaderId,
+        responses: impl IntoIterator<Item = (u64, ProposalOutcome)>,
+    ) {
         let mut table = self.lock();
-        let resolved: Vec<_> = answers
+        let resolved: Vec<_> = responses
             .into_iter()
             .filter_map(|(id, outcome)| table.record_response(id, by, outcome))
             .collect();
@@ -184,8 +189,8 @@ impl ForwardedProposals {
 }
 
 impl Table {
-    fn take(&mut self, id: u64, is_it: impl FnOnce(&PendingCommand) -> bool) -> Option<OutcomeSender> {
-        if self.pending.get(&id).is_some_and(is_it) {
+    fn take(&mut self, id: u64, is_match: impl FnOnce(&PendingCommand) -> bool) -> Option<OutcomeSender> {
+        if self.pending.get(&id).is_some_and(is_match) {
             self.pending.remove(&id).map(|pending| pending.outcome_tx)
         } else {
             None
@@ -310,7 +315,10 @@ mod tests {
         let mut last = register(&proposals, 10, leader);
         proposals.record_responses(leader, [(10, Ok(reply()))]);
         proposals.close();
-        assert!(matches!(last.try_recv(), Ok(Ok(_))), "it is made, whoever goes");
+        assert!(
+            matches!(last.try_recv(), Ok(Ok(_))),
+            "an acknowledged command succeeds even on close"
+        );
         assert!(matches!(
             open.try_recv(),
             Err(oneshot::error::TryRecvError::Closed)

@@ -27,8 +27,8 @@ pub enum DiskSpace {
     Enough,
     /// Less than the reserve.
     Low,
-    /// Less than half of the reserve, and the other members can commit without this one: it accepts no entries that add
-    /// data.
+    /// Less than half of the reserve, and the other members can commit without this one: it accepts no
+    /// entries that add data.
     Critical,
     /// So little that the member accepts no entries at all.
     Full,
@@ -73,9 +73,9 @@ impl Replica {
         let metrics = self.raft().server_metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let others = membership.nodes().filter(|(id, _)| **id != me);
-        let asked = others.map(|(id, node)| async { (*id, self.has_disk_space(*id, node).await) });
-        let answers = join_all(asked).await;
-        let with_room: BTreeSet<u64> = answers
+        let requests = others.map(|(id, node)| async { (*id, self.has_disk_space(*id, node).await) });
+        let responses = join_all(requests).await;
+        let with_room: BTreeSet<u64> = responses
             .into_iter()
             .filter(|(_, has)| *has)
             .map(|(id, _)| id)

@@ -1,5 +1,5 @@
-//! Keeps the log and the snapshot small: takes a snapshot when one is [due](crate::raft::snapshot::policy), and then
-//! [purges](crate::raft::log::purge) the log.
+//! Keeps the log and the snapshot small: takes a snapshot when one is [due](crate::raft::snapshot::policy),
+//! and then [purges](crate::raft::log::purge) the log.
 //!
 //! Both can pin disk space: the log retains old entries, and the snapshot retains value files that the state
 //! has removed. [`Replica::reclaim_disk_space`] releases them early when the disk is low.
@@ -11,7 +11,7 @@ use openraft::errors::Fatal;
 
 use super::{DiskSpace, Replica};
 use crate::raft::Types;
-use crate::raft::log::purge::{self, Needs};
+use crate::raft::log::purge::{self, Constraints};
 use crate::raft::snapshot::policy::{Observation, SnapshotPolicy};
 use crate::state::GcPace;
 
@@ -42,7 +42,7 @@ pub(super) async fn run(
             replica.raft().trigger().snapshot().await?;
         }
         let Some(covered) = seen.snapshot else { continue };
-        let needs = Needs {
+        let needs = Constraints {
             covered: covered.index,
             state_bytes: seen.size,
             needed_after: replica.log_needed_after(),

@@ -163,7 +163,7 @@ impl Replica {
             says: counters.journal.describe_problem(&problem),
             problem,
         };
-        let answered = counters
+        let responded = counters
             .all_calls()
             .iter()
             .map(|calls| calls.handled.iter().map(|code| code.get()).sum::<u64>())
@@ -190,7 +190,7 @@ impl Replica {
             revision: reader.revision(),
             keys: reader.key_count(),
             bytes: reader.size(),
-            requests: answered,
+            requests: responded,
             matched: metrics
                 .replication
                 .unwrap_or_default()
@@ -223,7 +223,7 @@ impl Replica {
 
 fn describe(entry: &Entry, with_key: bool) -> TailEntry {
     let (what, key) = match &entry.payload {
-        EntryPayload::Blank => ("a leader begins", None),
+        EntryPayload::Blank => ("new leader", None),
         EntryPayload::Membership(_) => ("membership", None),
         EntryPayload::Normal(command) => match Command::decode(command.0.clone()) {
             Ok(command) => op(command.op),
@@ -251,15 +251,15 @@ fn op(op: Option<Op>) -> (&'static str, Option<Bytes>) {
         Some(Op::Txn(_)) => ("txn", None),
         Some(Op::Compact(_)) => ("compact", None),
         Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_)) => ("member", None),
-        Some(Op::Auth(_)) => ("access", None),
-        Some(Op::Authenticate(_)) => ("login", None),
-        Some(Op::LeaseGrant(_)) => ("lease begins", None),
-        Some(Op::LeaseRevoke(_)) => ("lease revoked", None),
-        Some(Op::LeaseExpire(_)) => ("leases expire", None),
-        Some(Op::LeaseCheckpoint(_)) => ("leases noted", None),
+        Some(Op::Auth(_)) => ("auth change", None),
+        Some(Op::Authenticate(_)) => ("authenticate", None),
+        Some(Op::LeaseGrant(_)) => ("lease grant", None),
+        Some(Op::LeaseRevoke(_)) => ("lease revoke", None),
+        Some(Op::LeaseExpire(_)) => ("lease expiry", None),
+        Some(Op::LeaseCheckpoint(_)) => ("lease checkpoint", None),
         Some(Op::Alarm(_)) => ("alarm", None),
-        Some(Op::SetFeatureLevel(_)) => ("upgraded", None),
-        None => ("nothing", None),
+        Some(Op::SetFeatureLevel(_)) => ("feature level", None),
+        None => ("no-op", None),
     }
 }
 
@@ -285,7 +285,7 @@ mod tests {
         };
         let payload = EntryPayload::Normal(CommandBytes(command.encode_to_vec().into()));
         let entry = Entry::new(new_log_id(3, 1, 9), payload);
-        let shown = serde_json::to_string(&describe(&entry, true)).expect("JSON");
+        let shown = serde_json::to_string(&describe(&entry, true)).unwrap();
         assert!(
             shown.starts_with(r#"{"i":9,"t":3,"what":"put","key":"colourcolour"#),
             "{shown}"

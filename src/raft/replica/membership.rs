@@ -77,7 +77,7 @@ impl Replica {
         }
         let next = apply_change(effective.membership(), change).ok_or_else(|| {
             refused(format!(
-                "{change:?} does not fit the current membership {effective}"
+                "{change:?} conflicts with the current membership {effective}"
             ))
         })?;
         let based_on = Precondition::LastMembershipLogId {

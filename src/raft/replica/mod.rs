@@ -45,7 +45,7 @@ use tokio::sync::{Mutex, Notify, oneshot, watch};
 pub use self::checksum::Checksum;
 pub use self::disk_space::DiskSpace;
 pub(in crate::raft) use self::health::InboundProbes;
-pub use self::health::{GaveUp, Health};
+pub use self::health::{Health, Interrupted};
 pub use self::leadership::LeaderBackoff;
 use self::leadership::Leadership;
 use self::member_status::ResourceReport;

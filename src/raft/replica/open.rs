@@ -12,7 +12,8 @@
 //! * the state is not older than the snapshot, and
 //! * its last entry is in the log, or is the last entry of the snapshot.
 //!
-//! If the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see [`repair`](super::repair).
+//! If the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see
+//! [`repair`](super::repair).
 //!
 //! The last entry may be missing from the log: entries that a majority of other members has on disk are
 //! applied before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
@@ -165,9 +166,7 @@ pub(super) fn open_existing(
         return Ok(None);
     }
     if !options.trust_state {
-        tracing::warn!(
-            "the last run did not end in good order: rebuilding the applied state from snapshot and log"
-        );
+        tracing::warn!("unclean shutdown: rebuilding the applied state from snapshot and log");
         return Ok(None);
     }
     // Use the newest complete engine. After a crash during defragmentation, the newest one is incomplete.

@@ -207,7 +207,7 @@ impl ForwardResponses {
     /// The result of each command of the next batch.
     pub async fn next(&mut self) -> Result<Vec<ProposalOutcome>, ProposeError> {
         let reply = self.replies.message().await.map_err(request_error)?;
-        let ended = || ProposeError::Unknown("the leader ended the stream".to_string());
+        let ended = || ProposeError::Unknown("the leader closed the stream".to_string());
         let reply = reply.ok_or_else(ended)?;
         self.replica
             .advance_commit_index(reply.committed.map(from_wire_log_id));

@@ -9,7 +9,8 @@
 //! loses nothing that the member has acknowledged. A snapshot holds only committed entries, whichever member
 //! it comes from.
 //!
-//! The damaged files stay until the new snapshot is durable and verified. A crash before that repeats the repair.
+//! The damaged files stay until the new snapshot is durable and verified. A crash before that repeats the
+//! repair.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -36,7 +37,7 @@ use crate::tasks::threads;
 
 /// How long a member keeps requesting a healthy copy, in addition to a few election timeouts. The other
 /// members may be starting too.
-const PATIENCE: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member waits to build a snapshot that another member has requested.
@@ -59,8 +60,8 @@ pub enum RepairError {
     Local(#[from] OpenError),
 }
 
-/// Replaces the snapshot after [`OpenError::Damaged`]. `peer_urls` are tried in addition to those of the members that the log
-/// and the snapshot name; `own_urls` are not.
+/// Replaces the snapshot after [`OpenError::Damaged`]. `peer_urls` are tried in addition to those of the
+/// members that the log and the snapshot name; `own_urls` are not.
 pub async fn replace_snapshot(
     options: &Options,
     peer_urls: Vec<String>,
@@ -119,13 +120,15 @@ impl Repair {
         })
     }
 
-    /// The new snapshot must cover this entry. An older one would lose entries that this member has acknowledged.
+    /// The new snapshot must cover this entry. An older one would lose entries that this member has
+    /// acknowledged.
     fn min_index(&self) -> u64 {
         let purged = self.wal.state().purged.map_or(0, |(upto, _)| upto);
         self.damaged.index.max(purged)
     }
 
-    /// Writes a snapshot of the applied state, if that is intact and new enough. Opening it verifies every value.
+    /// Writes a snapshot of the applied state, if that is intact and new enough. Opening it verifies every
+    /// value.
     fn copy_own_state(&self) -> Result<Option<Snapshot>, OpenError> {
         let Some((state, applied_meta)) = open_existing(&self.options, &self.log, None)? else {
             return Ok(None);
@@ -166,14 +169,14 @@ impl Repair {
             return Err("the cluster has no other member".to_string());
         }
         let peers = &self.options.peers();
-        let deadline = Instant::now() + PATIENCE + 5 * self.options.timing.election;
+        let deadline = Instant::now() + FETCH_TIMEOUT + 5 * self.options.timing.election;
         loop {
             let mut problems = Vec::new();
             let requests = urls
                 .iter()
                 .map(|url| async move { (url, self.identify(peers, url).await) });
-            let answers: Vec<_> = requests.collect::<FuturesUnordered<_>>().collect().await;
-            for (url, member) in answers {
+            let responses: Vec<_> = requests.collect::<FuturesUnordered<_>>().collect().await;
+            for (url, member) in responses {
                 let fetched = async {
                     let member = member?;
                     let snapshot = self.fetch_from(peers, url, member.member_id).await?;
@@ -214,8 +217,8 @@ impl Repair {
         self.snapshots.receive(&head, first, &mut chunks).await
     }
 
-    /// Raises the vote to the leader of the snapshot's last entry, as receiving that entry would have. Otherwise a deposed
-    /// leader of an earlier term could append after it.
+    /// Raises the vote to the leader of the snapshot's last entry, as receiving that entry would have.
+    /// Otherwise a deposed leader of an earlier term could append after it.
     async fn follow_leader_of(&self, snapshot: &Snapshot) -> io::Result<()> {
         let Some(leader) = snapshot.meta.last_log_id.map(|last| last.leader_id) else {
             return Ok(());

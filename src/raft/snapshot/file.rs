@@ -281,25 +281,23 @@ mod tests {
             last_log_id: Some(new_log_id(2, 3, 4)),
             ..SnapshotMeta::default()
         };
-        let mut writer = SnapshotWriter::create(&fs, &path, &meta).expect("created");
-        frames
-            .iter()
-            .for_each(|frame| writer.record(frame).expect("written"));
-        writer.finish().expect("written");
+        let mut writer = SnapshotWriter::create(&fs, &path, &meta).unwrap();
+        frames.iter().for_each(|frame| writer.record(frame).unwrap());
+        writer.finish().unwrap();
         (fs, path)
     }
 
     #[test]
     fn records_round_trip() {
         let (fs, path) = written(&[b"one", b"", b"three"]);
-        let snapshot = verify(&(Arc::new(fs) as Arc<dyn Fs>), &path).expect("valid");
+        let snapshot = verify(&(Arc::new(fs) as Arc<dyn Fs>), &path).unwrap();
         assert_eq!(snapshot.meta.last_log_id, Some(new_log_id(2, 3, 4)));
         let records: Vec<Bytes> = snapshot
             .snapshot
             .records()
-            .expect("opened")
+            .unwrap()
             .collect::<io::Result<_>>()
-            .expect("read");
+            .unwrap();
         assert_eq!(records, [&b"one"[..], b"", b"three"]);
     }
 
@@ -307,7 +305,7 @@ mod tests {
     fn every_flipped_bit_and_every_truncation_is_detected() {
         let (fs, path) = written(&[b"some records", b"of a state", &[0; 100]]);
         let disk = fs.disk();
-        let bytes = disk.of(&path).expect("there").to_vec();
+        let bytes = disk.of(&path).unwrap().to_vec();
         let refused = |bytes: Vec<u8>| {
             let mut damaged = disk.clone();
             let file = damaged.names[&path];
@@ -332,7 +330,7 @@ mod tests {
     fn damaged_snapshots_are_rejected() {
         let (fs, path) = written(&[b"some records", b"", &[7; 100]]);
         let disk = fs.disk();
-        let whole = disk.of(&path).expect("there").to_vec();
+        let whole = disk.of(&path).unwrap().to_vec();
         crate::testing::fuzz::fuzz(std::slice::from_ref(&whole), |bytes| {
             let mut damaged = disk.clone();
             let file = damaged.names[&path];

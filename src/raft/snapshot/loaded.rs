@@ -25,7 +25,9 @@ impl LoadedState {
     }
 
     pub fn state(&self) -> &State {
-        self.state.as_ref().expect("only `install` takes it")
+        self.state
+            .as_ref()
+            .expect("only `install` takes the loaded state")
     }
 
     pub fn raft_meta(&self) -> &Bytes {
@@ -34,7 +36,7 @@ impl LoadedState {
 
     /// Returns the state, and keeps its engine on disk.
     pub fn install(mut self) -> State {
-        self.state.take().expect("only `install` takes it")
+        self.state.take().expect("only `install` takes the loaded state")
     }
 }
 

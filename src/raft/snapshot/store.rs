@@ -314,7 +314,7 @@ impl SnapshotStore {
         block_in_place(|| file.sync_data()).map_err(disk_error)?;
         let mut found = block_in_place(|| verify(&self.fs, &path)).map_err(data_loss)?;
         if found.meta != meta {
-            return Err(Status::data_loss("the snapshot differs from its description"));
+            return Err(Status::data_loss("the snapshot does not match its metadata"));
         }
         found.snapshot.temp_file = Some(Arc::new(temp_file));
         Ok(found)
@@ -424,16 +424,16 @@ mod tests {
 
     #[test]
     fn has_space_checks_free_space_and_defaults_to_true() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let store = SnapshotStore::open(Arc::new(RealFs), dir.path()).expect("a store");
+        let dir = tempfile::tempdir().unwrap();
+        let store = SnapshotStore::open(Arc::new(RealFs), dir.path()).unwrap();
         assert!(store.has_space(0, 0));
         assert!(!store.has_space(u64::MAX, u64::MAX));
         assert!(
             store.has_space(u64::MAX, 0),
             "with hard links only the exclusive bytes count"
         );
-        assert_eq!(std::fs::read_dir(dir.path()).expect("read").count(), 0);
-        let nowhere = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/s")).expect("a store");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        let nowhere = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/s")).unwrap();
         assert!(nowhere.has_space(u64::MAX, u64::MAX));
     }
 }

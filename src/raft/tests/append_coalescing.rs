@@ -40,11 +40,11 @@ async fn entries_up_to_the_commit_index_are_applied() {
     .await;
     assert!(
         cluster.applied(2) < Some(first),
-        "it does not know the commit index"
+        "the follower does not have the commit index yet"
     );
     advance_commit_index(&cluster.members[2].raft, first);
     applies(&cluster, 2, first).await;
-    assert_eq!(cluster.applied(2), Some(first), "but not the next entry");
+    assert_eq!(cluster.applied(2), Some(first), "the next entry has not arrived");
     assert_eq!(last_index(&cluster, 2), Some(second.index));
     advance_commit_index(&cluster.members[2].raft, second);
     applies(&cluster, 2, second).await;

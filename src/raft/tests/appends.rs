@@ -24,8 +24,8 @@ async fn quiet_append_gets_a_response_only_if_rejected() {
             ..AppendRequest::default()
         };
         let raft = cluster.members[1].raft.clone();
-        let reply: Option<AppendReply> = handle_append(raft, request).await.expect("the member runs");
-        reply.map(|reply| reply.result.expect("it has a result"))
+        let reply: Option<AppendReply> = handle_append(raft, request).await.unwrap();
+        reply.map(|reply| reply.result.unwrap())
     };
     use append_reply::Result::{Appended, Conflict};
     assert!(matches!(response(false, last).await, Some(Appended(_))));

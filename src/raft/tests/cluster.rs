@@ -86,11 +86,7 @@ impl Cluster {
             cluster.members.push(member);
         }
         let nodes: BTreeMap<u64, Node> = (0..3).map(|id| (id, Node::default())).collect();
-        cluster.members[0]
-            .raft
-            .initialize(nodes)
-            .await
-            .expect("initialized");
+        cluster.members[0].raft.initialize(nodes).await.unwrap();
         cluster.elect(0).await;
         cluster
     }
@@ -102,18 +98,18 @@ impl Cluster {
             log_id: id,
             ..WalOptions::default()
         };
-        let wal = Wal::open(fs.clone(), &PathBuf::from("/wal"), options).expect("a valid log");
-        let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).expect("valid snapshots");
+        let wal = Wal::open(fs.clone(), &PathBuf::from("/wal"), options).unwrap();
+        let snapshots = SnapshotStore::open(fs, &PathBuf::from("/snapshots")).unwrap();
         let log = LogStore::new(wal.clone());
         if let Some(at) = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id) {
-            log.reconcile_with_snapshot(&at).expect("readable");
+            log.reconcile_with_snapshot(&at).unwrap();
         }
-        let (state, applied_meta) = rebuild(&super::defragmenter(), &snapshots).expect("rebuilt");
+        let (state, applied_meta) = rebuild(&super::defragmenter(), &snapshots).unwrap();
         let context = context(Arc::new(snapshots));
         let forwarded_proposals = context.forwarded_proposals.clone();
         let machine = StateMachine::new(state, applied_meta, context);
         let reader = machine.reader();
-        let mut config = self.timing.config().expect("valid");
+        let mut config = self.timing.config().unwrap();
         // There is no `Replica` here, so openraft's own timer starts elections.
         let election = self.timing.election.as_millis() as u64;
         config.election_timeout_min = election * 7 / 20;
@@ -127,7 +123,7 @@ impl Cluster {
         };
         let raft = Raft::new(id, Arc::new(config), links(), log.clone(), machine)
             .await
-            .expect("raft starts");
+            .unwrap();
         raft.runtime_config().elect(self.elect);
         let peer = Peer {
             raft: raft.clone(),
@@ -165,21 +161,21 @@ impl Cluster {
         self.members[id as usize] = restarted;
     }
 
-    pub fn leads(&self, id: u64) -> bool {
+    pub fn is_leader(&self, id: u64) -> bool {
         self.members[id as usize].raft.is_leader()
     }
 
     /// Makes a member campaign until it is the leader.
     pub async fn elect(&self, id: u64) {
         let end = Instant::now() + TIMEOUT;
-        while !self.leads(id) {
+        while !self.is_leader(id) {
             assert!(Instant::now() < end, "member {id} is not elected");
             self.members[id as usize]
                 .raft
                 .trigger()
                 .elect(false)
                 .await
-                .expect("it runs");
+                .unwrap();
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -210,7 +206,7 @@ impl Cluster {
     pub async fn put_elsewhere(&self, not: u64, key: &str) -> LogId {
         let end = Instant::now() + TIMEOUT;
         loop {
-            for id in (0..3).filter(|id| *id != not && self.leads(*id)) {
+            for id in (0..3).filter(|id| *id != not && self.is_leader(*id)) {
                 if let Ok(log_id) = self.put(id, key).await {
                     return log_id;
                 }
@@ -239,7 +235,7 @@ impl Cluster {
 
     /// The hash of each member's store.
     pub fn hashes(&self) -> Vec<(u32, i64, i64)> {
-        let hash = |member: &Member| member.reader.hash_kv(0).expect("readable");
+        let hash = |member: &Member| member.reader.hash_kv(0).unwrap();
         self.members.iter().map(hash).collect()
     }
 }
@@ -254,7 +250,7 @@ pub fn versions(reader: &Reader, key: &str) -> i64 {
         key: Bytes::from(key.to_string()),
         ..RangeRequest::default()
     };
-    let found = reader.range(&request).expect("readable");
+    let found = reader.range(&request).unwrap();
     found.kvs.first().map_or(0, |kv| kv.version)
 }
 

@@ -27,7 +27,7 @@ fn open_wal(fs: &SimFs) -> Wal {
         segment_bytes: 2048,
         ..WalOptions::default()
     };
-    Wal::open(Arc::new(fs.clone()), &PathBuf::from("/wal"), options).expect("a valid log")
+    Wal::open(Arc::new(fs.clone()), &PathBuf::from("/wal"), options).unwrap()
 }
 
 /// Appends entries of a term durably.
@@ -40,16 +40,16 @@ fn append(wal: &Wal, term: u64, indexes: std::ops::RangeInclusive<u64>) {
     let (tx, rx) = channel();
     let done = Box::new(move |result| drop(tx.send(result)));
     wal.append(indexes.map(entry).collect(), done);
-    rx.recv().expect("called back").expect("durable");
+    rx.recv().unwrap().unwrap();
 }
 
 async fn snapshot(machine: &mut StateMachine) -> Snapshot {
     let mut builder = machine.get_snapshot_builder().await;
-    builder.build_snapshot().await.expect("built")
+    builder.build_snapshot().await.unwrap()
 }
 
 fn at(snapshot: &Snapshot) -> LogId {
-    snapshot.meta.last_log_id.expect("of some entry")
+    snapshot.meta.last_log_id.unwrap()
 }
 
 /// The data that a member recovers after a restart.
@@ -62,20 +62,20 @@ struct Found {
 
 fn restart(disk: Disk) -> Found {
     let fs = SimFs::with(disk);
-    let snapshots = SnapshotStore::open(Arc::new(fs.clone()), &PathBuf::from("/snapshots")).expect("valid");
+    let snapshots = SnapshotStore::open(Arc::new(fs.clone()), &PathBuf::from("/snapshots")).unwrap();
     let wal = open_wal(&fs);
     let log = LogStore::new(wal.clone());
     let snapshot = snapshots.current();
     if let Some(snapshot) = &snapshot {
-        let records = snapshot.snapshot.records().expect("readable");
-        records.for_each(|record| drop(record.expect("valid")));
-        log.reconcile_with_snapshot(&at(snapshot)).expect("readable");
+        let records = snapshot.snapshot.records().unwrap();
+        records.for_each(|record| drop(record.unwrap()));
+        log.reconcile_with_snapshot(&at(snapshot)).unwrap();
     }
-    let mut files = fs.list(&PathBuf::from("/snapshots")).expect("readable");
+    let mut files = fs.list(&PathBuf::from("/snapshots")).unwrap();
     files.retain(|name| name.ends_with(".snapshot"));
     assert!(files.len() <= 1, "only the newest snapshot is kept: {files:?}");
     let state = wal.state();
-    let last_id = state.last.and_then(|last| log.log_id_at(last).expect("readable"));
+    let last_id = state.last.and_then(|last| log.log_id_at(last).unwrap());
     Found {
         snapshot: snapshot.as_ref().map(at),
         first: state.first,
@@ -111,7 +111,10 @@ async fn log_is_purged_only_up_to_a_durable_snapshot() {
             found.first
         );
         let end = found.last.map_or(0, |last| last + 1).max(covered);
-        assert!(end >= acknowledged, "after {acknowledged}: all ends before {end}");
+        assert!(
+            end >= acknowledged,
+            "after {acknowledged}: snapshot and log end before {end}"
+        );
     });
     println!("{count} states");
     assert!(count > 1000);
@@ -134,7 +137,7 @@ async fn entries_that_a_snapshot_replaced_stay_removed() {
     machine
         .install_snapshot(&sent.meta, sent.snapshot.clone())
         .await
-        .expect("installed");
+        .unwrap();
     fs.mark(1);
     wal.truncate_after(None);
     wal.purge(15, encode_log_id(&at(&sent)));
@@ -149,7 +152,7 @@ async fn entries_that_a_snapshot_replaced_stay_removed() {
         if let (Some(snapshot), Some(last)) = (found.snapshot, found.last_id) {
             assert!(
                 last >= snapshot || last.index < snapshot.index,
-                "{last} beside {snapshot}"
+                "{last}, with snapshot {snapshot}"
             );
         }
     });
@@ -163,15 +166,15 @@ fn opened_snapshot_survives_power_loss() {
     let fs = SimFs::default();
     fs.record();
     let dir = PathBuf::from("/snapshots");
-    let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).expect("valid");
+    let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).unwrap();
     let at = new_log_id(1, 1, 9);
     let meta = SnapshotMeta {
         last_log_id: Some(at),
         ..SnapshotMeta::default()
     };
-    let written = open(&fs).prepare(meta, std::iter::empty()).expect("written");
+    let written = open(&fs).prepare(meta, std::iter::empty()).unwrap();
     let unnamed = dir.join(written.snapshot.name());
-    fs.rename(&unnamed, &dir.join("9.snapshot")).expect("renamed");
+    fs.rename(&unnamed, &dir.join("9.snapshot")).unwrap();
     assert!(open(&fs).current().is_some());
     fs.mark(1);
     crash_states(&fs.recorded(), &Disk::default(), 4, |disk, found| {
@@ -184,11 +187,10 @@ fn opened_snapshot_survives_power_loss() {
 fn incomplete_snapshot_is_removed_at_startup() {
     let fs = SimFs::default();
     let dir = PathBuf::from("/snapshots");
-    let left = fs.create(&dir.join("0-0.7.new")).expect("made");
-    left.write_at(0, &Bytes::from_static(b"half a snapshot"))
-        .expect("written");
-    SnapshotStore::open(Arc::new(fs.clone()), &dir).expect("valid");
-    assert!(fs.list(&dir).expect("readable").is_empty());
+    let left = fs.create(&dir.join("0-0.7.new")).unwrap();
+    left.write_at(0, &Bytes::from_static(b"half a snapshot")).unwrap();
+    SnapshotStore::open(Arc::new(fs.clone()), &dir).unwrap();
+    assert!(fs.list(&dir).unwrap().is_empty());
 }
 
 /// The linked value files exist exactly as long as their snapshot.
@@ -197,54 +199,51 @@ fn snapshot_always_has_its_value_files() {
     let fs = SimFs::default();
     let dir = PathBuf::from("/snapshots");
     fs.record();
-    let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).expect("valid");
+    let open = |fs: &SimFs| SnapshotStore::open(Arc::new(fs.clone()), &dir).unwrap();
     let store = open(&fs);
-    let (mut state, _) = State::open(super::memory(), Options::default()).expect("opened");
-    let saver = state.persister();
+    let (mut state, _) = State::open(super::memory(), Options::default()).unwrap();
+    let persister = state.persister();
     let mut sizes = Vec::new();
     let mut readers = Vec::new();
     for index in 1..=4 {
         for key in 0..5 {
-            let command = Command::decode(super::command(put(key, index as u32)).0).expect("a command");
-            state
-                .apply(EntryPosition { term: 1, index }, &command)
-                .expect("applied");
+            let command = Command::decode(super::command(put(key, index as u32)).0).unwrap();
+            state.apply(EntryPosition { term: 1, index }, &command).unwrap();
         }
         state.publish(Bytes::from(vec![index as u8; 3]));
-        saver.save().expect("saved");
+        persister.save().unwrap();
         let meta = SnapshotMeta {
             last_log_id: Some(new_log_id(1, 1, index)),
             ..SnapshotMeta::default()
         };
-        let built = store.build(meta, state.snapshot()).expect("built");
+        let built = store.build(meta, state.snapshot()).unwrap();
         sizes.push(built.snapshot.size());
-        readers.push(built.snapshot.records().expect("opened"));
+        readers.push(built.snapshot.records().unwrap());
         fs.mark(index);
     }
     // A snapshot that is replaced while it is read can be read to the end.
     for records in readers {
-        let read: Vec<Bytes> = records.collect::<Result<_, _>>().expect("valid");
+        let read: Vec<Bytes> = records.collect::<Result<_, _>>().unwrap();
         assert!(read.len() > 1);
     }
     let count = crash_states(&fs.recorded(), &Disk::default(), 4, |disk, built| {
         let fs = SimFs::with(disk);
         let current = open(&fs).current();
         let index = current.as_ref().map_or(0, |snapshot| at(snapshot).index);
-        assert!(index >= built, "{index} was found, {built} was made");
-        let names = fs.list(&dir).expect("readable");
+        assert!(index >= built, "recovered {index}, but built {built}");
+        let names = fs.list(&dir).unwrap();
         assert_eq!(names.len(), if index == 0 { 0 } else { 2 }, "{names:?}");
         let Some(current) = current else { return };
-        let records = current.snapshot.records().expect("opened");
-        let records = records.map(|record| record.expect("valid"));
-        let (restored, mark) =
-            State::restore(super::memory(), Options::default(), records.map(Ok)).expect("restored");
+        let records = current.snapshot.records().unwrap();
+        let records = records.map(|record| record.unwrap());
+        let (restored, mark) = State::restore(super::memory(), Options::default(), records.map(Ok)).unwrap();
         assert_eq!(mark, vec![index as u8; 3]);
         assert_eq!(restored.reader().revision(), 1 + 5 * index as i64);
         // A copy has all records inline, and the size that was reported.
         let fs: Arc<dyn Fs> = Arc::new(fs);
         let copy = PathBuf::from("/copy");
-        current.snapshot.copy_to(&fs, &copy).expect("copied");
-        let length = fs.open(&copy).expect("opened").length().expect("known");
+        current.snapshot.copy_to(&fs, &copy).unwrap();
+        let length = fs.open(&copy).unwrap().length().unwrap();
         assert_eq!(length, sizes[index as usize - 1]);
     });
     println!("{count} states");
@@ -254,35 +253,33 @@ fn snapshot_always_has_its_value_files() {
 /// While a snapshot is built the engine may create value files. Links to them would never be removed.
 #[test]
 fn value_files_created_during_a_build_are_not_linked() {
-    let root = tempfile::tempdir().expect("a temporary directory");
+    let root = tempfile::tempdir().unwrap();
     let engine = root.path().join("engine");
     let dir = root.path().join("snapshots");
-    let store = SnapshotStore::open(Arc::new(RealFs), &dir).expect("valid");
-    let engine = open_engine(&engine, 1 << 20).expect("opened");
-    let (mut state, _) = State::open(engine, Options::default()).expect("opened");
-    let saver = state.persister();
+    let store = SnapshotStore::open(Arc::new(RealFs), &dir).unwrap();
+    let engine = open_engine(&engine, 1 << 20).unwrap();
+    let (mut state, _) = State::open(engine, Options::default()).unwrap();
+    let persister = state.persister();
     let mut sources = Vec::new();
     for index in 1..=8 {
         for key in 0..60 {
-            let command = Command::decode(super::command(put(key, index as u32)).0).expect("a command");
-            state
-                .apply(EntryPosition { term: 1, index }, &command)
-                .expect("applied");
+            let command = Command::decode(super::command(put(key, index as u32)).0).unwrap();
+            state.apply(EntryPosition { term: 1, index }, &command).unwrap();
         }
         state.publish(Bytes::new());
         sources.push(state.snapshot());
-        saver.save().expect("saved");
+        persister.save().unwrap();
     }
     for (index, source) in (1..).zip(sources) {
         let meta = SnapshotMeta {
             last_log_id: Some(new_log_id(1, 1, index)),
             ..SnapshotMeta::default()
         };
-        let built = store.build(meta, source).expect("built");
+        let built = store.build(meta, source).unwrap();
         let name = built.snapshot.name();
-        let stem = name.strip_suffix(".snapshot").expect("it has its name");
-        let mut names = RealFs.list(&dir).expect("readable");
+        let stem = name.strip_suffix(".snapshot").unwrap();
+        let mut names = RealFs.list(&dir).unwrap();
         names.retain(|name| !name.starts_with(stem));
-        assert!(names.is_empty(), "{names:?} are left beside {stem}");
+        assert!(names.is_empty(), "{names:?} are left over alongside {stem}");
     }
 }

@@ -56,32 +56,32 @@ async fn single_member(dir: &Path) -> Replica {
         metrics: Arc::default(),
         resources: Arc::new(Default::default),
     };
-    let replica = Replica::open(options).await.expect("opened");
+    let replica = Replica::open(options).await.unwrap();
     let members = BTreeMap::from([(ME, Node::default())]);
-    replica.initialize_cluster(members).await.expect("founded");
-    super::cluster::until("the member to lead", || replica.is_leader()).await;
+    replica.initialize_cluster(members).await.unwrap();
+    super::cluster::until("the member to become leader", || replica.is_leader()).await;
     replica
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unappliable_command_stops_the_member() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let replica = single_member(dir.path()).await;
-    let answer = replica.propose(Bytes::from_static(b"no command")).await;
+    let response = replica.propose(Bytes::from_static(b"no command")).await;
     assert!(
-        matches!(answer, Err(ProposeError::Unknown(_))),
-        "the outcome must be unknown: {answer:?}"
+        matches!(response, Err(ProposeError::Unknown(_))),
+        "the outcome must be unknown: {response:?}"
     );
     let failure = tokio::time::timeout(TIMEOUT, replica.failure().wait()).await;
-    let why = failure.expect("the error is reported");
+    let why = failure.unwrap();
     assert!(why.starts_with("cannot apply an entry: "), "{why}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn graceful_shutdown_is_not_a_fatal_error() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let replica = single_member(dir.path()).await;
-    replica.close().await.expect("closed");
+    replica.close().await.unwrap();
     // Run the replica's watcher task directly.
     watch_core(replica.raft().clone(), replica.failure().clone()).await;
     assert_eq!(replica.failure().wait().now_or_never(), None);
@@ -90,12 +90,12 @@ async fn graceful_shutdown_is_not_a_fatal_error() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_consecutive_entry_stops_the_member() {
     let failure = FatalErrorSignal::default();
-    let snapshots = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/snapshots")).expect("opened");
+    let snapshots = SnapshotStore::open(Arc::new(SimFs::default()), Path::new("/snapshots")).unwrap();
     let context = StateMachineContext {
         failure: failure.clone(),
         ..super::context(Arc::new(snapshots))
     };
-    let (state, _) = State::open(super::memory(), crate::state::Options::default()).expect("opened");
+    let (state, _) = State::open(super::memory(), crate::state::Options::default()).unwrap();
     let mut machine = StateMachine::new(state, AppliedMeta::default(), context);
     for index in [0, 1, 3] {
         let payload = EntryPayload::Normal(super::command(super::put(1, 1)));

@@ -54,7 +54,7 @@ async fn led_by_0() -> (Cluster, LeaderId) {
     let cluster = Cluster::start(ELECTION, false, false).await;
     let warm = cluster.must_put(0, "warm").await;
     cluster.all_applied(warm.index).await;
-    let leader = leader_of(&cluster, 2).expect("there is a leader");
+    let leader = leader_of(&cluster, 2).unwrap();
     (cluster, leader)
 }
 
@@ -103,13 +103,13 @@ async fn entry_committed_by_next_leader_is_applied() {
         metrics.borrow_watched().last_log_index
     };
     let before = last();
-    let outcome = forward_without_response(&cluster, 2, leader, 7, "passed on").await;
+    let outcome = forward_without_response(&cluster, 2, leader, 7, "forwarded").await;
     until("member 1 to get the entry", || last() > before).await;
-    assert!(!cluster.holds(1, "passed on"), "it is not committed");
+    assert!(!cluster.holds(1, "forwarded"), "the entry is not committed");
     cluster.elect(1).await;
     assert!(matches!(outcome.await, Ok(Ok(_))));
     assert!(
-        cluster.holds(2, "passed on"),
+        cluster.holds(2, "forwarded"),
         "the result can be read when it is reported"
     );
 }
@@ -120,7 +120,7 @@ async fn command_arriving_in_a_later_term_is_rejected() {
     cluster.elect(1).await;
     cluster.must_put(1, "meanwhile").await;
     cluster.elect(0).await;
-    until("member 0 to lead in a new term", || {
+    until("member 0 to become leader in a new term", || {
         leader_of(&cluster, 0).is_some_and(|now| now > leader)
     })
     .await;
@@ -181,7 +181,7 @@ async fn attempt(
             tokio::time::sleep(delay).await;
             let proposals = &cluster.members[leader.node_id as usize].proposals;
             let entry = await_entry(proposals.propose(Some(leader), command).await).await;
-            if cluster.network.is_heard(leader.node_id, from) {
+            if cluster.network.can_reach(leader.node_id, from) {
                 let member = &cluster.members[from as usize];
                 if let Ok((entry, _)) = &entry {
                     advance_commit_index(&member.raft, *entry);
@@ -276,7 +276,7 @@ async fn run_with_faults(seed: u64) {
     stop.store(true, Ordering::Relaxed);
     let mut outcomes = Outcomes::default();
     for writer in writers {
-        let more = writer.await.expect("no panic");
+        let more = writer.await.unwrap();
         outcomes.applied.extend(more.applied);
         outcomes.not_applied.extend(more.not_applied);
         outcomes.unknown.extend(more.unknown);

@@ -29,13 +29,19 @@ async fn a_leader_loses_what_its_followers_have(leader_restore: bool) -> Outcome
     cluster.members[0].disk.stall(true);
     let first = cluster.must_put(0, "first").await;
     cluster.lose_power(0, |_| false).await;
-    assert!(!cluster.holds(0, "first"), "it was never on its disk");
+    assert!(
+        !cluster.holds(0, "first"),
+        "the entry never reached the leader's disk"
+    );
 
     let next = if leader_restore { 0 } else { 1 };
     if leader_restore {
-        until("the member to resume leading its old term", || cluster.leads(0)).await;
+        until("the member to resume leading its old term", || {
+            cluster.is_leader(0)
+        })
+        .await;
     } else {
-        assert!(!cluster.leads(0));
+        assert!(!cluster.is_leader(0));
         cluster.elect(1).await;
     }
     let second = cluster.must_put(next, "second").await;
@@ -130,7 +136,7 @@ async fn run_with_faults(seed: u64) -> (usize, u64) {
     stop.store(true, Ordering::Relaxed);
     let mut acknowledged = Vec::new();
     for writer in writers {
-        acknowledged.extend(writer.await.expect("no panic"));
+        acknowledged.extend(writer.await.unwrap());
     }
     let last = cluster.put_somewhere("last").await;
     cluster.all_applied(last.index).await;
@@ -177,7 +183,7 @@ async fn disk_error_stops_only_the_leader() {
     cluster.members[0].disk.fail_sync_after(0);
     // Acknowledged or unknown, as its followers may have the entry.
     let _ = cluster.put(0, "during").await;
-    until("the member to stop", || !cluster.leads(0)).await;
+    until("the member to stop", || !cluster.is_leader(0)).await;
     cluster.put_elsewhere(0, "after").await;
     cluster.lose_power(0, |_| false).await;
     let last = cluster.put_somewhere("last").await;

@@ -26,12 +26,12 @@ async fn replace_0_by_1(cluster: &Cluster) -> LogId {
     }
     cluster.elect(1).await;
     let new = cluster.must_put(1, "new").await;
-    assert!(cluster.leads(0), "it does not notice");
+    assert!(cluster.is_leader(0), "member 0 has not detected the new leader");
     new
 }
 
-fn assert_not_older(answer: Result<LogId, ReadIndexError>, acknowledged: &LogId) {
-    if let Ok(at) = answer {
+fn assert_not_older(result: Result<LogId, ReadIndexError>, acknowledged: &LogId) {
+    if let Ok(at) = result {
         assert!(
             at.index >= acknowledged.index,
             "read at {at}, but {acknowledged} was acknowledged"
@@ -63,7 +63,7 @@ async fn partitioned_and_replaced_leader_is_not_confirmed() {
     assert_eq!(
         cluster.members[0].read_indexes.read_index().await,
         Err(ReadIndexError::NoQuorum),
-        "they hold another vote"
+        "the other members have voted for another leader"
     );
     let read = cluster.members[1].read_indexes.read_index().await;
     assert!(
@@ -80,12 +80,15 @@ async fn leader_is_confirmed_by_any_majority() {
         cluster.network.link(0, away, false);
         let batcher = &cluster.members[0].read_indexes;
         assert!(batcher.read_index().await.is_ok());
-        let asked = *cluster.network.vote_requests.borrow();
+        let before = *cluster.network.vote_requests.borrow();
         for _ in 0..20 {
             assert!(batcher.read_index().await.is_ok());
         }
-        let asked = *cluster.network.vote_requests.borrow() - asked;
-        assert!(asked < 40, "both were asked in each round: {asked} requests");
+        let requests = *cluster.network.vote_requests.borrow() - before;
+        assert!(
+            requests < 40,
+            "both followers were queried in each round: {requests} requests"
+        );
     }
 }
 
@@ -96,17 +99,17 @@ async fn follower_request_confirms_the_leader() {
     let acknowledged = cluster.must_put(0, "acknowledged").await;
     // No other member could respond.
     cluster.network.hold_vote_responses(true);
-    let asked = cluster.members[0]
+    let index = cluster.members[0]
         .read_indexes
         .read_index_for(1, saved_vote(&cluster, 1))
         .await;
-    assert!(asked.is_ok_and(|at| at.index >= acknowledged.index));
+    assert!(index.is_ok_and(|at| at.index >= acknowledged.index));
     assert_eq!(*cluster.network.vote_requests.borrow(), 0);
     // The vote of a non-member does not count.
     cluster.network.hold_vote_responses(false);
     let vote = saved_vote(&cluster, 1);
-    let asked = cluster.members[0].read_indexes.read_index_for(7, vote).await;
-    assert!(asked.is_ok_and(|at| at.index >= acknowledged.index));
+    let index = cluster.members[0].read_indexes.read_index_for(7, vote).await;
+    assert!(index.is_ok_and(|at| at.index >= acknowledged.index));
     assert!(*cluster.network.vote_requests.borrow() > 0);
 }
 
@@ -115,17 +118,17 @@ async fn follower_with_a_later_vote_does_not_confirm_the_former_leader() {
     let cluster = led_by_0(ELECTION).await;
     let new = replace_0_by_1(&cluster).await;
     for other in [1, 2] {
-        let asked = cluster.members[0]
+        let index = cluster.members[0]
             .read_indexes
             .read_index_for(other, saved_vote(&cluster, other))
             .await;
-        assert!(asked.is_err());
+        assert!(index.is_err());
     }
-    let asked = cluster.members[1]
+    let index = cluster.members[1]
         .read_indexes
         .read_index_for(2, saved_vote(&cluster, 2))
         .await;
-    assert!(asked.is_ok_and(|at| at.index >= new.index));
+    assert!(index.is_ok_and(|at| at.index >= new.index));
 }
 
 /// A member's vote, as its request would carry it.
@@ -150,8 +153,8 @@ async fn leader_replaced_during_its_round_is_not_confirmed() {
     let late = tokio::spawn(async move { batcher.read_index().await });
     cluster.network.let_vote_requests_pass(true);
     cluster.network.hold_vote_responses(false);
-    assert_not_older(round.await.expect("no panic"), &new);
-    assert_not_older(late.await.expect("no panic"), &new);
+    assert_not_older(round.await.unwrap(), &new);
+    assert_not_older(late.await.unwrap(), &new);
 }
 
 /// A voter that restarts keeps its vote, but forgets the lease that it granted, so it elects a new leader
@@ -163,9 +166,9 @@ async fn leader_lease_does_not_confirm_reads_after_voter_restart() {
         cluster.network.link(0, 2, false);
         cluster.network.link(0, 1, false);
         cluster.lose_power(1, |_| false).await;
-        let stand = cluster.members[2].raft.trigger();
-        stand.elect(false).await.expect("the member runs");
-        until("the new leader", || cluster.leads(2)).await;
+        let trigger = cluster.members[2].raft.trigger();
+        trigger.elect(false).await.unwrap();
+        until("the new leader", || cluster.is_leader(2)).await;
         let new = cluster.must_put(2, "new").await;
         let by_lease = cluster.members[0]
             .raft

@@ -52,7 +52,7 @@ impl Default for SimNetwork {
 impl SimNetwork {
     /// Partitions or heals the link between two members, in both directions.
     pub fn link(&self, a: u64, b: u64, up: bool) {
-        let mut cut = self.cut.lock().expect("no panic");
+        let mut cut = self.cut.lock().unwrap();
         for link in [(a, b), (b, a)] {
             if up {
                 cut.remove(&link)
@@ -64,16 +64,16 @@ impl SimNetwork {
 
     /// Partitions the link in one direction.
     pub fn silence(&self, from: u64, to: u64) {
-        self.cut.lock().expect("no panic").insert((from, to));
+        self.cut.lock().unwrap().insert((from, to));
     }
 
     /// Whether messages of one member reach another.
-    pub fn is_heard(&self, from: u64, by: u64) -> bool {
+    pub fn can_reach(&self, from: u64, by: u64) -> bool {
         self.reach(from, by).is_ok()
     }
 
     pub fn restore(&self) {
-        self.cut.lock().expect("no panic").clear();
+        self.cut.lock().unwrap().clear();
     }
 
     /// Lets only vote requests cross partitions.
@@ -88,7 +88,7 @@ impl SimNetwork {
 
     /// The running members.
     pub fn rafts(&self) -> Vec<Raft> {
-        let peers = self.peers.lock().expect("no panic");
+        let peers = self.peers.lock().unwrap();
         peers.values().map(|peer| peer.raft.clone()).collect()
     }
 
@@ -98,22 +98,22 @@ impl SimNetwork {
     }
 
     pub fn insert(&self, id: u64, peer: Peer) {
-        self.peers.lock().expect("no panic").insert(id, peer);
+        self.peers.lock().unwrap().insert(id, peer);
     }
 
     pub fn remove(&self, id: u64) {
-        self.peers.lock().expect("no panic").remove(&id);
+        self.peers.lock().unwrap().remove(&id);
     }
 
     fn reach(&self, from: u64, to: u64) -> Result<Peer, Unreachable<Types>> {
-        if self.cut.lock().expect("no panic").contains(&(from, to)) {
-            return Err(Unreachable::from_string("the link is cut"));
+        if self.cut.lock().unwrap().contains(&(from, to)) {
+            return Err(Unreachable::from_string("the link is partitioned"));
         }
-        let peers = self.peers.lock().expect("no panic");
+        let peers = self.peers.lock().unwrap();
         peers
             .get(&to)
             .cloned()
-            .ok_or_else(|| Unreachable::from_string("the member does not run"))
+            .ok_or_else(|| Unreachable::from_string("the member is not running"))
     }
 }
 
@@ -156,9 +156,9 @@ impl Link {
         call: impl AsyncFnOnce(Raft) -> Result<T, E>,
     ) -> Result<T, RPCError<Types>> {
         let Peer { raft, .. } = self.network.reach(self.me, self.target)?;
-        let answer = call(raft).await;
+        let response = call(raft).await;
         self.network.reach(self.target, self.me)?;
-        answer.map_err(|error| RPCError::Unreachable(Unreachable::from_string(error.to_string())))
+        response.map_err(|error| RPCError::Unreachable(Unreachable::from_string(error.to_string())))
     }
 }
 
@@ -231,10 +231,10 @@ impl VoteClient for VoteRequests {
         let mut held = network.hold_vote_responses.subscribe();
         held.wait_for(|held| !held).await.ok()?;
         let peer = if network.vote_requests_pass.load(Ordering::Relaxed) {
-            network.peers.lock().expect("no panic").get(&id)?.clone()
+            network.peers.lock().unwrap().get(&id)?.clone()
         } else {
             network.reach(*me, id).ok()?
         };
-        peer.log.vote().expect("readable")
+        peer.log.vote().unwrap()
     }
 }

@@ -259,34 +259,34 @@ mod tests {
     use super::*;
 
     fn shared(ttl: &str) -> (tempfile::TempDir, Jwt) {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let key = dir.path().join("secret");
-        std::fs::write(&key, b"a secret").expect("written");
+        std::fs::write(&key, b"a secret").unwrap();
         let options = format!("sign-method=HS256,priv-key={},ttl={ttl}", key.display());
-        let jwt = Jwt::new(&options).expect("usable");
+        let jwt = Jwt::new(&options).unwrap();
         (dir, jwt)
     }
 
     #[test]
     fn token_identifies_user_until_expiry() {
         let (_dir, jwt) = shared("1h");
-        let token = jwt.issue("alice", 7).expect("made");
-        let claims = jwt.verify(&token).expect("read");
+        let token = jwt.issue("alice", 7).unwrap();
+        let claims = jwt.verify(&token).unwrap();
         assert_eq!((claims.username.as_str(), claims.revision), ("alice", 7));
         let (_dir, expired) = shared("0s");
-        let token = expired.issue("alice", 7).expect("made");
+        let token = expired.issue("alice", 7).unwrap();
         assert_eq!(expired.verify(&token), Err(Error::InvalidAuthToken));
     }
 
     #[test]
     fn token_with_wrong_signature_is_rejected() {
         let (_dir, jwt) = shared("1h");
-        let other = tempfile::tempdir().expect("a directory");
+        let other = tempfile::tempdir().unwrap();
         let _ = ();
         let key = other.path().join("secret");
-        std::fs::write(&key, b"another secret").expect("written");
-        let other = Jwt::new(&format!("sign-method=HS256,priv-key={}", key.display())).expect("usable");
-        let token = other.issue("root", 7).expect("made");
+        std::fs::write(&key, b"another secret").unwrap();
+        let other = Jwt::new(&format!("sign-method=HS256,priv-key={}", key.display())).unwrap();
+        let token = other.issue("root", 7).unwrap();
         assert_eq!(jwt.verify(&token), Err(Error::InvalidAuthToken));
         let unsigned =
             "eyJhbGciOiJub25lIn0.eyJ1c2VybmFtZSI6InJvb3QiLCJyZXZpc2lvbiI6MSwiZXhwIjo5OTk5OTk5OTk5fQ.";

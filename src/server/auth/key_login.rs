@@ -112,12 +112,12 @@ mod tests {
         let rows = PAGE.lines().filter(|line| line.contains("| `pontoon-login:"));
         let vector = |row: &str| {
             let cells: Vec<&str> = row.split('`').collect();
-            let key = ssh_key::PublicKey::from_openssh(cells[1]).expect("a key");
+            let key = ssh_key::PublicKey::from_openssh(cells[1]).unwrap();
             let key = PublicKey {
-                blob: key.to_bytes().expect("encoded").into(),
+                blob: key.to_bytes().unwrap().into(),
                 comment: String::new(),
             };
-            (key, LoginProof::parse(cells[3]).expect("a login"))
+            (key, LoginProof::parse(cells[3]).unwrap())
         };
         rows.map(vector).collect()
     }
@@ -157,7 +157,7 @@ mod tests {
     #[test]
     fn signature_integers_are_padded() {
         let bytes = [&[0, 0, 0, 2, 0, 200][..], &[0, 0, 0, 1, 7], b"rest"].concat();
-        let fixed = fixed_size(&bytes).expect("two numbers");
+        let fixed = fixed_size(&bytes).unwrap();
         assert_eq!((fixed.len(), fixed[31], fixed[63]), (64, 200, 7));
         assert_eq!(fixed_size(&[0, 0, 0, 9, 1]), None);
         assert_eq!(

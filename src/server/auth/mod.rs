@@ -76,7 +76,7 @@ pub struct Caller {
 
 impl Caller {
     /// Returns the caller in the form that permission checks take.
-    pub fn who(&self) -> Principal<'_> {
+    pub fn principal(&self) -> Principal<'_> {
         Principal {
             user: &self.user,
             revision: self.revision,

@@ -21,10 +21,10 @@ pub(super) fn check_can_bootstrap(
 ) -> Result<(), String> {
     let me = &config.peer_info;
     let mine = identity.cluster_id();
-    let is_met = |urls: &[String]| peers.named.values().any(|(url, _)| urls.contains(url));
+    let is_reachable = |urls: &[String]| peers.named.values().any(|(url, _)| urls.contains(url));
     let members = config.members.iter();
     let missing: Vec<String> = members
-        .filter(|(_, urls)| !is_met(urls))
+        .filter(|(_, urls)| !is_reachable(urls))
         .map(|(name, _)| match peers.unreachable.get(name) {
             Some(problem) => format!("{name} ({problem})"),
             None => name.clone(),
@@ -61,8 +61,8 @@ pub(super) fn check_can_bootstrap(
                 reply.cluster_id
             ));
         }
-        let listens = !config.founding_wait.is_zero();
-        if listens && reply.sought_by != 0 && reply.sought_by != mine {
+        let checks_for_lost_disk = !config.founding_wait.is_zero();
+        if checks_for_lost_disk && reply.sought_by != 0 && reply.sought_by != mine {
             return Err(format!(
                 "cluster {:x} expects a member at {url}, whose disk was lost: start that member with --join \
                  and the URL of another member of that cluster; or, to bootstrap a new cluster anyway, with \
@@ -90,7 +90,8 @@ fn choose_bootstrapping_member(peers: &BTreeMap<String, PeerReply>) -> Result<&s
             .map(|(name, (_, reply))| format!("{name}: {:.12}", reply.restored))
             .collect();
         return Err(format!(
-            "the members were restored from different backups ({}): restore the same file, in the same way, for each",
+            "the members were restored from different backups ({}): restore the same file, in the same way, \
+             for each",
             each.join(", ")
         ));
     }
@@ -158,11 +159,11 @@ async fn assign_cluster_id(replica: &Replica, members: &BTreeMap<u64, Node>) -> 
         let request = peer::ConfirmVoteRequest {
             target: Some(replica.peers().target(*id)),
         };
-        let answer = async {
+        let response = async {
             let mut client = replica.peers().client(*id, node, ChannelKind::Control)?;
             with_timeout(RESPONSE_TIMEOUT, client.confirm_vote(request)).await
         };
-        answer
+        response
             .await
             .map_err(|status| format!("{node}: {}", root_cause(&status)))?;
     }

@@ -25,7 +25,7 @@ impl StartupStatus {
     /// Describes the wait for health checks and clients.
     pub fn describe(&self) -> String {
         match &self.0.borrow().problem {
-            problem if problem.is_empty() => "it starts".to_string(),
+            problem if problem.is_empty() => "starting up".to_string(),
             problem => problem.clone(),
         }
     }

@@ -81,7 +81,7 @@ pub(super) struct QuietPeriod {
 impl QuietPeriod {
     /// Succeeds once there has been no objection for `wait`. `objection` is the result of the checks at
     /// `now`.
-    pub(super) fn lasts(
+    pub(super) fn check_elapsed(
         &mut self,
         objection: Result<(), String>,
         now: Instant,
@@ -102,9 +102,9 @@ impl QuietPeriod {
 /// Whether this member has its final role in the Raft membership: voter or permanent learner.
 fn has_final_role(replica: &Replica) -> bool {
     let me = replica.identity().member_id();
-    let standing = replica.membership_status();
+    let membership = replica.membership_status();
     let is_learner = |node: &Node| node.role == Role::Learner;
-    standing.voters.contains(&me) || standing.nodes.get(&me).is_some_and(is_learner)
+    membership.voters.contains(&me) || membership.nodes.get(&me).is_some_and(is_learner)
 }
 
 /// Makes one attempt to rejoin the peers' cluster or to bootstrap a new one. An error describes what the
@@ -128,7 +128,7 @@ pub(super) async fn bootstrap_step(
         return rejoin(replica, config, &clustered).await;
     }
     let objection = check_can_bootstrap(identity, config, peers);
-    quiet_period.lasts(objection, Instant::now(), config.founding_wait)?;
+    quiet_period.check_elapsed(objection, Instant::now(), config.founding_wait)?;
     bootstrap_cluster(replica, config, &peers.named).await
 }
 
@@ -154,8 +154,8 @@ async fn rejoin(replica: &Replica, config: &BootstrapConfig, clustered: &[&PeerR
             }
             Ok(joined) => {
                 problem = format!(
-                    "this member was added as {:x}: start it with --initial-cluster-state existing to join under \
-                     that id",
+                    "this member was added as {:x}: start it with --initial-cluster-state existing to join \
+                     under that id",
                     joined.member_id
                 );
             }

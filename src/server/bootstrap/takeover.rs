@@ -37,7 +37,7 @@ use crate::raft::{Node, Role};
 use crate::server::data_dir::etcd_takeover::{Hex, Takeover};
 
 /// The `etcd_member_id` of a member with an empty data directory.
-const STAND_IN: u64 = 0;
+const NO_ETCD_MEMBER: u64 = 0;
 
 /// Reports to the other voters which etcd data this member took over.
 pub struct TakeoverService {
@@ -61,7 +61,7 @@ impl TakeoverService {
 impl takeover_server::Takeover for TakeoverService {
     async fn describe(&self, request: Request<DescribeRequest>) -> Result<Response<DescribeReply>, Status> {
         let etcd = self.takeover.as_ref();
-        let etcd = etcd.ok_or_else(|| Status::not_found("the member has no data of etcd"))?;
+        let etcd = etcd.ok_or_else(|| Status::not_found("the member has no etcd data"))?;
         if etcd.cluster_id.0 != request.get_ref().etcd_cluster_id {
             return Err(Status::failed_precondition(
                 "the member has the data of a different etcd cluster",
@@ -145,7 +145,7 @@ async fn poll(
     let mut problem = "it has no peer URL".to_string();
     for url in &member.peer_urls {
         problem = match poll_url(replica, config, cluster, url).await {
-            Ok(reply) if [id.0, STAND_IN].contains(&reply.etcd_member_id) => return Ok(reply),
+            Ok(reply) if [id.0, NO_ETCD_MEMBER].contains(&reply.etcd_member_id) => return Ok(reply),
             Ok(reply) => format!("{url}: this is etcd member {}", Hex(reply.etcd_member_id)),
             Err(status) => format!("{url}: {}", root_cause(&status)),
         };
@@ -179,7 +179,7 @@ async fn poll_url(
         member_id: reply.member_id,
         name: reply.name,
         cluster_id: reply.cluster_id,
-        etcd_member_id: STAND_IN,
+        etcd_member_id: NO_ETCD_MEMBER,
         ..DescribeReply::default()
     })
 }
@@ -192,8 +192,9 @@ fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id
         None => Ok(()),
         // Joining could silently discard a restore.
         Some((id, reply)) => Err(format!(
-            "etcd member {id} {:?} already belongs to Pontoon cluster {:x}: to join that cluster, remove member/ from this \
-             member's --data-dir and start it with --join; to restore a backup, restore it on all members",
+            "etcd member {id} {:?} already belongs to Pontoon cluster {:x}: to join that cluster, remove \
+             member/ from this member's --data-dir and start it with --join; to restore a backup, restore it \
+             on all members",
             reply.name, reply.cluster_id
         )),
     }
@@ -203,7 +204,11 @@ fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id
 fn choose_source(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> Result<Hex, String> {
     const FIX: &str = "choose one member's member/snap/db, run `pontoon snapshot restore --skip-hash-check` with it, and \
                        start the other members with empty data directories";
-    let with_data = || replies.values().filter(|reply| reply.etcd_member_id != STAND_IN);
+    let with_data = || {
+        replies
+            .values()
+            .filter(|reply| reply.etcd_member_id != NO_ETCD_MEMBER)
+    };
     let position = |reply: &DescribeReply| (reply.term, reply.index);
     let source = with_data().max_by_key(|reply| (position(reply), Reverse(reply.etcd_member_id)));
     let without_data = voters(etcd).count() - with_data().count();
@@ -304,7 +309,7 @@ mod tests {
             let reply = |(id, member): (u64, Option<_>)| {
                 let (term, index, revision, digest) = member.unwrap_or_default();
                 let reply = DescribeReply {
-                    etcd_member_id: member.map_or(STAND_IN, |_| id),
+                    etcd_member_id: member.map_or(NO_ETCD_MEMBER, |_| id),
                     term,
                     index,
                     revision,

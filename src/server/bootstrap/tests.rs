@@ -115,9 +115,9 @@ fn bootstrap_requires_all_members_and_no_conflict() {
         (mine, vec![a.clone(), sought(mine)], ""),
         (mine, vec![a.clone(), of_cluster(5)], "belongs to cluster 5"),
     ] {
-        let said = objection(cluster_id, &replies);
-        let fits = said.contains(expected) && said.is_empty() == expected.is_empty();
-        assert!(fits, "{expected:?}: {said:?}");
+        let message = objection(cluster_id, &replies);
+        let fits = message.contains(expected) && message.is_empty() == expected.is_empty();
+        assert!(fits, "{expected:?}: {message:?}");
     }
 }
 
@@ -126,7 +126,7 @@ struct NoClock;
 
 #[tonic::async_trait]
 impl LeaseClock for NoClock {
-    async fn answer(&self, _: peer::LeaseClockRequest) -> peer::LeaseClockReply {
+    async fn respond(&self, _: peer::LeaseClockRequest) -> peer::LeaseClockReply {
         peer::LeaseClockReply::default()
     }
 }
@@ -164,15 +164,15 @@ async fn member_without_cluster(
         metrics: Arc::default(),
         resources: Arc::new(Default::default),
     };
-    let replica = Replica::open(options).await.expect("opened");
+    let replica = Replica::open(options).await.unwrap();
     let peer_info = PeerInfo {
         name: name.to_string(),
         ..config().peer_info
     };
     let (requests, join_requests) = tokio::sync::mpsc::channel(1);
     let service = PeerService::server(replica.clone(), peer_info, requests, Arc::new(NoClock));
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let url = format!("http://{}", listener.local_addr().expect("an address"));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
     let connections = TcpListenerStream::new(listener);
     let server = tonic::transport::Server::builder().add_service(service);
     tokio::spawn(server.serve_with_incoming(connections));
@@ -191,43 +191,38 @@ fn at(members: &[(&str, &str)]) -> BootstrapConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
     let (b, b_url, _) = member_without_cluster(dir.path(), "b", 8).await;
     let config = at(&[("a", &a_url), ("b", &b_url)]);
-    let peers = discover_peers(&a, &config).await.expect("peers");
+    let peers = discover_peers(&a, &config).await.unwrap();
     assert_eq!(check_can_bootstrap(a.identity(), &config, &peers), Ok(()));
     // While `a` is paused, another bootstrapping member bootstraps a cluster.
-    b.identity().adopt(5).expect("adopted");
-    let refusal = bootstrap_cluster(&a, &config, &peers.named)
-        .await
-        .expect_err("must be refused");
+    b.identity().adopt(5).unwrap();
+    let refusal = bootstrap_cluster(&a, &config, &peers.named).await.unwrap_err();
     assert!(refusal.contains("reached cluster 5"), "{refusal}");
-    assert!(!a.is_initialized().await, "nothing has begun");
+    assert!(!a.is_initialized().await, "bootstrap has not started");
     // If that bootstrapping member is lost before its cluster starts, `b` reports how to recover.
-    let said = describe_wait(&b).await;
+    let message = describe_wait(&b).await;
     assert!(
-        said.contains("cluster 5; if that cluster has never served"),
-        "{said}"
+        message.contains("cluster 5; if that cluster has never served"),
+        "{message}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
     let (b, b_url, _) = member_without_cluster(dir.path(), "b", 8).await;
     // `d` has moved to the address that the flags give for `c`.
     let (d, d_url, mut join_requests) = member_without_cluster(dir.path(), "d", 9).await;
     let config = at(&[("a", &a_url), ("b", &b_url), ("c", &d_url)]);
-    let wrong = discover_peers(&a, &config)
-        .await
-        .err()
-        .expect("the flags are wrong");
+    let wrong = discover_peers(&a, &config).await.err().unwrap();
     assert!(wrong.to_string().contains("the member there is \"d\""), "{wrong}");
 
-    b.identity().adopt(5).expect("adopted");
-    d.identity().adopt(5).expect("adopted");
+    b.identity().adopt(5).unwrap();
+    d.identity().adopt(5).unwrap();
     tokio::spawn(async move {
         for member_id in [3, ME] {
             if let Some(MembershipRequest::Join(_, answer)) = join_requests.recv().await {
@@ -236,16 +231,16 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
                     member_id,
                     ..Default::default()
                 };
-                answer.send(reply).expect("it is awaited");
+                answer.send(reply).unwrap();
             }
         }
     });
     // `b` is tried first, and can't admit the member.
-    let peers = discover_peers(&a, &config).await.expect("peers");
+    let peers = discover_peers(&a, &config).await.unwrap();
     let mut quiet_period = QuietPeriod::default();
     let other = bootstrap_step(&a, &config, &peers, &mut quiet_period)
         .await
-        .expect_err("not its id");
+        .unwrap_err();
     assert!(other.contains("was added as 3"), "{other}");
     assert_eq!(a.identity().cluster_id(), 0);
     assert_eq!(
@@ -263,7 +258,7 @@ fn quiet_period_restarts_after_objection() {
     let mut at = |seconds, objection: Result<(), &str>| {
         let objection = objection.map_err(str::to_string);
         let now = start + Duration::from_secs(seconds);
-        quiet_period.lasts(objection, now, wait).is_ok()
+        quiet_period.check_elapsed(objection, now, wait).is_ok()
     };
     assert!(!at(0, Ok(())));
     assert!(!at(1, Err("a cluster calls")));
@@ -272,7 +267,7 @@ fn quiet_period_restarts_after_objection() {
     assert!(at(4, Ok(())));
     assert!(!at(5, Err("a cluster calls")));
     assert_eq!(
-        QuietPeriod::default().lasts(Ok(()), start, Duration::ZERO),
+        QuietPeriod::default().check_elapsed(Ok(()), start, Duration::ZERO),
         Ok(())
     );
 }

@@ -113,8 +113,8 @@ fn convert(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -> anyho
     let members = etcd_members::read(&root.join(SNAP_DIR), &wal)?;
     let Some(me) = members.get(&wal.member_id) else {
         bail!(
-            "member {:x} is not in etcd's member list: it was removed, or it never caught up; to add it to the new \
-             cluster, remove {} and start it with --join",
+            "member {:x} is not in etcd's member list: it was removed, or it never caught up; to add it to \
+             the new cluster, remove {} and start it with --join",
             wal.member_id,
             root.join("member").display()
         );

@@ -63,16 +63,17 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
     match data_dir.recovery() {
         Recovery::Done if forced => {
             tracing::warn!(
-                "ignored --force-new-cluster, which was already applied to this data directory: remove the flag. To \
-                 recover from another loss of quorum, stop this member and run `pontoon recover`"
+                "ignored --force-new-cluster, which was already applied to this data directory: remove the \
+                 flag. To recover from another loss of quorum, stop this member and run `pontoon recover`"
             );
         }
         Recovery::None if !forced => {}
         Recovery::Done => {}
         Recovery::None if data_dir.cluster_id()? == 0 => anyhow::bail!(
-            "--force-new-cluster: this data directory does not belong to a Pontoon cluster yet. Remove the flag if it is \
-             left over from an earlier recovery. To recover from a loss of quorum, run `pontoon recover` on a surviving \
-             member; for etcd's data, run `pontoon snapshot restore` on member/snap/db"
+            "--force-new-cluster: this data directory does not belong to a Pontoon cluster yet. Remove the \
+             flag if it is left over from an earlier recovery. To recover from a loss of quorum, run \
+             `pontoon recover` on a surviving member; for etcd's data, run `pontoon snapshot restore` on \
+             member/snap/db"
         ),
         Recovery::None | Recovery::Begun => {
             let findings = force_new_cluster(data_dir, data_dir.recovery() == Recovery::Begun)?;
@@ -87,7 +88,7 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn force_new_cluster(data_dir: &DataDir, even_removed: bool) -> anyhow::Result<LogSummary> {
+fn force_new_cluster(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<LogSummary> {
     let disk = disk(data_dir, Arc::new(RealFs))?;
     let why = "cannot recover from this member's log";
     // Before changing anything, reject a log that is unreadable or has no membership.
@@ -97,8 +98,9 @@ fn force_new_cluster(data_dir: &DataDir, even_removed: bool) -> anyhow::Result<L
         "--data-dir belongs to no cluster: there is nothing to recover"
     );
     anyhow::ensure!(
-        even_removed || !found.is_removed,
-        "this member was removed from its cluster, or was about to be: if it is the last one, use `pontoon recover`"
+        allow_removed || !found.is_removed,
+        "this member was removed from its cluster, or was about to be: if it is the last one, use `pontoon \
+         recover`"
     );
     data_dir.set_recovery(random_id(), Recovery::Begun)?;
     let findings = force_single_voter(&disk).context(why)?;

@@ -36,7 +36,7 @@ pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
     let own = root.join(OWN_DIR);
     top_level::reclaim_files(root, &own).with_context(|| cannot_write(root))?;
     if has_etcd_data(root) && own.exists() {
-        ensure!(!has_cluster(&own)?, etcd_beside_member(root));
+        ensure!(!has_cluster(&own)?, two_members_error(root));
         discard(&own).with_context(|| cannot_write(root))?;
     }
     if has_top_level_member(root) {
@@ -74,7 +74,7 @@ pub(super) fn find(root: &Path) -> anyhow::Result<PathBuf> {
         return Ok(root.to_path_buf());
     }
     if has_etcd_data(root) {
-        ensure!(!has_cluster(&own)?, etcd_beside_member(root));
+        ensure!(!has_cluster(&own)?, two_members_error(root));
         bail!(
             "--data-dir {0} holds etcd's data: to start a new cluster from it, run\n  pontoon snapshot restore \
              {0}/member/snap/db --skip-hash-check --data-dir NEW",
@@ -132,18 +132,18 @@ fn discard(dir: &Path) -> io::Result<()> {
     sync_dir(dir)
 }
 
-fn etcd_beside_member(root: &Path) -> String {
+fn two_members_error(root: &Path) -> String {
     format!(
-        "--data-dir {} holds two members: Pontoon's in {OWN_DIR}, and etcd's in member/snap; move {OWN_DIR} away to take \
-         over etcd's data, or move member/snap away to keep Pontoon's",
+        "--data-dir {} holds two members: Pontoon's in {OWN_DIR}, and etcd's in member/snap; move {OWN_DIR} \
+         away to take over etcd's data, or move member/snap away to keep Pontoon's",
         root.display()
     )
 }
 
 fn two_members(root: &Path) -> String {
     format!(
-        "--data-dir {} holds two members: one in member.toml, wal and snapshots, and one with different data in member/; \
-         move member/ away to keep the first, or move everything else away to use the second",
+        "--data-dir {} holds two members: one in member.toml, wal and snapshots, and one with different data \
+         in member/; move member/ away to keep the first, or move everything else away to use the second",
         root.display()
     )
 }

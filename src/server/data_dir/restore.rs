@@ -106,15 +106,15 @@ impl Restore {
 
     fn lock_empty_dir(&self) -> anyhow::Result<DirLock> {
         let root = &self.data_dir;
-        let cannot = || format!("cannot use --data-dir {}", root.display());
-        for entry in std::fs::read_dir(root).with_context(cannot)? {
-            let entry = entry.with_context(cannot)?;
+        let context = || format!("cannot use --data-dir {}", root.display());
+        for entry in std::fs::read_dir(root).with_context(context)? {
+            let entry = entry.with_context(context)?;
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_empty = std::fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_none());
             ensure!(
                 is_empty || LEFTOVERS.contains(&name.as_str()) || top_level::owns(root, &name),
-                "--data-dir {} is not empty: it contains {name}; a restore creates a new member, so move the old files \
-                 away or choose another directory",
+                "--data-dir {} is not empty: it contains {name}; a restore creates a new member, so move the \
+                 old files away or choose another directory",
                 root.display()
             );
         }

@@ -9,59 +9,50 @@ fn open(root: &Path, name: &str) -> anyhow::Result<DataDir> {
 
 #[test]
 fn state_is_untrusted_after_crash_while_opening() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    drop(open(dir.path(), "n1").expect("made"));
-    let again = open(dir.path(), "n1").expect("opened");
+    let dir = tempfile::tempdir().unwrap();
+    drop(open(dir.path(), "n1").unwrap());
+    let again = open(dir.path(), "n1").unwrap();
     assert!(again.previous_exit() == PreviousExit::Killed && !again.trust_state());
-    again.mark_opened().expect("written");
+    again.mark_opened().unwrap();
     drop(again);
-    assert!(open(dir.path(), "n1").expect("opened").trust_state());
+    assert!(open(dir.path(), "n1").unwrap().trust_state());
 }
 
 fn refusal(result: anyhow::Result<DataDir>) -> String {
-    format!("{:#}", result.err().expect("must be refused"))
+    format!("{:#}", result.err().unwrap())
 }
 
 #[test]
 fn ids_persist_and_directory_lock_is_exclusive() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let first = open(dir.path(), "n1").expect("made");
-    let id = first.member_id().expect("an id");
+    let dir = tempfile::tempdir().unwrap();
+    let first = open(dir.path(), "n1").unwrap();
+    let id = first.member_id().unwrap();
     assert!(first.previous_exit() == PreviousExit::First && first.trust_state());
     assert!(refusal(open(dir.path(), "n1")).contains("in use by another process"));
-    first.persist_cluster_id()(77).expect("written");
+    first.persist_cluster_id()(77).unwrap();
     drop(first);
-    let again = open(dir.path(), "n2").expect("opened");
+    let again = open(dir.path(), "n2").unwrap();
     assert_eq!(again.name(), "n2");
     assert_eq!(
-        (
-            again.member_id().expect("an id"),
-            again.cluster_id().expect("an id")
-        ),
+        (again.member_id().unwrap(), again.cluster_id().unwrap()),
         (id, 77)
     );
 }
 
 #[test]
 fn assigned_id_and_removal_survive_restart() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let first = open(dir.path(), "n1").expect("made");
-    std::fs::create_dir(first.join("wal")).expect("made");
-    first.mark_opened().expect("written");
+    let dir = tempfile::tempdir().unwrap();
+    let first = open(dir.path(), "n1").unwrap();
+    std::fs::create_dir(first.join("wal")).unwrap();
+    first.mark_opened().unwrap();
     assert!(first.has_log());
-    first.assign_member_id(5, 77).expect("written");
+    first.assign_member_id(5, 77).unwrap();
     assert!(!dir.path().join("wal").exists() && !first.has_log());
     assert!(!first.is_removed());
-    first.mark_removed().expect("written");
+    first.mark_removed().unwrap();
     drop(first);
-    let again = open(dir.path(), "n1").expect("opened");
-    assert_eq!(
-        (
-            again.member_id().expect("an id"),
-            again.cluster_id().expect("an id")
-        ),
-        (5, 77)
-    );
+    let again = open(dir.path(), "n1").unwrap();
+    assert_eq!((again.member_id().unwrap(), again.cluster_id().unwrap()), (5, 77));
     assert!(again.is_removed());
 }
 
@@ -69,71 +60,71 @@ fn assigned_id_and_removal_survive_restart() {
 fn an_invalidated_state_is_not_trusted_and_the_directory_is_private() {
     use std::os::unix::fs::PermissionsExt;
 
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("n1");
-    let first = open(&path, "n1").expect("made");
-    let mode = std::fs::metadata(&path).expect("there").permissions().mode();
+    let first = open(&path, "n1").unwrap();
+    let mode = std::fs::metadata(&path).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
-    first.mark_opened().expect("written");
+    first.mark_opened().unwrap();
     drop(first);
-    let killed = open(&path, "n1").expect("opened");
+    let killed = open(&path, "n1").unwrap();
     assert!(killed.trust_state());
     killed.invalidate_state();
     drop(killed);
-    assert!(!open(&path, "n1").expect("opened").trust_state());
+    assert!(!open(&path, "n1").unwrap().trust_state());
 }
 
 #[test]
 fn newer_directory_format_is_rejected() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    drop(open(dir.path(), "n1").expect("made"));
+    let dir = tempfile::tempdir().unwrap();
+    drop(open(dir.path(), "n1").unwrap());
     let file = dir.path().join("member.toml");
     let text = std::fs::read_to_string(&file)
-        .expect("there")
+        .unwrap()
         .replace("format = 1", "format = 9");
-    std::fs::write(&file, text).expect("written");
+    std::fs::write(&file, text).unwrap();
     assert!(refusal(open(dir.path(), "n1")).contains("has format 9"));
 }
 
 #[test]
 fn state_is_trusted_after_shutdown_or_kill_but_not_reboot() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
-    let first = open(dir.path(), "n1").expect("made");
-    first.mark_opened().expect("written");
+    let dir = tempfile::tempdir().unwrap();
+    let first = open(dir.path(), "n1").unwrap();
+    first.mark_opened().unwrap();
     drop(first); // killed: `running` stays
-    let killed = open(dir.path(), "n1").expect("opened");
+    let killed = open(dir.path(), "n1").unwrap();
     assert!(killed.trust_state());
-    killed.mark_clean().expect("removed");
+    killed.mark_clean().unwrap();
     drop(killed);
     assert!(last_run(&dir.path().join(layout::OWN_DIR)) == (PreviousExit::Clean, true));
     let marker = dir.path().join(layout::OWN_DIR).join("running");
-    std::fs::write(marker, "another boot").expect("written");
+    std::fs::write(marker, "another boot").unwrap();
     // A start that exits before the state is rebuilt does not hide the loss.
     for _ in 0..2 {
-        assert!(!open(dir.path(), "n1").expect("opened").trust_state());
+        assert!(!open(dir.path(), "n1").unwrap().trust_state());
     }
-    let rebuilt = open(dir.path(), "n1").expect("opened");
-    rebuilt.mark_opened().expect("written");
+    let rebuilt = open(dir.path(), "n1").unwrap();
+    rebuilt.mark_opened().unwrap();
     drop(rebuilt);
-    assert!(open(dir.path(), "n1").expect("opened").trust_state());
+    assert!(open(dir.path(), "n1").unwrap().trust_state());
 }
 
 #[test]
 fn wal_dir_holds_the_log_of_one_member() {
-    let [dir, other, disk] = [(); 3].map(|()| tempfile::tempdir().expect("made"));
+    let [dir, other, disk] = [(); 3].map(|()| tempfile::tempdir().unwrap());
     // mkfs creates this directory.
-    std::fs::create_dir(disk.path().join("lost+found")).expect("made");
-    drop(DataDir::open(dir.path(), "n1", Some(disk.path())).expect("made"));
+    std::fs::create_dir(disk.path().join("lost+found")).unwrap();
+    drop(DataDir::open(dir.path(), "n1", Some(disk.path())).unwrap());
     let segment = dir.path().join("wal/0000000000000001.wal");
-    std::fs::write(&segment, "").expect("written");
+    std::fs::write(&segment, "").unwrap();
     assert!(disk.path().join("0000000000000001.wal").exists());
     assert!(refusal(DataDir::open(dir.path(), "n1", Some(other.path()))).contains("this member's log is in"));
 
     // The log is deleted with the old id, but its directory is kept.
-    let member = DataDir::open(dir.path(), "n1", Some(disk.path())).expect("opened");
-    member.assign_member_id(5, 77).expect("written");
+    let member = DataDir::open(dir.path(), "n1", Some(disk.path())).unwrap();
+    member.assign_member_id(5, 77).unwrap();
     assert!(!segment.exists() && disk.path().join("lost+found").exists());
-    std::fs::write(&segment, "").expect("written");
+    std::fs::write(&segment, "").unwrap();
     let refused = refusal(DataDir::open(other.path(), "n2", Some(disk.path())));
     assert!(refused.contains("the log of another member"), "{refused}");
 }
@@ -141,27 +132,27 @@ fn wal_dir_holds_the_log_of_one_member() {
 #[test]
 fn wal_dir_inside_the_data_directory_moves_with_it() {
     for inside in ["wal", "member/wal", "member/pontoon/wal", "logs/raft"] {
-        let dir = tempfile::tempdir().expect("made");
+        let dir = tempfile::tempdir().unwrap();
         let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
         let member = DataDir::open(&old, "n1", Some(&old.join(inside))).expect(inside);
-        std::fs::write(member.join("wal/0000000000000001.wal"), "").expect("written");
+        std::fs::write(member.join("wal/0000000000000001.wal"), "").unwrap();
         drop(member);
-        std::fs::rename(&old, &new).expect("moved");
+        std::fs::rename(&old, &new).unwrap();
         let member = DataDir::open(&new, "n1", Some(&new.join(inside))).expect(inside);
         assert!(wal_dir::has_log(&member.join("wal")) && wal_dir::has_log(&new.join(inside)));
     }
-    let dir = tempfile::tempdir().expect("made");
+    let dir = tempfile::tempdir().unwrap();
     assert!(refusal(DataDir::open(dir.path(), "n1", Some(dir.path()))).contains("choose a subdirectory"));
 }
 
 #[test]
 fn top_level_state_is_kept_only_for_the_member_directory_that_wrote_it() {
-    let dir = tempfile::tempdir().expect("made");
+    let dir = tempfile::tempdir().unwrap();
     let [root, other] = ["root", "other"].map(|name| dir.path().join(name));
     let has_state = |root: &Path| {
-        let member = open(root, "n1").expect("opened");
+        let member = open(root, "n1").unwrap();
         let existed = root.join("state/1").exists();
-        std::fs::create_dir_all(member.join("state/1")).expect("made");
+        std::fs::create_dir_all(member.join("state/1")).unwrap();
         existed
     };
     assert_eq!(
@@ -169,29 +160,26 @@ fn top_level_state_is_kept_only_for_the_member_directory_that_wrote_it() {
         [false, true, false]
     );
     assert!(!root.join("state").is_symlink());
-    std::fs::remove_dir_all(root.join("member")).expect("removed");
-    std::fs::rename(other.join("member"), root.join("member")).expect("moved");
+    std::fs::remove_dir_all(root.join("member")).unwrap();
+    std::fs::rename(other.join("member"), root.join("member")).unwrap();
     assert_eq!(
         [&root, &root, &other].map(|root| has_state(root)),
         [false, true, false]
     );
-    open(&root, "n1")
-        .expect("opened")
-        .assign_member_id(5, 77)
-        .expect("written");
+    open(&root, "n1").unwrap().assign_member_id(5, 77).unwrap();
     assert!(!has_state(&root));
 }
 
 /// Pontoon 0.1.0 writes `member.toml` by a rename, which replaces the link.
 #[test]
 fn member_file_written_after_a_downgrade_is_used() {
-    let dir = tempfile::tempdir().expect("made");
-    let first = open(dir.path(), "n1").expect("made");
-    std::fs::create_dir(first.join("snapshots")).expect("made");
+    let dir = tempfile::tempdir().unwrap();
+    let first = open(dir.path(), "n1").unwrap();
+    std::fs::create_dir(first.join("snapshots")).unwrap();
     drop(first);
-    let mut member = MemberFile::read(dir.path()).expect("read through the link");
+    let mut member = MemberFile::read(dir.path()).unwrap();
     member.removed = true;
-    member.write(dir.path()).expect("written");
-    let again = open(dir.path(), "n1").expect("opened");
+    member.write(dir.path()).unwrap();
+    let again = open(dir.path(), "n1").unwrap();
     assert!(again.is_removed() && again.path().ends_with(layout::OWN_DIR));
 }

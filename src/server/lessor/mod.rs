@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::primary::PrimaryLessor;
 use crate::raft::peer_service::LeaseClock;
-use crate::raft::replica::{GaveUp, LeaderBackoff, Replica};
+use crate::raft::replica::{Interrupted, LeaderBackoff, Replica};
 
 /// The maximum number of queries in a batch.
 const BATCH_MAX: usize = 4096;
@@ -93,7 +93,7 @@ impl Lessor {
         sent.map_err(|_| Error::Stopped)?;
         match self.replica.health().limit(deadline, response).await {
             Ok(response) => response.map_err(|_| Error::Stopped),
-            Err(GaveUp::Unavailable) => Err(Error::NoLeader),
+            Err(Interrupted::Unavailable) => Err(Error::NoLeader),
             Err(_) if self.replica.leader().is_none() => Err(Error::NoLeader),
             Err(_) => Err(Error::Timeout),
         }
@@ -157,7 +157,7 @@ async fn query_leader(
     let (leader, node) = replica.leader_and_term().ok_or("no leader is known")?;
     let query = async {
         if leader.node_id == replica.identity().member_id() {
-            return Ok(primary.answer(request).await);
+            return Ok(primary.respond(request).await);
         }
         let limit = 2 * replica.timing().election;
         let reply = replica
@@ -233,9 +233,9 @@ mod tests {
             LeaseQuery::LookUp(2, look_up),
             LeaseQuery::Renew(3, other),
         ];
-        let asked = request(&batch);
+        let batch_request = request(&batch);
         assert_eq!(
-            (asked.renew, asked.look_up, asked.list),
+            (batch_request.renew, batch_request.look_up, batch_request.list),
             (vec![1, 3], vec![2], false)
         );
         let times = pontoon_proto::pb::pontoon::peer::LeaseTimes {

@@ -69,8 +69,8 @@ impl Server {
         }
     }
 
-    /// Renews a lease and returns its TTL, 0 if there is no such lease. If it has expired, this waits until it is
-    /// revoked.
+    /// Renews a lease and returns its TTL, 0 if there is no such lease. If it has expired, this waits until
+    /// it is revoked.
     pub async fn keep_lease_alive(&self, credentials: &Credentials, id: i64) -> Result<i64, Error> {
         let leased = |id, from: &[u8]| self.reader().next_lease_key(id, from);
         self.permit(credentials, |auth, principal| {
@@ -119,11 +119,11 @@ impl Server {
         let visible = async move {
             let caller = server.authenticator.identify(&credentials).await?;
             let auth = server.reader().auth();
-            let who = caller.who();
-            if auth.permit_root(&who).is_ok() {
+            let principal = caller.principal();
+            if auth.permit_root(&principal).is_ok() {
                 return Ok(ids);
             }
-            let is_visible = |id: &i64| auth.may_see_lease(&who, &server.reader().lease_keys(*id).0);
+            let is_visible = |id: &i64| auth.may_see_lease(&principal, &server.reader().lease_keys(*id).0);
             Ok(ids.into_iter().filter(is_visible).collect())
         };
         // There may be many leases, each with many keys.

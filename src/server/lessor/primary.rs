@@ -1,4 +1,4 @@
-//! The primary lessor runs on the leader. It answers queries from the lease clock, and revokes expired
+//! The primary lessor runs on the leader. It serves queries from the lease clock, and revokes expired
 //! leases.
 //!
 //! **It confirms its leadership before it responds,** as for a read (`raft::read_index`); one confirmation
@@ -64,7 +64,7 @@ impl LeaseClockHandle {
     }
 }
 
-/// Answers lease queries and revokes expired leases while this member is the leader.
+/// Handles lease queries and revokes expired leases while this member is the leader.
 pub struct PrimaryLessor {
     replica: Replica,
     shared: Arc<LeaseClockHandle>,
@@ -73,7 +73,7 @@ pub struct PrimaryLessor {
     checkpoints: tokio::sync::Mutex<()>,
 }
 
-/// Why a query can't be answered here.
+/// Why a query can't be served here.
 struct Refused(String);
 
 impl PrimaryLessor {
@@ -117,11 +117,11 @@ impl PrimaryLessor {
             let time = ServingTime::new(self.replica.timing().link_timeout() + TICK);
             *clock = Some((Clock::new(term, self.settings, leases, time.now()), time));
         }
-        let (clock, time) = clock.as_mut().expect("set just now");
+        let (clock, time) = clock.as_mut().expect("the clock was just initialized");
         Ok(act(clock, time.now()))
     }
 
-    async fn try_answer(&self, request: &LeaseClockRequest) -> Result<LeaseClockReply, Refused> {
+    async fn try_respond(&self, request: &LeaseClockRequest) -> Result<LeaseClockReply, Refused> {
         loop {
             let began = Instant::now();
             let (term, index) = self.confirm_leadership().await?;
@@ -231,7 +231,7 @@ impl PrimaryLessor {
     }
 }
 
-/// Answers a batch. `None` if one of the leases was checkpointed since its checkpoint was removed.
+/// Handles a batch. `None` if one of the leases was checkpointed since its checkpoint was removed.
 fn reply(clock: &mut Clock, request: &LeaseClockRequest, now: Instant) -> Option<LeaseClockReply> {
     let renew = |id: &i64| match clock.renew(*id, now) {
         Renewal::Renewed(ttl) => Some(ttl),
@@ -261,8 +261,8 @@ fn reply(clock: &mut Clock, request: &LeaseClockRequest, now: Instant) -> Option
 
 #[tonic::async_trait]
 impl LeaseClock for PrimaryLessor {
-    async fn answer(&self, request: LeaseClockRequest) -> LeaseClockReply {
-        self.try_answer(&request)
+    async fn respond(&self, request: LeaseClockRequest) -> LeaseClockReply {
+        self.try_respond(&request)
             .await
             .unwrap_or_else(|Refused(refused)| LeaseClockReply {
                 refused,

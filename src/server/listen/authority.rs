@@ -63,10 +63,10 @@ pub struct AuthorityRewriter<S> {
 enum Phase {
     /// Expects the connection preface.
     Preface,
-    /// At the start of a frame. `erred`: an earlier request had an invalid authority.
-    Frame { erred: bool },
+    /// At the start of a frame. `failed`: an earlier request had an invalid authority.
+    Frame { failed: bool },
     /// Inside a frame other than HEADERS, with this many bytes left.
-    Body { left: usize, erred: bool },
+    Body { left: usize, failed: bool },
     /// Passes everything through.
     Passthrough,
 }
@@ -91,13 +91,13 @@ impl<S> AuthorityRewriter<S> {
     fn step(&mut self) -> bool {
         match self.phase {
             Phase::Preface => self.preface(),
-            Phase::Frame { erred } => self.frame(erred),
-            Phase::Body { left, erred } => {
+            Phase::Frame { failed } => self.frame(failed),
+            Phase::Body { left, failed } => {
                 let taken = left.min(self.unread.len());
                 self.forward(taken);
                 self.phase = match left - taken {
-                    0 => Phase::Frame { erred },
-                    left => Phase::Body { left, erred },
+                    0 => Phase::Frame { failed },
+                    left => Phase::Body { left, failed },
                 };
                 taken == left
             }
@@ -119,11 +119,11 @@ impl<S> AuthorityRewriter<S> {
             return false;
         }
         self.forward(seen);
-        self.phase = Phase::Frame { erred: false };
+        self.phase = Phase::Frame { failed: false };
         true
     }
 
-    fn frame(&mut self, erred: bool) -> bool {
+    fn frame(&mut self, failed: bool) -> bool {
         let Some(head) = self.unread.first_chunk::<FRAME_HEADER_LEN>() else {
             return false;
         };
@@ -137,7 +137,7 @@ impl<S> AuthorityRewriter<S> {
         }
         if kind != HEADERS {
             self.forward(FRAME_HEADER_LEN);
-            self.phase = Phase::Body { left: length, erred };
+            self.phase = Phase::Body { left: length, failed };
             return true;
         }
         if self.unread.len() < FRAME_HEADER_LEN + length {
@@ -146,9 +146,9 @@ impl<S> AuthorityRewriter<S> {
         match find_invalid_authority(&self.unread[FRAME_HEADER_LEN..][..length], flags) {
             Some((from, to)) => {
                 self.replace(FRAME_HEADER_LEN + from, FRAME_HEADER_LEN + to, length);
-                self.phase = Phase::Frame { erred: true };
+                self.phase = Phase::Frame { failed: true };
             }
-            None if erred => self.forward(FRAME_HEADER_LEN + length),
+            None if failed => self.forward(FRAME_HEADER_LEN + length),
             None => self.phase = Phase::Passthrough,
         }
         true
@@ -323,12 +323,12 @@ mod tests {
     async fn received(sent: &[u8], piece: usize) -> Vec<u8> {
         let (mut client, server) = tokio::io::duplex(piece);
         let send = async move {
-            client.write_all(sent).await.expect("memory can be written");
+            client.write_all(sent).await.unwrap();
         };
         let mut received = Vec::new();
         let mut rewriter = AuthorityRewriter::new(server);
         let ((), read) = tokio::join!(send, rewriter.read_to_end(&mut received));
-        read.expect("memory can be read");
+        read.unwrap();
         received
     }
 
@@ -414,15 +414,13 @@ mod tests {
     fn damaged_frames_give_same_output_for_any_chunk_size() {
         let request = frame(HEADERS, 4, &request(&plain("http://a:1")));
         let sample = [PREFACE, &frame(4, 0, &[]), &request, &frame(0, 1, b"data")].concat();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .build()
-            .expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         crate::testing::fuzz::fuzz(&[sample], |bytes| {
             let read = runtime.block_on(received(bytes, bytes.len().max(1)));
             assert_eq!(
                 runtime.block_on(received(bytes, 7)),
                 read,
-                "pieces make no difference"
+                "the output must not depend on the chunk size"
             );
         });
     }

@@ -153,16 +153,16 @@ mod tests {
 
     async fn bound(urls: &[&str]) -> Vec<BoundListener> {
         let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
-        bind(&urls, "--listen").await.expect("bound")
+        bind(&urls, "--listen").await.unwrap()
     }
 
     #[tokio::test]
     async fn url_scheme_selects_tls() {
-        let dir = tempfile::TempDir::new().expect("a directory");
-        let files = self_signed(dir.path(), vec!["localhost".to_string()]).expect("made");
-        let tls = Arc::new(ServerTls::new(Options::from(files)).expect("usable"));
+        let dir = tempfile::TempDir::new().unwrap();
+        let files = self_signed(dir.path(), vec!["localhost".to_string()]).unwrap();
+        let tls = Arc::new(ServerTls::new(Options::from(files)).unwrap());
         let kinds = async |urls: &[&str]| {
-            let sockets = BoundListener::encrypt(bound(urls).await, Some(&tls)).expect("encrypted");
+            let sockets = BoundListener::encrypt(bound(urls).await, Some(&tls)).unwrap();
             let kind = |socket: &Socket| match socket.encryption {
                 Encryption::Off => "off",
                 Encryption::On(_) => "on",
@@ -183,7 +183,7 @@ mod tests {
     #[tokio::test]
     async fn https_without_certificates_is_rejected() {
         let error = BoundListener::encrypt(bound(&["https://127.0.0.1:0"]).await, None).err();
-        let error = error.expect("refused").to_string();
+        let error = error.unwrap().to_string();
         assert!(error.contains("no certificates are configured for it"), "{error}");
     }
 
@@ -192,7 +192,7 @@ mod tests {
         let first = bound(&["http://127.0.0.1:0"]).await;
         let address = first[0].listener.address();
         let again = bind(&[format!("http://{address}")], "--listen-client-urls").await;
-        let error = again.err().expect("refused").to_string();
+        let error = again.err().unwrap().to_string();
         assert!(
             error.contains(&format!("--listen-client-urls: {address} is in use")),
             "{error}"

@@ -359,7 +359,7 @@ async fn serve_connection<B>(
     // From here on the stream flushes itself.
     drop(task);
     match (outcome, after_upgrade.take()) {
-        (Err(error), _) => tracing::debug!(error, "a connection ended early"),
+        (Err(error), _) => tracing::debug!(error, "connection closed with an error"),
         (Ok(()), None) => {}
         (Ok(()), Some(rest)) => tokio::select! {
             () = rest => {}

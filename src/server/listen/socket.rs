@@ -85,10 +85,10 @@ mod tests {
 
     #[tokio::test]
     async fn socket_file_is_removed_on_drop() {
-        let dir = tempfile::TempDir::new().expect("a directory");
+        let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.sock");
-        let first = Listener::unix(&path).expect("bound");
-        let second = Listener::unix(&path).err().expect("refused");
+        let first = Listener::unix(&path).unwrap();
+        let second = Listener::unix(&path).err().unwrap();
         assert_eq!(second.kind(), ErrorKind::AddrInUse);
         drop(first);
         assert!(!path.exists());
@@ -96,19 +96,19 @@ mod tests {
 
     #[tokio::test]
     async fn stale_socket_file_is_replaced() {
-        let dir = tempfile::TempDir::new().expect("a directory");
+        let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.sock");
-        drop(std::os::unix::net::UnixListener::bind(&path).expect("bound"));
+        drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         assert!(path.exists());
         assert!(Listener::unix(&path).is_ok());
     }
 
     #[tokio::test]
     async fn regular_file_at_socket_path_is_kept() {
-        let dir = tempfile::TempDir::new().expect("a directory");
+        let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("notes");
-        std::fs::write(&path, "mine").expect("written");
+        std::fs::write(&path, "mine").unwrap();
         assert!(Listener::unix(&path).is_err());
-        assert_eq!(std::fs::read(&path).expect("still there"), b"mine");
+        assert_eq!(std::fs::read(&path).unwrap(), b"mine");
     }
 }

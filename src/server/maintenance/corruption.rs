@@ -69,12 +69,12 @@ async fn collect_checksums(server: &Server) -> anyhow::Result<(Checksum, BTreeMa
     let nodes = server.replica().membership_status().nodes;
     let members = nodes.len();
     let others = nodes.into_iter().filter(|(id, _)| *id != server.member_id());
-    let ask = others.map(|(id, node)| async move {
-        let answer = server
+    let requests = others.map(|(id, node)| async move {
+        let response = server
             .replica()
             .request_checksum(id, &node, own.revision, CHECKSUM_TIMEOUT)
             .await;
-        match answer {
+        match response {
             Ok(checksum) => Some((id, checksum)),
             Err(error) => {
                 // The member is lagging, has compacted further, or is down. It is compared next time.
@@ -83,8 +83,8 @@ async fn collect_checksums(server: &Server) -> anyhow::Result<(Checksum, BTreeMa
             }
         }
     });
-    let answers = futures::future::join_all(ask).await;
-    Ok((own, answers.into_iter().flatten().collect(), members))
+    let responses = futures::future::join_all(requests).await;
+    Ok((own, responses.into_iter().flatten().collect(), members))
 }
 
 /// Compares checksums periodically while this member is the leader. Runs until it is aborted.
@@ -173,7 +173,7 @@ mod tests {
             found.map(|(hash, compacted)| (at as u64 + 1, checksum(hash, compacted)))
         };
         let mut others: BTreeMap<u64, Checksum> = checksums.iter().enumerate().filter_map(known).collect();
-        let own = others.remove(&1).expect("its own");
+        let own = others.remove(&1).unwrap();
         compare_checksums(&own, &others, 1, checksums.len())
     }
 

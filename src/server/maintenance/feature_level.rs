@@ -18,7 +18,7 @@ use crate::state::FIRST_LEVEL;
 /// gets its level after the first check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a request waits for a feature level: long enough for a new cluster to reach it.
-const LEVEL_PATIENCE: Duration = Duration::from_secs(3);
+const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a member may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,7 +56,7 @@ impl Server {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let reached = tokio::time::timeout(LEVEL_PATIENCE, reached).await;
+        let reached = tokio::time::timeout(LEVEL_TIMEOUT, reached).await;
         reached.map_err(|_| Error::UpgradeUnfinished)
     }
 }

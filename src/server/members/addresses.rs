@@ -110,9 +110,10 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
         peer_urls: peer_urls.clone(),
         expected: None,
     };
-    let mut answers: FuturesUnordered<_> = urls.iter().map(|url| identify(replica, url, &request)).collect();
-    while let Some(answer) = answers.next().await {
-        let Some((url, reply)) = answer else { continue };
+    let mut responses: FuturesUnordered<_> =
+        urls.iter().map(|url| identify(replica, url, &request)).collect();
+    while let Some(response) = responses.next().await {
+        let Some((url, reply)) = response else { continue };
         if reply.removed {
             return true;
         }

@@ -142,27 +142,28 @@ impl MemberTable {
 
     pub(super) fn decide_join(&self, request: &peer::JoinRequest) -> Result<JoinDecision, String> {
         let id = request.member_id;
-        let lives = |members: &&MemberEntry| members.record.id == id || members.record.claimant == id;
-        if let Some(members) = self.members.iter().find(lives) {
+        let is_member = |members: &&MemberEntry| members.record.id == id || members.record.claimant == id;
+        if let Some(members) = self.members.iter().find(is_member) {
             return Ok(JoinDecision::AlreadyMember(members.record.id));
         }
-        let at_its_urls = |members: &&MemberEntry| overlaps(&members.record.peer_urls, &request.peer_urls);
-        let at_urls = self.members.iter().find(at_its_urls);
+        let has_same_urls = |members: &&MemberEntry| overlaps(&members.record.peer_urls, &request.peer_urls);
+        let at_urls = self.members.iter().find(has_same_urls);
         if let Some(added) = at_urls.filter(|members| members.record.claimant == 0) {
             return if !request.opened {
                 Ok(JoinDecision::ClaimAdded(added.record.id))
             } else {
                 Err(format!(
-                    "a member was added for {}: start with --initial-cluster-state existing to join as that member",
+                    "a member was added for {}: start with --initial-cluster-state existing to join as that \
+                     member",
                     request.peer_urls.join(",")
                 ))
             };
         }
         // A process claimed the id, and lost its disk before it had published its name.
         let nameless = at_urls.filter(|members| members.record.name.is_empty());
-        let has_its_name = |members: &&MemberEntry| members.record.name == request.name;
+        let has_same_name = |members: &&MemberEntry| members.record.name == request.name;
         // If an earlier replacement has the same name, prefer the voter.
-        let same_name = self.members.iter().filter(has_its_name);
+        let same_name = self.members.iter().filter(has_same_name);
         if let Some(old) = same_name.max_by_key(|members| members.is_voter).or(nameless) {
             return Ok(JoinDecision::ReplaceLost(old.record.id));
         }
@@ -331,7 +332,7 @@ mod tests {
         assert_eq!(
             member_table.check_promote(2, &status),
             Err(Error::LearnerNotReady),
-            "it is down"
+            "the member is down"
         );
     }
 
@@ -353,7 +354,7 @@ mod tests {
 
     #[test]
     fn join_decision_follows_id_url_and_name() {
-        let ask = |member_id, name: &str, url| peer::JoinRequest {
+        let join_request = |member_id, name: &str, url| peer::JoinRequest {
             member_id,
             name: name.to_string(),
             peer_urls: urls(url),
@@ -362,40 +363,40 @@ mod tests {
         let mut member_table = member_table(&["voter", "voter", "added unstarted", "added unstarted"]);
         member_table.members[3].record.claimant = 77;
         assert_eq!(
-            member_table.decide_join(&ask(2, "n2", 2)),
+            member_table.decide_join(&join_request(2, "n2", 2)),
             Ok(JoinDecision::AlreadyMember(2))
         );
         assert_eq!(
-            member_table.decide_join(&ask(77, "n4", 4)),
+            member_table.decide_join(&join_request(77, "n4", 4)),
             Ok(JoinDecision::AlreadyMember(4)),
-            "it claimed that id before"
+            "the process has already claimed that id"
         );
         assert_eq!(
-            member_table.decide_join(&ask(50, "n3", 3)),
+            member_table.decide_join(&join_request(50, "n3", 3)),
             Ok(JoinDecision::ClaimAdded(3))
         );
         assert_eq!(
-            member_table.decide_join(&ask(50, "n2", 9)),
+            member_table.decide_join(&join_request(50, "n2", 9)),
             Ok(JoinDecision::ReplaceLost(2))
         );
         assert_eq!(
-            member_table.decide_join(&ask(50, "n4", 4)),
+            member_table.decide_join(&join_request(50, "n4", 4)),
             Ok(JoinDecision::ReplaceLost(4)),
             "the process that claimed it lost its disk"
         );
         let opened = peer::JoinRequest {
             opened: true,
-            ..ask(50, "n3", 3)
+            ..join_request(50, "n3", 3)
         };
         assert!(
             member_table
                 .decide_join(&opened)
                 .is_err_and(|why| why.contains("existing"))
         );
-        assert!(member_table.decide_join(&ask(50, "new", 9)).is_err());
+        assert!(member_table.decide_join(&join_request(50, "new", 9)).is_err());
         let add = peer::JoinRequest {
             add: true,
-            ..ask(50, "new", 9)
+            ..join_request(50, "new", 9)
         };
         assert_eq!(member_table.decide_join(&add), Ok(JoinDecision::AddNew));
     }

@@ -95,8 +95,8 @@ impl Members {
         }
     }
 
-    /// Makes a change, and waits until it is applied on this member. Returns the id of the member that was added,
-    /// if any.
+    /// Makes a change, and waits until it is applied on this member. Returns the id of the member that was
+    /// added, if any.
     pub async fn change(&self, change: RequestedChange) -> Result<u64, Error> {
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -132,12 +132,12 @@ impl Members {
         // The leader rejects writes during a transfer, so don't begin one to a member that can't take over.
         let limit = self.replica.timing().stream_idle();
         let is_active = status.since_last_contact.get(&to).is_some_and(|ago| *ago < limit);
-        let leads = is_active
+        let is_active_leader = is_active
             && self
                 .replica
                 .transfer_leader(to, TransferReason::Requested, self.timeout)
                 .await;
-        if leads && self.replica.leader().is_some_and(|(leader, _)| leader == to) {
+        if is_active_leader && self.replica.leader().is_some_and(|(leader, _)| leader == to) {
             Ok(())
         } else {
             Err(Error::TimeoutLeaderTransfer)
@@ -146,11 +146,11 @@ impl Members {
 
     async fn change_once(&self, change: &RequestedChange, deadline: Instant) -> Outcome {
         if self.replica.is_leader() {
-            let (answer, reply) = oneshot::channel();
+            let (reply_tx, reply) = oneshot::channel();
             let gone = || Outcome::Unknown("this member is stopping".to_string());
             return match self
                 .requests
-                .send(MembershipRequest::Change(change.clone(), answer))
+                .send(MembershipRequest::Change(change.clone(), reply_tx))
                 .await
             {
                 Ok(()) => reply.await.ok().and_then(|r| r.result).unwrap_or_else(gone),

@@ -80,8 +80,8 @@ async fn next_batch(
     Some(std::mem::replace(queued, rest))
 }
 
-/// Returns the stream to the current leader, with a slot for one more batch. `in_use` is reused if it goes to that
-/// leader.
+/// Returns the stream to the current leader, with a slot for one more batch. `in_use` is reused if it goes to
+/// that leader.
 async fn stream_to_leader(
     replica: &Replica,
     mut in_use: Option<LeaderStream>,

@@ -50,8 +50,8 @@ pub struct Limits {
     pub timeout: Duration,
 }
 
-/// A request that waits for the outcome of its forwarded command. If it is dropped early, the command is no longer
-/// tracked.
+/// A request that waits for the outcome of its forwarded command. If it is dropped early, the command is no
+/// longer tracked.
 struct AwaitedOutcome<'a> {
     forwarded: &'a ForwardedProposals,
     id: u64,
@@ -134,14 +134,14 @@ impl Proposer {
     }
 
     async fn propose_with(&self, op: Op, header: Header) -> Result<Response, Error> {
-        let answer = self.propose_until(op, header).await;
+        let response = self.propose_until(op, header).await;
         let failed = |error: &Error| {
             error.outcome_unknown() || matches!(error, Error::NoLeader | Error::TooManyRequests)
         };
-        if answer.as_ref().is_err_and(failed) {
+        if response.as_ref().is_err_and(failed) {
             self.metrics.proposals_failed.increment();
         }
-        answer
+        response
     }
 
     async fn propose_until(&self, op: Op, header: Header) -> Result<Response, Error> {

@@ -184,15 +184,15 @@ mod tests {
 
     #[test]
     fn wal_and_snapshot_fsyncs_are_counted_separately() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let metrics = Arc::new(Metrics::new(false));
         let fs = InstrumentedFs::new(Arc::new(RealFs), dir.path().join("wal"), metrics.clone());
-        fs.create_dir_all(&dir.path().join("wal")).expect("made");
+        fs.create_dir_all(&dir.path().join("wal")).unwrap();
         for (path, syncs) in [("wal/1", 2), ("snapshot", 1)] {
-            let file = fs.create(&dir.path().join(path)).expect("a file");
-            file.write_at(0, b"abc").expect("written");
+            let file = fs.create(&dir.path().join(path)).unwrap();
+            file.write_at(0, b"abc").unwrap();
             for _ in 0..syncs {
-                file.sync_data().expect("synced");
+                file.sync_data().unwrap();
             }
         }
         let count = |histogram: &Histogram| histogram.cumulative().last().map(|(_, count)| *count);
@@ -214,6 +214,6 @@ mod tests {
             records[0].says,
             "the disk was slow: it took 100 ms to sync the log"
         );
-        assert_eq!(slow.last_report.lock().expect("not poisoned").1, 2);
+        assert_eq!(slow.last_report.lock().unwrap().1, 2);
     }
 }

@@ -5,9 +5,9 @@
 //! Bulk work therefore runs in short slices, each followed by a pause. The limit covers reading, converting
 //! and sending, across all clients.
 //!
-//! The throttle is a token bucket: budget that went unused in the last [`SAVED_FOR`] may be spent at once. An
-//! occasional list request therefore never pauses, and neither does any number of them on an otherwise idle
-//! member.
+//! The throttle is a token bucket: budget that went unused in the last [`BURST_WINDOW`] may be spent at once.
+//! An occasional list request therefore never pauses, and neither does any number of them on an otherwise
+//! idle member.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::metrics::Counter;
 
-const SAVED_FOR: Duration = Duration::from_secs(2);
+const BURST_WINDOW: Duration = Duration::from_secs(2);
 /// The member counts as busy for this long after a non-bulk request.
 const BUSY_FOR: Duration = Duration::from_millis(100);
 /// A shorter pause would cost more than it gains, so it is added to the next pause.
@@ -80,9 +80,9 @@ impl BulkThrottle {
     /// Charges the CPU time that this thread has used since the last call, and sleeps if the budget is
     /// exhausted. Only for threads that do nothing but bulk work.
     pub fn pause_thread(&self) {
-        thread_local!(static PAID: Cell<Duration> = const { Cell::new(Duration::ZERO) });
+        thread_local!(static CHARGED: Cell<Duration> = const { Cell::new(Duration::ZERO) });
         let used = thread_cpu_time();
-        if let Some(pause) = self.pause_after(used.saturating_sub(PAID.replace(used)), Instant::now()) {
+        if let Some(pause) = self.pause_after(used.saturating_sub(CHARGED.replace(used)), Instant::now()) {
             std::thread::sleep(pause);
         }
     }
@@ -92,12 +92,12 @@ impl BulkThrottle {
         if self.has_others.swap(false, Ordering::Relaxed) {
             bucket.busy_until = now + BUSY_FOR;
         }
-        let if_empty = now + SAVED_FOR;
+        let full_at_if_empty = now + BURST_WINDOW;
         bucket.full_at = bucket.full_at.max(now) + slice * 100 / self.share;
         if bucket.busy_until <= now {
-            bucket.full_at = bucket.full_at.min(if_empty);
+            bucket.full_at = bucket.full_at.min(full_at_if_empty);
         }
-        let pause = bucket.full_at.saturating_duration_since(if_empty);
+        let pause = bucket.full_at.saturating_duration_since(full_at_if_empty);
         (pause >= MIN_PAUSE)
             .then_some(pause)
             .inspect(|_| self.pauses.increment())
@@ -155,7 +155,11 @@ mod tests {
         for (cores, percent) in [(2, 24), (4, 48), (16, 100)] {
             let mut reader = Reader::on(cores);
             assert_eq!(reader.percent(10_000, false), 100);
-            assert_eq!(reader.percent(1000, true), percent, "no debt, and nothing saved");
+            assert_eq!(
+                reader.percent(1000, true),
+                percent,
+                "the bucket is empty, but not overdrawn"
+            );
             reader.now += BUSY_FOR;
             assert_eq!(reader.percent(1000, false), 100);
         }

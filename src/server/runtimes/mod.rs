@@ -217,11 +217,8 @@ mod tests {
     #[test]
     fn bulk_reads_do_not_block_others_and_cancel_on_drop() {
         const READS: usize = 1000;
-        let caller = Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .expect("a runtime");
-        let work = LongWork::start(100).expect("threads");
+        let caller = Builder::new_current_thread().enable_time().build().unwrap();
+        let work = LongWork::start(100).unwrap();
         let is_served = |size| {
             let read =
                 async { tokio::time::timeout(Duration::from_secs(30), work.read(size, async {})).await };
@@ -229,7 +226,7 @@ mod tests {
         };
         let gate = Arc::new(RwLock::new(()));
         let begun = Arc::new(AtomicUsize::new(0));
-        let closed = gate.write().expect("no panic");
+        let closed = gate.write().unwrap();
         let mut waiting = Vec::new();
         for _ in 0..READS {
             let gate = gate.clone();
@@ -249,7 +246,7 @@ mod tests {
 
     #[tokio::test]
     async fn blocking_task_is_recorded_as_consensus_delay() {
-        let consensus = ConsensusRuntime::start().expect("a thread");
+        let consensus = ConsensusRuntime::start().unwrap();
         let metrics = Arc::<Metrics>::default();
         consensus.measure_delays(metrics.clone());
         let hold = Duration::from_millis(300);

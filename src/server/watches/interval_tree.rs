@@ -52,7 +52,7 @@ impl Keys {
 /// Watcher numbers, by the keys that they watch.
 #[derive(Default)]
 pub struct WatcherIntervalTree {
-    ones: BTreeSet<(Bytes, u64)>,
+    single_keys: BTreeSet<(Bytes, u64)>,
     spans: Tree,
 }
 
@@ -61,7 +61,7 @@ impl WatcherIntervalTree {
     pub fn insert(&mut self, keys: &Keys, number: u64) {
         match keys {
             Keys::One(key) => {
-                self.ones.insert((key.clone(), number));
+                self.single_keys.insert((key.clone(), number));
             }
             Keys::Span(start, end) => {
                 let node = Node::new(start.clone(), end.clone(), number);
@@ -74,7 +74,7 @@ impl WatcherIntervalTree {
     pub fn remove(&mut self, keys: &Keys, number: u64) {
         match keys {
             Keys::One(key) => {
-                self.ones.remove(&(key.clone(), number));
+                self.single_keys.remove(&(key.clone(), number));
             }
             Keys::Span(start, _) => self.spans = remove(self.spans.take(), (start, number)),
         }
@@ -83,12 +83,12 @@ impl WatcherIntervalTree {
     /// Whether the tree has no watchers.
     #[cfg(test)]
     pub fn is_empty(&self) -> bool {
-        self.ones.is_empty() && self.spans.is_none()
+        self.single_keys.is_empty() && self.spans.is_none()
     }
 
     /// Calls `visit` with each watcher of a key.
     pub fn watchers_of(&self, key: &Bytes, visit: &mut dyn FnMut(u64)) {
-        for (_, number) in self.ones.range((key.clone(), 0)..=(key.clone(), u64::MAX)) {
+        for (_, number) in self.single_keys.range((key.clone(), 0)..=(key.clone(), u64::MAX)) {
             visit(*number);
         }
         stab(&self.spans, key, visit);

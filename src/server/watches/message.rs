@@ -279,22 +279,22 @@ mod tests {
             cancel_reason: "why".to_string(),
             ..WatchResponse::default()
         };
-        let mut answers = vec![(Message::control(9, control.clone()), control)];
+        let mut responses = vec![(Message::control(9, control.clone()), control)];
         for (watch_id, fragment) in [(0, false), (-1, true), (300, false)] {
             let message = Message::fragment(9, watch_id, encoded_all(&events), fragment);
-            let answer = WatchResponse {
+            let response = WatchResponse {
                 watch_id,
                 fragment,
                 events: events.clone(),
                 ..WatchResponse::default()
             };
-            answers.push((message, answer));
+            responses.push((message, response));
         }
-        for (message, answer) in answers {
+        for (message, response) in responses {
             let mut out = BytesMut::new();
+            message.encode(&EncodedHeader::new(&header), &mut out);
             let header = Some(header);
-            message.encode(&EncodedHeader::new(&header.unwrap_or_default()), &mut out);
-            assert_eq!(out, WatchResponse { header, ..answer }.encode_to_vec());
+            assert_eq!(out, WatchResponse { header, ..response }.encode_to_vec());
             assert!(out.len() <= message.encoded_len_at_most());
         }
     }
@@ -320,7 +320,7 @@ mod tests {
                 lookups += 1;
                 Ok(before.clone())
             });
-            let events = Events::from([bytes.expect("looked up")]);
+            let events = Events::from([bytes.unwrap()]);
             assert_eq!(
                 Message::events(9, 3, events).into_response().events[0].prev_kv,
                 before
@@ -329,7 +329,7 @@ mod tests {
         assert_eq!(lookups, 1);
         assert_eq!(
             encoded.with_previous(|| Err(())),
-            Ok(encoded.with_previous.get().expect("it was looked up").clone())
+            Ok(encoded.with_previous.get().unwrap().clone())
         );
     }
 
@@ -338,10 +338,10 @@ mod tests {
         let events: Vec<Event> = (0..10).map(|n| event(&n.to_string(), 100)).collect();
         for (limit, count) in [(1, 10), (250, 5), (100_000, 1)] {
             let fragments = fragments(9, 3, encoded_all(&events), limit);
-            let answers: Vec<_> = fragments.into_iter().map(Message::into_response).collect();
-            let marks: Vec<bool> = answers.iter().map(|answer| answer.fragment).collect();
+            let responses: Vec<_> = fragments.into_iter().map(Message::into_response).collect();
+            let marks: Vec<bool> = responses.iter().map(|response| response.fragment).collect();
             assert_eq!(marks, (1..=count).map(|n| n < count).collect::<Vec<_>>());
-            let all = answers.into_iter().flat_map(|answer| answer.events);
+            let all = responses.into_iter().flat_map(|response| response.events);
             assert_eq!(all.collect::<Vec<_>>(), events);
         }
     }

@@ -102,7 +102,7 @@ impl Watches {
                     failure.report(format!("cannot read the applied state for a watch: {error}"));
                 }
             };
-            Thread::start(name, run).expect("a thread can be spawned at startup")
+            Thread::start(name, run).expect("failed to spawn the watch thread")
         };
         let tick = (options.progress_interval / TICKS_PER_INTERVAL).clamp(SHORTEST_TICK, LONGEST_TICK);
         let threads = vec![

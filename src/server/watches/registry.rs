@@ -76,7 +76,7 @@ pub struct Owner(String);
 
 impl From<&Caller> for Owner {
     fn from(caller: &Caller) -> Owner {
-        Owner(caller.who().user.to_string())
+        Owner(caller.principal().user.to_string())
     }
 }
 
@@ -108,8 +108,8 @@ pub(super) struct UnsyncedGroup {
 impl UnsyncedGroup {
     /// The earliest revision that any of the watchers still needs.
     pub fn first(&self) -> i64 {
-        let nexts = self.filters.values().map(|filter| filter.next);
-        nexts.min().unwrap_or(i64::MAX)
+        let next_revisions = self.filters.values().map(|filter| filter.next);
+        next_revisions.min().unwrap_or(i64::MAX)
     }
 }
 

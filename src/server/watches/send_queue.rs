@@ -241,13 +241,7 @@ mod tests {
     /// The revisions of the messages that are taken at once.
     fn take(queue: &SendQueue, bytes: usize) -> Poll<Vec<i64>> {
         let taken = queue.poll_take(&Context::from_waker(Waker::noop()), bytes);
-        taken.map(|taken| {
-            taken
-                .expect("it goes on")
-                .iter()
-                .map(|message| message.revision)
-                .collect()
-        })
+        taken.map(|taken| taken.unwrap().iter().map(|message| message.revision).collect())
     }
 
     #[test]
@@ -274,7 +268,7 @@ mod tests {
     fn the_waiting_task_is_woken_for_the_first_message() {
         let queue = SendQueue::new(Arc::default());
         assert!(take(&queue, 1).is_pending());
-        let wakes = (1..=3).map(|revision| queue.offer([message(revision)]).expect("room").is_some());
+        let wakes = (1..=3).map(|revision| queue.offer([message(revision)]).unwrap().is_some());
         assert_eq!(wakes.collect::<Vec<_>>(), [true, false, false]);
     }
 

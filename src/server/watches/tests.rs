@@ -34,7 +34,7 @@ const FRAGMENT: usize = 2000;
 struct World {
     state: State,
     engine: Arc<dyn Engine>,
-    saver: Persister,
+    persister: Persister,
     hub: Hub,
     undispatched: VecDeque<(Changes, View)>,
     /// All events so far, with their previous key-value pairs.
@@ -53,13 +53,13 @@ fn small() -> state::Options {
 impl World {
     fn new() -> World {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
-        let (state, _) = State::open(engine.clone(), small()).expect("opened");
+        let (state, _) = State::open(engine.clone(), small()).unwrap();
         let options = Options {
             progress_interval: PROGRESS,
             fragment_bytes: FRAGMENT,
         };
         World {
-            saver: state.persister(),
+            persister: state.persister(),
             hub: Hub::new(state.reader(), ChangeFeed::default(), Default::default(), options),
             state,
             engine,
@@ -79,10 +79,10 @@ impl World {
         let outcome = self
             .state
             .apply(EntryPosition { term: 1, index: 1 }, &command)
-            .expect("applied");
+            .unwrap();
         self.state.publish(Bytes::from_static(b"mark"));
         let with_previous = |event: &Event| {
-            let kv = event.kv.as_ref().expect("a pair");
+            let kv = event.kv.as_ref().unwrap();
             let is_creation = kv.create_revision == kv.mod_revision;
             Event {
                 prev_kv: before.get(&kv.key).filter(|_| !is_creation).cloned(),
@@ -91,7 +91,7 @@ impl World {
         };
         if outcome.change_count > 0 {
             let view = self.state.reader().view();
-            let changes = view.changes(outcome.revision, usize::MAX).expect("read");
+            let changes = view.changes(outcome.revision, usize::MAX).unwrap();
             self.past.extend(changes.events.iter().map(with_previous));
             self.undispatched.push_back((changes, view));
         }
@@ -101,7 +101,7 @@ impl World {
     fn reader_state(&self) -> BTreeMap<Bytes, KeyValue> {
         let mut state = BTreeMap::new();
         for event in &self.past {
-            let kv = event.kv.clone().expect("a pair");
+            let kv = event.kv.clone().unwrap();
             match event.r#type() {
                 EventType::Put => state.insert(kv.key.clone(), kv),
                 EventType::Delete => state.remove(&kv.key),
@@ -133,7 +133,7 @@ impl World {
         if let Some((changes, view)) = self.undispatched.pop_front() {
             self.hub
                 .dispatch(FeedItem::Changes(changes, view), self.now)
-                .expect("read");
+                .unwrap();
         }
     }
 
@@ -142,7 +142,7 @@ impl World {
         while !self.undispatched.is_empty() {
             self.dispatch();
         }
-        while self.hub.catch_up(self.now).expect("read") {}
+        while self.hub.catch_up(self.now).unwrap() {}
     }
 
     fn open(&self) -> Client {
@@ -218,25 +218,25 @@ fn revision(response: &WatchResponse) -> i64 {
 /// `0 created @3`, `0 +a=1 -b @7`, `1 canceled, compacted 5 @0`.
 fn short(response: &WatchResponse) -> String {
     let mut words = vec![response.watch_id.to_string()];
-    let mut says = |is: bool, what: String| {
+    let mut append_if = |is: bool, what: String| {
         if is {
             words.push(what);
         }
     };
-    says(response.created, "created".to_string());
-    says(response.canceled, "canceled".to_string());
-    says(
+    append_if(response.created, "created".to_string());
+    append_if(response.canceled, "canceled".to_string());
+    append_if(
         response.compact_revision != 0,
         format!("compacted {}", response.compact_revision),
     );
-    says(
+    append_if(
         !response.cancel_reason.is_empty(),
         format!("({})", response.cancel_reason),
     );
-    says(response.fragment, "fragment".to_string());
+    append_if(response.fragment, "fragment".to_string());
     let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
     for event in &response.events {
-        let kv = event.kv.as_ref().expect("a pair");
+        let kv = event.kv.as_ref().unwrap();
         let before = event
             .prev_kv
             .as_ref()
@@ -286,7 +286,7 @@ fn watcher_replays_history_then_receives_live_events() {
     assert_eq!(client.received(), ["0 created @4"]);
     // The store is ahead of the dispatched changes, and no event may be delivered twice.
     world.put("a", "4");
-    assert!(world.hub.catch_up(world.now).expect("read"));
+    assert!(world.hub.catch_up(world.now).unwrap());
     assert_eq!(client.received(), ["0 +a=2 +a=3 +a=4 @5"]);
     world.deliver_all();
     world.put("a", "5");
@@ -303,13 +303,13 @@ fn nearly_synced_watcher_does_not_wait_for_lagging_one() {
     let last = world.put("b", "1");
     world.deliver_all();
     // Versions in memory would all be read in one slice.
-    world.saver.save().expect("saved");
+    world.persister.save().unwrap();
     let far = world.open();
     let near = world.open();
     world.create(&far, watch("c", "", 2));
     world.create(&near, watch("b", "", last));
     for _ in 0..2 {
-        assert!(world.hub.catch_up(world.now).expect("read"), "some lag");
+        assert!(world.hub.catch_up(world.now).unwrap(), "some watchers lag");
     }
     assert_eq!(near.received().last(), Some(&format!("0 +b=1 @{last}")));
 }
@@ -344,8 +344,8 @@ fn watch_is_cancelled_only_below_compacted_revision() {
     world.delete("a");
     world.put("b", "2");
     world.compact(3);
-    world.saver.save().expect("saved");
-    while world.saver.gc_step(10).expect("swept") {}
+    world.persister.save().unwrap();
+    while world.persister.gc_step(10).unwrap() {}
     let client = world.open();
     world.create(&client, watch("", "\0", 2));
     world.create(&client, watch("", "\0", 3));
@@ -454,7 +454,7 @@ fn filters_drop_events_and_prev_kv_is_included() {
     assert_eq!(
         client.received()[1..],
         ["4 +a=2 -a<2 @4"],
-        "the pair at revision 2 is compacted"
+        "the key-value pair at revision 2 is compacted"
     );
 }
 
@@ -467,7 +467,7 @@ fn progress_is_reported_once_everything_is_delivered() {
     world.put("a", "1");
     world.create(&client, watch("a", "", 1));
     world.hub.progress(client.stream);
-    assert_eq!(client.received(), ["0 created @2"], "one is unsynced");
+    assert_eq!(client.received(), ["0 created @2"], "one watcher is unsynced");
     world.deliver_all();
     world.hub.progress(client.stream);
     assert_eq!(client.received(), ["0 +a=1 @2", "-1 @2"]);
@@ -478,7 +478,7 @@ fn progress_is_reported_once_everything_is_delivered() {
     assert_eq!(
         client.received(),
         ["-1 @2", "-1 @3"],
-        "only what was delivered is reported"
+        "progress covers only delivered events"
     );
 }
 
@@ -500,16 +500,12 @@ fn idle_watchers_get_progress_notifications() {
         client.received()
     };
     assert_eq!(pass(&mut world, 0.9).len(), 0);
-    assert_eq!(
-        pass(&mut world, 0.2),
-        ["0 @1"],
-        "within a tenth more than the interval"
-    );
+    assert_eq!(pass(&mut world, 0.2), ["0 @1"], "within 110% of the interval");
     assert_eq!(pass(&mut world, 0.9).len(), 0);
     world.put("a", "1");
     world.deliver_all();
     assert_eq!(pass(&mut world, 0.2), ["0 +a=1 @2", "2 +a=1 @2"]);
-    assert_eq!(pass(&mut world, 0.7).len(), 0, "it was not idle");
+    assert_eq!(pass(&mut world, 0.7).len(), 0, "the watcher was not idle");
     world.put("b", "1");
     world.deliver_all();
     assert_eq!(pass(&mut world, 0.3), ["0 @3"]);
@@ -542,7 +538,7 @@ fn slow_client_blocks_no_others_and_misses_no_events() {
             break;
         }
         let bytes: usize = more.iter().map(prost::Message::encoded_len).sum();
-        assert!(bytes < 2 << 20, "{bytes} bytes waited");
+        assert!(bytes < 2 << 20, "{bytes} bytes were queued");
         at_once = at_once.max(more.len());
         for response in more {
             assert_eq!(response.watch_id, 0, "no progress is claimed");
@@ -550,7 +546,7 @@ fn slow_client_blocks_no_others_and_misses_no_events() {
                 response
                     .events
                     .iter()
-                    .map(|event| event.kv.as_ref().expect("a pair").mod_revision),
+                    .map(|event| event.kv.as_ref().unwrap().mod_revision),
             );
         }
         world.deliver_all();
@@ -573,7 +569,7 @@ fn a_slow_client_is_cancelled_if_its_revision_is_compacted() {
     let mut responses = client.take();
     world.deliver_all();
     responses.extend(client.take());
-    let last = responses.last().expect("an answer");
+    let last = responses.last().unwrap();
     assert_eq!(short(last), "0 canceled compacted 21 @0");
     assert!(responses.len() < 20);
 }
@@ -629,8 +625,8 @@ fn compaction_keeps_prev_kv_of_undelivered_events() {
     world.put("a", "1");
     let last = world.delete("a");
     world.compact(last);
-    world.saver.save().expect("saved");
-    world.saver.gc_step(100).expect("swept");
+    world.persister.save().unwrap();
+    world.persister.gc_step(100).unwrap();
     world.deliver_all();
     let previous: Vec<Option<Bytes>> = std::iter::from_fn(|| client.take_one())
         .flat_map(|response| response.events)
@@ -649,12 +645,12 @@ fn skipped_revisions_are_read_from_the_store() {
     world.put("a", "2");
     let last = world.put("a", "3");
     let stale = std::mem::take(&mut world.undispatched);
-    world.hub.dispatch(FeedItem::Gap(last), world.now).expect("read");
+    world.hub.dispatch(FeedItem::Gap(last), world.now).unwrap();
     for (changes, view) in stale {
         world
             .hub
             .dispatch(FeedItem::Changes(changes, view), world.now)
-            .expect("read");
+            .unwrap();
     }
     world.deliver_all();
     assert_eq!(
@@ -686,6 +682,6 @@ fn closed_stream_leaves_no_state_in_hub() {
     world.hub.close_stream(client.stream);
     world.put("a", "1");
     world.deliver_all();
-    assert_eq!(client.take().len(), 6, "the answers to the creates");
+    assert_eq!(client.take().len(), 6, "the responses to the create requests");
     assert!(world.hub.is_empty());
 }

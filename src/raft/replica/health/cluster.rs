@@ -1,8 +1,8 @@
-//! The health of the whole cluster, as pure functions of the members' reports: which member has which problem,
-//! and whether another voter is better placed than the leader.
+//! The health of the whole cluster, as pure functions of the members' reports: which member has which
+//! problem, and whether another voter is better placed than the leader.
 //!
-//! Slowness is relative. A member is slow only if a majority is several times faster, so nothing happens when all
-//! members are equally slow.
+//! Slowness is relative. A member is slow only if a majority is several times faster, so nothing happens when
+//! all members are equally slow.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,9 +47,9 @@ fn lag_ms(report: &HealthReport) -> u64 {
 }
 
 impl ClusterHealth {
-    /// The best successor for `leader`, if any voter is clearly better placed. A voter for which `is_resting`
-    /// returns true is considered only for an urgent reason.
-    pub fn better_placed(&self, leader: u64, is_resting: impl Fn(u64) -> bool) -> Option<Successor> {
+    /// The best successor for `leader`, if any voter is clearly better placed. A voter for which
+    /// `is_cooling_down` returns true is considered only for an urgent reason.
+    pub fn better_placed(&self, leader: u64, is_cooling_down: impl Fn(u64) -> bool) -> Option<Successor> {
         let voters = self
             .reports
             .keys()
@@ -57,7 +57,7 @@ impl ClusterHealth {
             .filter(|id| *id != leader && self.can_lead(*id));
         let successors = voters.filter_map(|id| {
             let reason = self.advantage(id, leader)?;
-            (reason.is_urgent() || !is_resting(id)).then_some(Successor { id, reason })
+            (reason.is_urgent() || !is_cooling_down(id)).then_some(Successor { id, reason })
         });
         successors.max_by_key(|successor| {
             (
@@ -103,8 +103,8 @@ impl ClusterHealth {
             && self.is_connected(id)
     }
 
-    /// Why `id` is better placed than `leader`. The criteria are in order of importance, and the first one that
-    /// differs decides. So no two members are each better than the other.
+    /// Why `id` is better placed than `leader`. The criteria are in order of importance, and the first one
+    /// that differs decides. So no two members are each better than the other.
     fn advantage(&self, id: u64, leader: u64) -> Option<TransferReason> {
         let theirs = self.reports.get(&leader)?;
         let ours = self.reports.get(&id)?;
@@ -118,7 +118,8 @@ impl ClusterHealth {
         if self.lags(leader, self.stall_limit()) {
             return Some(TransferReason::Stalled);
         }
-        // After a partition heals, the links return one by one. So a link is an advantage only once it is stable.
+        // After a partition heals, the links return one by one. So a link is an advantage only once it is
+        // stable.
         let leader_reach = self.reach(leader, is_up).len();
         if self.reach(id, |link| is_up(link) && link.is_stable).len() > leader_reach {
             return Some(TransferReason::Connectivity);
@@ -278,12 +279,12 @@ mod tests {
 
     impl ClusterHealth {
         fn report(&mut self, id: u64) -> &mut HealthReport {
-            self.reports.get_mut(&id).expect("a member")
+            self.reports.get_mut(&id).unwrap()
         }
 
         fn link_mut(&mut self, from: u64, to: u64) -> &mut LinkReport {
             let mut links = self.report(from).links.iter_mut();
-            links.find(|link| link.peer == to).expect("a link")
+            links.find(|link| link.peer == to).unwrap()
         }
 
         fn block(&mut self, from: u64, to: u64) {
@@ -387,7 +388,11 @@ mod tests {
         let mut cluster = healthy(3);
         cluster.report(2).priority = 1;
         assert_eq!(cluster.verdict(), Some((2, TransferReason::Priority)));
-        assert_eq!(cluster.better_placed(1, |id| id == 2), None, "it is resting");
+        assert_eq!(
+            cluster.better_placed(1, |id| id == 2),
+            None,
+            "the member is in its cooldown"
+        );
         cluster.report(2).disk_is_low = true;
         assert_eq!(cluster.verdict(), None);
         cluster.report(2).disk_is_low = false;

@@ -16,7 +16,8 @@ pub struct ApplyLag {
 }
 
 impl ApplyLag {
-    /// `committed` is the highest commit index of any member, so a member that does not receive entries lags too.
+    /// `committed` is the highest commit index of any member, so a member that does not receive entries lags
+    /// too.
     pub fn update(&mut self, now: Instant, committed: u64, applied: u64) -> Duration {
         let is_new = self.pending.back().is_none_or(|(last, _)| *last < committed);
         if is_new && self.pending.len() < MAX_PENDING {

@@ -15,9 +15,9 @@ const LOSS_WINDOW: usize = 32;
 pub struct Link {
     timing: Timing,
     created_at: Instant,
-    /// When the peer last answered a probe.
-    answered_at: Option<Instant>,
-    /// When the outbound stream ended, unless the peer has answered since.
+    /// When the peer last responded to a probe.
+    responded_at: Option<Instant>,
+    /// When the outbound stream ended, unless the peer has responded since.
     outbound_closed_at: Option<Instant>,
     /// Failed attempts to reopen the outbound stream.
     failed_dials: u32,
@@ -43,7 +43,7 @@ impl Link {
         Link {
             timing,
             created_at: now,
-            answered_at: None,
+            responded_at: None,
             outbound_closed_at: None,
             failed_dials: 0,
             probed_at: None,
@@ -57,20 +57,15 @@ impl Link {
         }
     }
 
-    /// Records an answer. `round_trip` is `None` if either member is short of CPU time.
-    pub fn record_answer(
-        &mut self,
-        now: Instant,
-        round_trip: Option<Duration>,
-        report: Option<HealthReport>,
-    ) {
-        self.answered_at = Some(now);
+    /// Records a reply. `round_trip` is `None` if either member is short of CPU time.
+    pub fn record_reply(&mut self, now: Instant, round_trip: Option<Duration>, report: Option<HealthReport>) {
+        self.responded_at = Some(now);
         self.outbound_closed_at = None;
         self.failed_dials = 0;
         self.is_legacy = report.is_none();
         self.report = report.map(|report| (now, report));
         let Some(round_trip) = round_trip else {
-            // The other late answers probably had the same cause, unnoticed. Keep only the baseline.
+            // The other late replies probably had the same cause, unnoticed. Keep only the baseline.
             let baseline = self.round_trips.iter().copied().min();
             self.round_trips.clear();
             self.round_trips.extend(baseline);
@@ -114,14 +109,14 @@ impl Link {
         }
     }
 
-    /// From when the peer counts as crashed, unless it answers before.
+    /// From when the peer counts as crashed, unless it responds before then.
     ///
     /// A process that dies closes its connections in both directions. A new connection is then refused, or it
     /// hangs, if the address belonged to a container and has disappeared.
     pub fn crashed_at(&self) -> Option<Instant> {
         let closed_at = self.outbound_closed_at?.max(self.inbound_closed_at?);
         // Keep-alive pings also close the connections to a silent peer.
-        if closed_at > self.answered_at? + self.timing.link_timeout() {
+        if closed_at > self.responded_at? + self.timing.link_timeout() {
             return None;
         }
         if self.failed_dials >= 2 {
@@ -141,13 +136,13 @@ impl Link {
         self.inbound_stream
     }
 
-    /// The time of the last answer, or of the first probe if there was none.
+    /// The time of the last reply, or of the first probe if there was none.
     pub fn silent_since(&self) -> Instant {
-        self.answered_at.unwrap_or(self.created_at)
+        self.responded_at.unwrap_or(self.created_at)
     }
 
-    pub fn answered_at(&self) -> Option<Instant> {
-        self.answered_at
+    pub fn responded_at(&self) -> Option<Instant> {
+        self.responded_at
     }
 
     /// The peer's report and the time of its arrival, unless it is stale.
@@ -159,7 +154,7 @@ impl Link {
 
     /// This member's report on the link.
     pub fn assess(&mut self, peer: u64, now: Instant) -> LinkReport {
-        let outbound = self.is_recent(self.answered_at, now);
+        let outbound = self.is_recent(self.responded_at, now);
         let inbound = self.is_recent(self.probed_at, now) || (self.is_legacy && outbound);
         if !(outbound && inbound) {
             self.down_at = now;
@@ -181,11 +176,11 @@ impl Link {
         self.round_trips.iter().copied().min().unwrap_or_default()
     }
 
-    /// TCP turns a lost packet into a delay, so this counts late answers. One delay holds up all probes after
-    /// it, so consecutive late answers count once.
+    /// TCP turns a lost packet into a delay, so this counts late replies. One delay holds up all probes after
+    /// it, so consecutive late replies count once.
     fn loss_percent(&self) -> u32 {
-        // A retransmission comes with the next probe at the earliest. A stall of a member this long also makes its
-        // monitor late, and such answers are not recorded.
+        // A retransmission comes with the next probe at the earliest. A stall of a member this long also
+        // makes its monitor late, and such replies are not recorded.
         let limit = self.min_round_trip() + self.timing.heartbeat * 4 / 5;
         let pairs = self.round_trips.iter().zip(self.round_trips.iter().skip(1));
         let delays = pairs.filter(|(before, this)| **before <= limit && **this > limit);
@@ -206,7 +201,7 @@ mod tests {
     /// A link that works in both directions, and the number of its inbound stream.
     fn connected(now: Instant) -> (Link, u64) {
         let mut link = Link::new(TIMING, now);
-        link.record_answer(now, Some(MS), Some(HealthReport::default()));
+        link.record_reply(now, Some(MS), Some(HealthReport::default()));
         let stream = link.open_inbound();
         link.record_probe(now, HealthReport::default());
         (link, stream)
@@ -221,7 +216,7 @@ mod tests {
         assert_eq!(link.crashed_at(), None, "the peer's own connection is open");
         link.close_inbound(now, stream);
         assert_eq!(link.crashed_at(), Some(now));
-        link.record_answer(now, None, Some(HealthReport::default()));
+        link.record_reply(now, None, Some(HealthReport::default()));
         assert_eq!(link.crashed_at(), None);
     }
 
@@ -259,10 +254,10 @@ mod tests {
         let now = Instant::now();
         let (mut link, _) = connected(now);
         for round_trip in [200, 1, 200, 1, 200].map(|ms| Some(ms * MS)) {
-            link.record_answer(now, round_trip, Some(HealthReport::default()));
+            link.record_reply(now, round_trip, Some(HealthReport::default()));
         }
         assert_eq!(link.assess(2, now).loss_percent, 9);
-        link.record_answer(now, None, Some(HealthReport::default()));
+        link.record_reply(now, None, Some(HealthReport::default()));
         assert_eq!(link.assess(2, now).loss_percent, 0);
         assert_eq!(link.min_round_trip(), MS);
     }
@@ -273,7 +268,7 @@ mod tests {
             let now = Instant::now();
             let mut link = Link::new(TIMING, now);
             for probe in 0..64 {
-                link.record_answer(
+                link.record_reply(
                     now,
                     Some(round_trip_ms(probe) * MS),
                     Some(HealthReport::default()),

@@ -1,8 +1,9 @@
 //! Health reports: the evidence for elections, leadership transfers and diagnosis.
 //!
-//! Every member probes every other one at the heartbeat interval, on the connection that also carries votes and
-//! heartbeats. Both a probe and its answer carry the sender's report: whom it reaches in each direction, with what
-//! packet loss, and how far its log and its apply loop lag. So a report arrives as long as either direction works.
+//! Every member probes every other one at the heartbeat interval, on the connection that also carries votes
+//! and heartbeats. Both a probe and its reply carry the sender's report: the peers that it reaches in each
+//! direction, their packet loss, and how far its log and its apply loop lag. So a report arrives as long as
+//! either direction works.
 //!
 //! ```text
 //!   probes ──► links ──► own report ─┬─► problems: journal, status
@@ -101,7 +102,8 @@ impl Health {
         }
     }
 
-    /// Whether this member's own tasks ran late recently. A late probe then says nothing about the network.
+    /// Whether this member's own tasks ran late recently. A late probe then does not indicate a network
+    /// problem.
     fn is_busy(&self) -> bool {
         let state = self.lock();
         let heartbeat = self.timing.heartbeat;
@@ -118,7 +120,7 @@ impl Health {
         state.resumed_at
     }
 
-    /// From when `peer` counts as crashed, unless it answers before.
+    /// From when `peer` counts as crashed, unless it responds before then.
     pub(super) fn crashed_at(&self, peer: u64) -> Option<Instant> {
         self.with_link(peer, |link| link.crashed_at())?
     }
@@ -134,7 +136,7 @@ impl Health {
         self.with_link(peer, |link| link.was_reset_since(time)) == Some(true)
     }
 
-    /// When the current report of `peer` arrived, if it says that `peer` is not the leader.
+    /// When the current report of `peer` arrived, if it reports that `peer` is not the leader.
     pub(super) fn denied_leading_at(&self, peer: u64) -> Option<Instant> {
         self.with_link(peer, |link| {
             let (at, report) = link.peer_report(Instant::now())?;
@@ -177,9 +179,13 @@ impl Health {
         *self.unavailable.borrow()
     }
 
-    /// Awaits a request until `deadline`, or until this member is unavailable, so that its client can move on.
-    /// Every request gets half an election timeout, as the member may be recovering.
-    pub async fn limit<T>(&self, deadline: Instant, request: impl Future<Output = T>) -> Result<T, GaveUp> {
+    /// Awaits a request until `deadline`, or until this member is unavailable, so that its client can move
+    /// on. Every request gets half an election timeout, as the member may be recovering.
+    pub async fn limit<T>(
+        &self,
+        deadline: Instant,
+        request: impl Future<Output = T>,
+    ) -> Result<T, Interrupted> {
         let mut request = std::pin::pin!(request);
         let grace = deadline.min(Instant::now() + self.timing.election / 2);
         if let Ok(response) = tokio::time::timeout_at(grace, &mut request).await {
@@ -189,15 +195,15 @@ impl Health {
         tokio::select! {
             biased;
             response = request => Ok(response),
-            () = tokio::time::sleep_until(deadline) => Err(GaveUp::Timeout),
-            _ = unavailable.wait_for(Option::is_some) => Err(GaveUp::Unavailable),
+            () = tokio::time::sleep_until(deadline) => Err(Interrupted::Timeout),
+            _ = unavailable.wait_for(Option::is_some) => Err(Interrupted::Unavailable),
         }
     }
 }
 
 /// Why [`Health::limit`] ended a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GaveUp {
+pub enum Interrupted {
     /// The deadline passed.
     Timeout,
     /// This member cannot serve requests.

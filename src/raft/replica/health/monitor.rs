@@ -1,4 +1,5 @@
-//! The task that keeps this member's health report current, and acts on all reports twice per heartbeat interval.
+//! The task that keeps this member's health report current, and acts on all reports twice per heartbeat
+//! interval.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -207,7 +208,7 @@ impl Monitor {
 
 /// Passes a silent link on to the journal and the metrics.
 fn record_silence(replica: &Replica, peer: u64, since: Instant) {
-    let silence = Status::unavailable("no answer in time");
+    let silence = Status::unavailable("request timed out");
     replica.peers().record_response(peer, since, Err(&silence));
     if let Some(traffic) = replica.metrics().peer_traffic.peer(peer) {
         traffic.record_probe(None);

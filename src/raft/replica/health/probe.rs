@@ -1,8 +1,9 @@
 //! The probe streams: one to each other member, and one from each.
 //!
-//! A stream stays open for as long as its connection does, so its end shows at once that the connection closed.
-//! Probes are sent without waiting for answers, and touch neither Raft nor the disk. They also exchange log
-//! positions between followers, which otherwise never connect ([`rollback`](crate::raft::rollback)).
+//! A stream stays open for as long as its connection does, so its end shows at once that the connection
+//! closed. Probes are sent without waiting for replies, and touch neither Raft nor the disk. They also
+//! exchange log positions between followers, which otherwise never connect
+//! ([`rollback`](crate::raft::rollback)).
 
 use std::time::Duration;
 
@@ -38,13 +39,13 @@ pub(super) async fn run(replica: Replica, peer: u64, node: Node) {
             error => error,
         };
         let now = Instant::now();
-        let answered_at = health.with_link(peer, |link| {
+        let responded_at = health.with_link(peer, |link| {
             link.record_outbound_failure(now, is_connect_error(&error));
-            link.answered_at()
+            link.responded_at()
         });
         health.links_changed.send_replace(());
         replica.peers().record_response(peer, now, Err(&error));
-        if answered_at.flatten().is_some_and(|at| at >= began) {
+        if responded_at.flatten().is_some_and(|at| at >= began) {
             // Redial at once: the result distinguishes a crash from a reset connection.
             pause = Duration::ZERO;
             continue;
@@ -62,7 +63,7 @@ pub(super) async fn run(replica: Replica, peer: u64, node: Node) {
     }
 }
 
-/// Sends probes and records the answers. Returns why the stream ended.
+/// Sends probes and records the replies. Returns why the stream ended.
 async fn stream_probes(replica: &Replica, peer: u64, node: &Node) -> Status {
     let opened = Instant::now();
     let mut ticks = interval(replica.timing().heartbeat);
@@ -85,7 +86,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node) -> Status {
             let round_trip = opened
                 .elapsed()
                 .saturating_sub(Duration::from_micros(reply.sent_micros));
-            record_answer(replica, peer, round_trip, Some(reply.report.unwrap_or_default()));
+            record_reply(replica, peer, round_trip, Some(reply.report.unwrap_or_default()));
         }
         Ok(())
     };
@@ -104,18 +105,18 @@ async fn ping_legacy(replica: &Replica, peer: u64, node: &Node) -> Result<(), St
         };
         let mut client = replica.peers().client(peer, node, ChannelKind::Control)?;
         with_timeout(replica.timing().election, client.confirm_vote(request)).await?;
-        record_answer(replica, peer, began.elapsed(), None);
+        record_reply(replica, peer, began.elapsed(), None);
         sleep(replica.timing().heartbeat).await;
     }
     Ok(())
 }
 
-fn record_answer(replica: &Replica, peer: u64, round_trip: Duration, report: Option<HealthReport>) {
+fn record_reply(replica: &Replica, peer: u64, round_trip: Duration, report: Option<HealthReport>) {
     let now = Instant::now();
     let health = replica.health();
     let is_busy = health.is_busy() || report.as_ref().is_none_or(|report| report.is_busy);
     let sample = (!is_busy).then_some(round_trip);
-    health.with_link(peer, |link| link.record_answer(now, sample, report));
+    health.with_link(peer, |link| link.record_reply(now, sample, report));
     replica.peers().record_response(peer, now, Ok(()));
     if let Some(traffic) = replica.metrics().peer_traffic.peer(peer) {
         traffic.record_probe(Some(round_trip));
@@ -137,8 +138,8 @@ impl InboundProbes {
         }
     }
 
-    /// Records a probe, and returns its answer.
-    pub fn answer(&mut self, probe: ProbeRequest) -> ProbeReply {
+    /// Records a probe, and returns its reply.
+    pub fn respond(&mut self, probe: ProbeRequest) -> ProbeReply {
         let health = self.replica.health();
         let report = probe.report.unwrap_or_default();
         health.with_link(probe.sender, |link| link.record_probe(Instant::now(), report));

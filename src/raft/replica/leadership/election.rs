@@ -1,12 +1,12 @@
-//! Starts elections. openraft's election timer is off: it knows neither that a leader crashed, nor that a vote
-//! is waiting for a slow disk.
+//! Starts elections. openraft's election timer is off: it knows neither that a leader crashed, nor that a
+//! vote is waiting for a slow disk.
 //!
-//! When its [support](super::support) for the leader ends, a voter runs a pre-vote. It polls each voter until a
-//! quorum would vote for it, and only then increases its term.
+//! When its [support](super::support) for the leader ends, a voter runs a pre-vote. It polls each voter until
+//! a quorum would vote for it, and only then increases its term.
 //!
-//! **The best candidate goes first.** After a crash all survivors start at the same moment. The responses show
-//! each of them how many others rank higher, by log, then priority, then id. It waits one heartbeat interval for
-//! each of those. So the most up-to-date survivor campaigns alone, and wins in one round.
+//! **The best candidate goes first.** After a crash all survivors start at the same moment. The responses
+//! show each of them how many others rank higher, by log, then priority, then id. It waits one heartbeat
+//! interval for each of those. So the most up-to-date survivor campaigns alone, and wins in one round.
 //!
 //! **A proxy that resets all connections** makes a healthy leader look crashed to every follower. But it also
 //! resets the connections between the followers, which a crash of the leader does not. So after a crash, only
@@ -84,7 +84,8 @@ fn may_campaign(replica: &Replica) -> bool {
             .any(|stored| stored.voter_ids().any(|id| id == me))
 }
 
-/// Runs a pre-vote. Returns true when this member should campaign, and false if there is no reason to any more.
+/// Runs a pre-vote. Returns true when this member should campaign, and false if there is no reason to any
+/// more.
 async fn pre_vote(replica: &Replica) -> bool {
     match pre_vote_round(replica).await {
         None => false,
@@ -225,11 +226,11 @@ fn better_candidates(replica: &Replica, responses: &Responses) -> u32 {
     ranks.filter(|rank| *rank > own).count() as u32
 }
 
-/// A voter refuses pre-votes for terms that it has passed. Without adopting its term, a member with the longest
-/// log and an old term could never be elected.
+/// A voter refuses pre-votes for terms that it has passed. Without adopting its term, a member with the
+/// longest log and an old term could never be elected.
 ///
-/// This saves a vote for the other candidate but grants it nothing: the response is dropped, and openraft compares
-/// the logs before the votes if that candidate's own request arrives.
+/// This saves a vote for the other candidate but grants it nothing: the response is dropped, and openraft
+/// compares the logs before the votes if that candidate's own request arrives.
 async fn adopt_later_vote(replica: &Replica, theirs: Vote) {
     let Ok(own) = replica.vote_refusal() else { return };
     let candidate = theirs.leader_id;

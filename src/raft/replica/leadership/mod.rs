@@ -13,7 +13,7 @@
 //! |---|---|
 //! | [`support`] | when this member stops supporting its leader; handles vote requests |
 //! | [`election`] | the pre-vote, and the choice of the candidate |
-//! | [`placement`] | moves leadership away from a sick leader, or to a preferred member |
+//! | [`placement`] | moves leadership away from an unhealthy leader, or to a preferred member |
 //! | [`observer`] | journals changes, and ends streams after a long time without a leader |
 //! | [`retry`] | backoff for requests that need the leader |
 
@@ -33,7 +33,7 @@ use pontoon_proto::pb::pontoon::peer;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::placement::SickLeader;
+use self::placement::UnhealthyLeader;
 pub use self::retry::LeaderBackoff;
 use super::{Replica, next_change};
 use crate::journal::event::TransferReason;
@@ -51,7 +51,7 @@ pub(super) struct Leadership {
     raft_started_at: InstantOf<Types>,
     /// The leader that last sent a request, and when.
     last_contact: Mutex<Option<(LeaderId, Instant)>>,
-    sick_leader: watch::Sender<Option<SickLeader>>,
+    unhealthy_leader: watch::Sender<Option<UnhealthyLeader>>,
     /// The last candidate that requested a vote as the target of a transfer.
     successor: watch::Sender<Option<LeaderId>>,
     /// See [`Replica::wait_leader_lost`].
@@ -64,7 +64,7 @@ impl Leadership {
             started_at: Instant::now(),
             raft_started_at: InstantOf::<Types>::now(),
             last_contact: Mutex::default(),
-            sick_leader: watch::Sender::new(None),
+            unhealthy_leader: watch::Sender::new(None),
             successor: watch::Sender::new(None),
             leader_lost: watch::Sender::new(false),
         }
@@ -195,15 +195,17 @@ impl Replica {
         Some(leadership.started_at + acked.saturating_duration_since(leadership.raft_started_at))
     }
 
-    fn sick_leader(&self) -> Option<SickLeader> {
-        *self.inner.leadership.sick_leader.borrow()
+    fn unhealthy_leader(&self) -> Option<UnhealthyLeader> {
+        *self.inner.leadership.unhealthy_leader.borrow()
     }
 
     /// The last moment at which this leader could certainly serve the clients of all healthy members.
     pub fn last_served_at(&self) -> Option<Instant> {
         let leader = self.leader_id()?;
-        let is_sick = self.sick_leader().is_some_and(|sick| sick.leader == leader);
-        self.last_quorum_ack().filter(|_| !is_sick)
+        let is_unhealthy_leader = self
+            .unhealthy_leader()
+            .is_some_and(|unhealthy| unhealthy.leader == leader);
+        self.last_quorum_ack().filter(|_| !is_unhealthy_leader)
     }
 
     /// Whether this member is the leader, even a partitioned one, or a leader contacted it within an election
@@ -217,8 +219,8 @@ impl Replica {
         })
     }
 
-    /// Whether this member had contact with its leader within an election timeout, or with a majority if it is the
-    /// leader.
+    /// Whether this member had contact with its leader within an election timeout, or with a majority if it
+    /// is the leader.
     pub fn has_quorum_contact(&self) -> bool {
         self.since_last_contact()
             .is_some_and(|silence| silence < self.inner.timing.election)
@@ -274,7 +276,8 @@ impl Replica {
         }
     }
 
-    /// Transfers leadership to a voter. Returns whether it, or a third member, became the leader within `limit`.
+    /// Transfers leadership to a voter. Returns whether it, or a third member, became the leader within
+    /// `limit`.
     pub async fn transfer_leader(&self, to: u64, why: TransferReason, limit: Duration) -> bool {
         let raft = &self.inner.raft;
         let me = self.inner.identity.member_id();
@@ -292,7 +295,7 @@ impl Replica {
                     // A removed member is not notified of its successor.
                     None => metrics.membership_config.membership().get_node(&me).is_none(),
                 },
-                "another member leads",
+                "another member is the leader",
             )
             .await;
         followed.is_ok()

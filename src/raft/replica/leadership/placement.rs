@@ -1,8 +1,8 @@
 //! Moves leadership to the best-placed voter.
 //!
-//! Every member evaluates the same [reports](crate::raft::replica::health). If another voter stays clearly better
-//! placed for long enough, the leader transfers leadership to it. If the reason is urgent and the leader is still
-//! in office one election timeout later, its followers stop supporting it and hold an election.
+//! Every member evaluates the same [reports](crate::raft::replica::health). If another voter stays clearly
+//! better placed for long enough, the leader transfers leadership to it. If the reason is urgent and the
+//! leader has not changed one election timeout later, its followers stop supporting it and hold an election.
 //!
 //! | reason | must last, in election timeouts | urgent |
 //! |---|---|---|
@@ -12,9 +12,9 @@
 //! | the leader is slow | 2 | no |
 //! | the voter has a higher `--leader-priority` | 10 | no |
 //!
-//! Leadership itself can make a member look slow, and a preferred member may crash whenever it leads. So a member
-//! that has lost leadership *rests*: it gets leadership back only for an urgent reason. The rest gets longer
-//! each time.
+//! Leadership itself can make a member look slow, and a preferred member may crash whenever it is the leader.
+//! So a member that has lost leadership enters a *cooldown*: it gets leadership back only for an urgent
+//! reason. The cooldown gets longer each time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,14 +28,14 @@ use crate::raft::replica::Replica;
 use crate::raft::replica::health::ClusterHealth;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
-/// The length of successive rests, in election timeouts.
-const RESTS: [u32; 5] = [10, 60, 120, 300, 900];
-/// After this many election timeouts without a loss of leadership, the next rest is the shortest again.
+/// The length of successive cooldowns, in election timeouts.
+const COOLDOWNS: [u32; 5] = [10, 60, 120, 300, 900];
+/// After this many election timeouts without a loss of leadership, the next cooldown is the shortest again.
 const FORGET_AFTER: u32 = 1800;
 
 /// A leader that urgently needs to be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SickLeader {
+pub struct UnhealthyLeader {
     pub leader: LeaderId,
     /// When its followers stop waiting for a transfer.
     pub deposed_at: Instant,
@@ -47,17 +47,17 @@ pub struct Placement {
     leader: Option<LeaderId>,
     /// Why another voter is better placed than that leader, and since when.
     reason: Option<(TransferReason, Instant)>,
-    /// Since when it has been so for any reason but priority. Packet loss also interrupts links, so the
-    /// reason may alternate.
+    /// Since when another voter has been better placed for a reason other than priority. Packet loss also
+    /// interrupts links, so the reason may alternate.
     unhealthy_since: Option<Instant>,
-    rests: Rests,
+    cooldowns: Cooldowns,
     transfer: JoinSet<bool>,
 }
 
 impl Placement {
     pub fn new(replica: Replica) -> Placement {
         Placement {
-            rests: Rests::new(replica.timing().election),
+            cooldowns: Cooldowns::new(replica.timing().election),
             replica,
             leader: None,
             reason: None,
@@ -81,32 +81,32 @@ impl Placement {
         if let Some(previous) = self.leader.replace(leader).filter(|previous| *previous != leader) {
             self.restart_observation();
             if previous.node_id != leader.node_id {
-                self.rests.begin(now, previous.node_id);
+                self.cooldowns.begin(now, previous.node_id);
             }
         }
-        let successor = cluster.better_placed(leader.node_id, |id| self.rests.is_resting(now, id));
+        let successor = cluster.better_placed(leader.node_id, |id| self.cooldowns.is_cooling_down(now, id));
         self.reason = successor.map(|successor| {
-            let lasting = self.reason.filter(|(reason, _)| *reason == successor.reason);
-            lasting.unwrap_or((successor.reason, now))
+            let ongoing = self.reason.filter(|(reason, _)| *reason == successor.reason);
+            ongoing.unwrap_or((successor.reason, now))
         });
         let election = cluster.timing.election;
         let is_unhealthy = successor.is_some_and(|successor| successor.reason != TransferReason::Priority);
         self.unhealthy_since = is_unhealthy.then(|| self.unhealthy_since.unwrap_or(now));
         let due = self.reason.map(|(reason, since)| {
-            let due = since + hold(reason, election);
-            let for_any_reason = self
+            let due = since + required_duration(reason, election);
+            let unhealthy_due = self
                 .unhealthy_since
-                .map(|since| since + hold(TransferReason::Slow, election));
-            (reason, for_any_reason.map_or(due, |latest| latest.min(due)))
+                .map(|since| since + required_duration(TransferReason::Slow, election));
+            (reason, unhealthy_due.map_or(due, |latest| latest.min(due)))
         });
-        let sick = due
+        let unhealthy = due
             .filter(|(reason, _)| reason.is_urgent())
-            .map(|(_, due)| SickLeader {
+            .map(|(_, due)| UnhealthyLeader {
                 leader,
                 deposed_at: due + election,
             });
-        let published = &self.replica.inner.leadership.sick_leader;
-        published.send_if_modified(|known| std::mem::replace(known, sick) != sick);
+        let published = &self.replica.inner.leadership.unhealthy_leader;
+        published.send_if_modified(|known| std::mem::replace(known, unhealthy) != unhealthy);
 
         while self.transfer.try_join_next().is_some() {}
         if let Some((successor, (reason, due))) = successor.zip(due)
@@ -122,7 +122,7 @@ impl Placement {
 }
 
 /// How long a reason must last before the leader acts on it.
-fn hold(reason: TransferReason, election: Duration) -> Duration {
+fn required_duration(reason: TransferReason, election: Duration) -> Duration {
     match reason {
         TransferReason::Stalled => election / 2,
         TransferReason::Slow => 2 * election,
@@ -132,15 +132,15 @@ fn hold(reason: TransferReason, election: Duration) -> Duration {
 }
 
 /// The members that have lost leadership recently.
-struct Rests {
+struct Cooldowns {
     election: Duration,
-    /// When each rest began, and its index in [`RESTS`].
+    /// When each cooldown began, and its index in [`COOLDOWNS`].
     members: BTreeMap<u64, (Instant, usize)>,
 }
 
-impl Rests {
-    fn new(election: Duration) -> Rests {
-        Rests {
+impl Cooldowns {
+    fn new(election: Duration) -> Cooldowns {
+        Cooldowns {
             election,
             members: BTreeMap::new(),
         }
@@ -150,12 +150,12 @@ impl Rests {
         self.members
             .retain(|_, (began, _)| now - *began < FORGET_AFTER * self.election);
         let step = self.members.get(&id).map_or(0, |(_, step)| step + 1);
-        self.members.insert(id, (now, step.min(RESTS.len() - 1)));
+        self.members.insert(id, (now, step.min(COOLDOWNS.len() - 1)));
     }
 
-    fn is_resting(&self, now: Instant, id: u64) -> bool {
-        let rest = self.members.get(&id);
-        rest.is_some_and(|(began, step)| now - *began < RESTS[*step] * self.election)
+    fn is_cooling_down(&self, now: Instant, id: u64) -> bool {
+        let cooldown = self.members.get(&id);
+        cooldown.is_some_and(|(began, step)| now - *began < COOLDOWNS[*step] * self.election)
     }
 }
 
@@ -164,16 +164,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rests_grow_with_each_loss_and_are_forgotten() {
+    fn cooldown_grows_with_each_loss_and_resets() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let mut rests = Rests::new(Duration::from_secs(1));
-        rests.begin(at(0), 1);
-        assert!(rests.is_resting(at(9), 1) && !rests.is_resting(at(10), 1));
-        assert!(!rests.is_resting(at(0), 2));
-        rests.begin(at(20), 1);
-        assert!(rests.is_resting(at(79), 1) && !rests.is_resting(at(80), 1));
-        rests.begin(at(2000), 1);
-        assert!(!rests.is_resting(at(2010), 1));
+        let mut cooldowns = Cooldowns::new(Duration::from_secs(1));
+        cooldowns.begin(at(0), 1);
+        assert!(cooldowns.is_cooling_down(at(9), 1) && !cooldowns.is_cooling_down(at(10), 1));
+        assert!(!cooldowns.is_cooling_down(at(0), 2));
+        cooldowns.begin(at(20), 1);
+        assert!(cooldowns.is_cooling_down(at(79), 1) && !cooldowns.is_cooling_down(at(80), 1));
+        cooldowns.begin(at(2000), 1);
+        assert!(!cooldowns.is_cooling_down(at(2010), 1));
     }
 }

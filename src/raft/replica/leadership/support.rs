@@ -1,11 +1,12 @@
 //! For how long this member supports its leader, or the candidate that it voted for.
 //!
-//! While it does, it starts no election and refuses pre-votes, so a member that merely lost its own connection
-//! cannot depose a healthy leader (Raft thesis §9.6). Support for a leader ends at the first of these:
+//! While it does, it starts no election and refuses pre-votes, so a member that merely lost its own
+//! connection cannot depose a healthy leader (Raft thesis §9.6). Support for a leader ends at the first of
+//! these:
 //!
 //! * the leader is silent for an election timeout;
 //! * its connections close, and it does not accept a new one: it crashed;
-//! * it is sick, and has not transferred leadership ([`placement`](super::placement));
+//! * it is unhealthy, and has not transferred leadership ([`placement`](super::placement));
 //! * it reports that it is not the leader.
 //!
 //! Ending support early is always safe, because reads do not rely on a leader lease
@@ -53,7 +54,10 @@ impl Replica {
             // openraft does nothing else until the vote is on disk.
             None => (now + timing.heartbeat, LeaderLossReason::Silent),
             Some((at, _)) if write.vote.committed => self.support_for_leader(of, at + timing.election),
-            Some((at, took)) => (at + self.patience(&write, took), LeaderLossReason::Silent),
+            Some((at, took)) => (
+                at + self.candidate_timeout(&write, took),
+                LeaderLossReason::Silent,
+            ),
         };
         Support {
             until,
@@ -100,12 +104,17 @@ impl Replica {
             health.resumed_at().map(|at| at + 2 * timing.heartbeat),
         ];
         let silent_at = silent_at.into_iter().flatten().fold(at_least, Instant::max);
-        let sick = self.sick_leader().filter(|sick| sick.leader == leader && !is_me);
+        let unhealthy = self
+            .unhealthy_leader()
+            .filter(|unhealthy| unhealthy.leader == leader && !is_me);
         // A report may be a little older than a heartbeat that arrived before it.
         let is_later = |at: &Instant| contact.is_some_and(|contact| *at > contact + 2 * timing.heartbeat);
         let early_ends = [
             (health.crashed_at(leader.node_id), LeaderLossReason::Crashed),
-            (sick.map(|sick| sick.deposed_at), LeaderLossReason::Unfit),
+            (
+                unhealthy.map(|unhealthy| unhealthy.deposed_at),
+                LeaderLossReason::Unfit,
+            ),
             (
                 health.denied_leading_at(leader.node_id).filter(is_later),
                 LeaderLossReason::Superseded,
@@ -120,9 +129,10 @@ impl Replica {
             .unwrap_or((silent_at, LeaderLossReason::Silent))
     }
 
-    /// How long a candidate gets to win after the vote for it is on disk. It needs further syncs, which probably
-    /// take as long as this one did, and round trips to connect. The time doubles with each failed election.
-    fn patience(&self, write: &VoteWrite, sync_time: Duration) -> Duration {
+    /// How long a candidate gets to win after the vote for it is on disk. It needs further syncs, which
+    /// probably take as long as this one did, and round trips to connect. The time doubles with each failed
+    /// election.
+    fn candidate_timeout(&self, write: &VoteWrite, sync_time: Duration) -> Duration {
         let timing = self.timing();
         let candidate = write.vote.leader_id;
         let base = if *self.inner.leadership.successor.borrow() == Some(candidate) {
@@ -135,7 +145,7 @@ impl Replica {
         base + 3 * sync_time + 4 * self.health().round_trip(candidate.node_id)
     }
 
-    /// Answers a pre-vote request. It changes nothing, so it does not wait for openraft or the disk.
+    /// Handles a pre-vote request. It changes nothing, so it does not wait for openraft or the disk.
     pub(in crate::raft) fn handle_pre_vote(
         &self,
         request: &VoteRequest<Types>,
@@ -147,7 +157,7 @@ impl Replica {
         Ok(response)
     }
 
-    /// Answers a vote request.
+    /// Handles a vote request.
     pub(in crate::raft) async fn handle_vote(
         &self,
         request: &VoteRequest<Types>,
@@ -169,8 +179,8 @@ impl Replica {
         Ok(response)
     }
 
-    /// Passes a request to openraft, which checks the term and the log. Its own leader lease is skipped, as for
-    /// a transfer, since [`Support`] replaces it.
+    /// Passes a request to openraft, which checks the term and the log. Its own leader lease is skipped, as
+    /// for a transfer, since [`Support`] replaces it.
     pub(super) async fn vote_despite_lease(
         &self,
         mut request: VoteRequest<Types>,

@@ -56,12 +56,12 @@ fn lease_expires_exactly_at_its_ttl() {
     assert_eq!(
         expired(&mut clock, after(now, 5500)),
         NONE,
-        "once, while its revocation is in flight"
+        "reported once while its revocation is in flight"
     );
     assert_eq!(
         expired(&mut clock, after(now, 6000)),
         [1],
-        "again, as it is still there"
+        "reported again, as the lease still exists"
     );
     clock.apply(&revoked(lease(1, 5)), now);
     assert_eq!(clock.renew(1, after(now, 6000)), Renewal::Unknown);
@@ -93,7 +93,7 @@ fn new_leader_extends_every_lease() {
     assert_eq!(
         clock.times(1, now),
         Some((5, 5)),
-        "no more than was granted is shown"
+        "the remaining TTL never exceeds the granted TTL"
     );
     assert_eq!(expired(&mut clock, after(now, 5999)), NONE);
     assert_eq!(expired(&mut clock, after(now, 6000)), [1]);
@@ -116,13 +116,13 @@ fn long_lease_is_checkpointed_once_per_interval() {
     let now = Instant::now();
     let mut clock = granted(&[lease(1, 600), lease(2, 180)], now);
     assert_eq!(clock.take_due(after(now, 59_000), 10, 10), DueLeases::default());
-    let said = clock.take_due(after(now, 60_500), 10, 10);
+    let due = clock.take_due(after(now, 60_500), 10, 10);
     let expected = LeaseRemaining {
         id: 1,
         granted_at: 101,
         seconds: 540,
     };
-    assert_eq!((said.expired, said.checkpoints), (vec![], vec![expected]));
+    assert_eq!((due.expired, due.checkpoints), (vec![], vec![expected]));
     assert_eq!(clock.take_due(after(now, 120_000), 10, 10), DueLeases::default());
     assert_eq!(clock.take_due(after(now, 120_500), 10, 10).checkpoints.len(), 1);
 }
@@ -141,7 +141,7 @@ fn checkpoint_is_removed_before_renewal() {
     assert_eq!(
         remove
             .iter()
-            .map(|said| (said.id, said.seconds))
+            .map(|lease| (lease.id, lease.seconds))
             .collect::<Vec<_>>(),
         [(1, 0)]
     );
@@ -189,7 +189,7 @@ fn maximum_ttl_does_not_overflow() {
 }
 
 /// A model test: leases are renewed at random while leaders change at random. No lease may expire before its
-/// TTL has passed since the last renewal, and each must expire once nobody renews it.
+/// TTL has passed since the last renewal, and each must expire once it is no longer renewed.
 #[test]
 fn no_lease_expires_early_across_leader_changes() {
     use rand::rngs::StdRng;
@@ -210,26 +210,26 @@ fn no_lease_expires_early_across_leader_changes() {
             now += Duration::from_millis(rng.random_range(1..20_000));
             let due = clock.take_due(now, 2, 2);
             let mut changes = Vec::new();
-            for said in due.checkpoints {
-                let checkpointed_lease = log.get_mut(&said.id).expect("it exists");
-                checkpointed_lease.remaining = Some(said.seconds);
+            for checkpoint in due.checkpoints {
+                let checkpointed_lease = log.get_mut(&checkpoint.id).unwrap();
+                checkpointed_lease.remaining = Some(checkpoint.seconds);
                 changes.push(LeaseChange::Checkpointed(*checkpointed_lease));
             }
             for expire in due.expired {
                 assert!(
                     promised[&expire.id] <= now,
-                    "seed {seed}: lease {} ends early",
+                    "seed {seed}: lease {} expired early",
                     expire.id
                 );
                 // Some of these proposals are lost.
                 if rng.random_bool(0.7) {
-                    changes.push(revoked(log.remove(&expire.id).expect("it exists")));
+                    changes.push(revoked(log.remove(&expire.id).unwrap()));
                 }
             }
             changes.iter().for_each(|change| clock.apply(change, now));
             let id = rng.random_range(1..=8);
             if term < 40 && clock.renew(id, now) == Renewal::Checkpointed {
-                let checkpointed_lease = log.get_mut(&id).expect("it exists");
+                let checkpointed_lease = log.get_mut(&id).unwrap();
                 checkpointed_lease.remaining = None;
                 clock.apply(&LeaseChange::Checkpointed(*checkpointed_lease), now);
             }

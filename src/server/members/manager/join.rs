@@ -75,8 +75,8 @@ impl MembershipManager {
             let Ok(mut client) = self.replica.peers().client_at(url, ChannelKind::Control) else {
                 continue;
             };
-            let answer = with_timeout(RESPONSE_TIMEOUT, client.identify(identify)).await;
-            if answer.is_ok_and(|reply| reply.member_id == old) {
+            let response = with_timeout(RESPONSE_TIMEOUT, client.identify(identify)).await;
+            if response.is_ok_and(|reply| reply.member_id == old) {
                 return Err(name_in_use(record));
             }
         }

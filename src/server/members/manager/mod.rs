@@ -103,19 +103,19 @@ impl MembershipManager {
         let deadline = Instant::now() + self.rules.timeout;
         match request {
             // The client has cancelled the request, so the change must not be applied late.
-            MembershipRequest::Change(_, answer) if answer.is_closed() => {}
-            MembershipRequest::Join(_, answer) if answer.is_closed() => {}
-            MembershipRequest::Change(change, answer) => {
+            MembershipRequest::Change(_, reply_tx) if reply_tx.is_closed() => {}
+            MembershipRequest::Join(_, reply_tx) if reply_tx.is_closed() => {}
+            MembershipRequest::Change(change, reply_tx) => {
                 let outcome = match self.change(change, deadline).await {
                     Ok(changed) => Outcome::Changed(changed),
                     Err(refusal) => refusal.into_outcome(),
                 };
                 // The client may have cancelled in the meantime, which does not undo the change.
-                let _ = answer.send(peer::ChangeMembersReply {
+                let _ = reply_tx.send(peer::ChangeMembersReply {
                     result: Some(outcome),
                 });
             }
-            MembershipRequest::Join(request, answer) => {
+            MembershipRequest::Join(request, reply_tx) => {
                 let reply = match self.join(request, deadline).await {
                     Ok(member_id) => peer::JoinReply {
                         cluster_id: self.replica.identity().cluster_id(),
@@ -128,7 +128,7 @@ impl MembershipManager {
                         ..Default::default()
                     },
                 };
-                let _ = answer.send(reply);
+                let _ = reply_tx.send(reply);
             }
         }
     }
@@ -277,7 +277,7 @@ impl MembershipManager {
         let deadline = Instant::now() + self.rules.timeout;
         if let Err(error) = self.replica.change_membership(&change, deadline).await {
             // The next tick or the next leader retries.
-            tracing::debug!(?error, ?change, "not now");
+            tracing::debug!(?error, ?change, "deferred a membership change");
         }
     }
 }

@@ -26,26 +26,30 @@ struct Watched {
     received: Vec<Event>,
     /// The revision up to which it has received everything.
     complete_to: i64,
-    is_over: bool,
+    is_cancelled: bool,
 }
 
 impl Watched {
     fn take(&mut self, response: &WatchResponse, compacted: i64) {
-        assert!(!self.is_over, "after the end: {}", short(response));
-        let main = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        assert!(
+            !self.is_cancelled,
+            "response after cancellation: {}",
+            short(response)
+        );
+        let revision_of = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         for event in &response.events {
             assert!(
-                main(event) > self.complete_to,
-                "twice, torn or out of order: {}",
+                revision_of(event) > self.complete_to,
+                "duplicate, partial or reordered revision: {}",
                 short(response)
             );
             self.received.push(event.clone());
         }
-        assert!(response.events.is_sorted_by_key(main));
-        let last = response.events.last().map_or(0, main);
+        assert!(response.events.is_sorted_by_key(revision_of));
+        let last = response.events.last().map_or(0, revision_of);
         if response.canceled {
             assert!(response.compact_revision == 0 || response.compact_revision <= compacted);
-            self.is_over = true;
+            self.is_cancelled = true;
         } else {
             assert!(revision(response) >= last);
             self.complete_to = self.complete_to.max(last);
@@ -57,25 +61,25 @@ impl Watched {
     fn check(&self, past: &[Event], compacted: i64) {
         let keys = crate::mvcc::KeyRange::new(&self.request.key, &self.request.range_end);
         let wanted = past.iter().filter(|event| {
-            let kv = event.kv.as_ref().expect("a pair");
+            let kv = event.kv.as_ref().unwrap();
             let filtered = self.request.filters.contains(&event.r#type);
             kv.mod_revision >= self.next && keys.contains(&kv.key) && !filtered
         });
         let mut wanted = wanted.peekable();
         for received in &self.received {
-            let wanted = wanted.next().expect("no more happened");
+            let wanted = wanted.next().unwrap();
             assert_eq!((received.r#type, &received.kv), (wanted.r#type, &wanted.kv));
             match (&received.prev_kv, self.request.prev_kv) {
                 (before @ Some(_), true) => assert_eq!(before, &wanted.prev_kv),
-                (Some(_), false) => panic!("nobody asked for the pair from before"),
+                (Some(_), false) => panic!("prev_kv was not requested"),
                 (None, true) => {
-                    let main = received.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                    assert!(wanted.prev_kv.is_none() || main - 1 < compacted);
+                    let revision_of = received.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+                    assert!(wanted.prev_kv.is_none() || revision_of - 1 < compacted);
                 }
                 (None, false) => {}
             }
         }
-        assert!(self.is_over || wanted.peek().is_none(), "something is missing");
+        assert!(self.is_cancelled || wanted.peek().is_none(), "events are missing");
     }
 }
 
@@ -150,56 +154,58 @@ fn every_watcher_gets_all_events_in_order_exactly_once() {
         let mut waiting: Vec<VecDeque<WatchCreateRequest>> = vec![VecDeque::new(); clients.len()];
         for _ in 0..600 {
             let revision_now = world.state.reader().revision();
-            let who = rng.random_range(0..clients.len());
+            let client_index = rng.random_range(0..clients.len());
             match rng.random_range(0..24) {
                 0..9 => drop(world.apply(random_op(&mut rng, revision_now))),
                 9..12 => world.dispatch(),
-                12..15 => drop(world.hub.catch_up(world.now).expect("read")),
+                12..15 => drop(world.hub.catch_up(world.now).unwrap()),
                 15 => {
                     let request = random_watch(&mut rng, revision_now);
-                    waiting[who].push_back(request.clone());
-                    world.create(&clients[who], request);
+                    waiting[client_index].push_back(request.clone());
+                    world.create(&clients[client_index], request);
                 }
-                16 => world.hub.cancel(clients[who].stream, rng.random_range(0..20)),
-                17 => drop(world.saver.save().expect("saved")),
-                18 => drop(world.saver.gc_step(5).expect("swept")),
+                16 => world
+                    .hub
+                    .cancel(clients[client_index].stream, rng.random_range(0..20)),
+                17 => drop(world.persister.save().unwrap()),
+                18 => drop(world.persister.gc_step(5).unwrap()),
                 19 => {
                     world.undispatched.clear();
                     world
                         .hub
                         .dispatch(FeedItem::Gap(revision_now), world.now)
-                        .expect("read");
+                        .unwrap();
                 }
                 20 => install_snapshot(&mut world, revision_now),
-                21 => world.hub.progress(clients[who].stream),
+                21 => world.hub.progress(clients[client_index].stream),
                 _ => {
                     let limit = rng.random_range(0..20);
-                    let taken: Vec<_> = std::iter::from_fn(|| clients[who].take_one())
+                    let taken: Vec<_> = std::iter::from_fn(|| clients[client_index].take_one())
                         .take(limit)
                         .collect();
-                    let mut judge = Judge {
-                        who,
-                        waiting: &mut waiting[who],
+                    let mut checker = Checker {
+                        client_index,
+                        waiting: &mut waiting[client_index],
                         watched: &mut watched,
                         done: &mut done,
                     };
-                    taken.iter().for_each(|response| judge.take(response, &world));
+                    taken.iter().for_each(|response| checker.take(response, &world));
                 }
             }
         }
         for _ in 0..1000 {
             world.deliver_all();
-            for (who, client) in clients.iter().enumerate() {
-                let mut judge = Judge {
-                    who,
-                    waiting: &mut waiting[who],
+            for (client_index, client) in clients.iter().enumerate() {
+                let mut checker = Checker {
+                    client_index,
+                    waiting: &mut waiting[client_index],
                     watched: &mut watched,
                     done: &mut done,
                 };
                 client
                     .take()
                     .iter()
-                    .for_each(|response| judge.take(response, &world));
+                    .for_each(|response| checker.take(response, &world));
             }
         }
         let compacted = world.state.reader().compacted();
@@ -208,7 +214,7 @@ fn every_watcher_gets_all_events_in_order_exactly_once() {
         done.iter()
             .for_each(|watched| watched.check(&world.past, compacted));
     }
-    assert!(events > 3000, "{events} events are too few to mean anything");
+    assert!(events > 3000, "{events} events are too few for a meaningful test");
 }
 
 fn install_snapshot(world: &mut World, revision: i64) {
@@ -216,32 +222,29 @@ fn install_snapshot(world: &mut World, revision: i64) {
         .state
         .snapshot()
         .records()
-        .map(|record| Ok(record.expect("read")))
+        .map(|record| Ok(record.unwrap()))
         .collect();
     world.engine = Arc::new(MemoryEngine::default());
-    let (state, _) = State::restore(world.engine.clone(), small(), records.into_iter()).expect("restored");
-    world.saver = state.persister();
+    let (state, _) = State::restore(world.engine.clone(), small(), records.into_iter()).unwrap();
+    world.persister = state.persister();
     world.state.replace(state);
     world.undispatched.clear();
-    world
-        .hub
-        .dispatch(FeedItem::Gap(revision), world.now)
-        .expect("read");
+    world.hub.dispatch(FeedItem::Gap(revision), world.now).unwrap();
 }
 
 /// Routes one client's responses to their watchers.
-struct Judge<'a> {
-    who: usize,
+struct Checker<'a> {
+    client_index: usize,
     waiting: &'a mut VecDeque<WatchCreateRequest>,
     watched: &'a mut BTreeMap<(usize, i64), Watched>,
     done: &'a mut Vec<Watched>,
 }
 
-impl Judge<'_> {
+impl Checker<'_> {
     fn take(&mut self, response: &WatchResponse, world: &World) {
-        let at = (self.who, response.watch_id);
+        let at = (self.client_index, response.watch_id);
         if response.created {
-            let request = self.waiting.pop_front().expect("answers come in order");
+            let request = self.waiting.pop_front().unwrap();
             if response.canceled {
                 return;
             }
@@ -254,23 +257,26 @@ impl Judge<'_> {
                 next,
                 received: Vec::new(),
                 complete_to: next - 1,
-                is_over: false,
+                is_cancelled: false,
             };
             assert!(
                 self.watched.insert(at, new).is_none(),
-                "an id in use was given out"
+                "a watch id was assigned twice"
             );
             return;
         }
         if response.watch_id == -1 {
             // Every event up to this revision has been delivered, so no older event may follow.
-            let mine = self.watched.iter_mut().filter(|((who, _), _)| *who == self.who);
+            let mine = self
+                .watched
+                .iter_mut()
+                .filter(|((client_index, _), _)| *client_index == self.client_index);
             mine.for_each(|(_, watched)| watched.complete_to = watched.complete_to.max(revision(response)));
             return;
         }
-        let watched = self.watched.get_mut(&at).expect("a watcher that was created");
+        let watched = self.watched.get_mut(&at).unwrap();
         watched.take(response, world.state.reader().compacted());
-        if watched.is_over {
+        if watched.is_cancelled {
             self.done.extend(self.watched.remove(&at));
         }
     }
