@@ -65,18 +65,7 @@ impl Query {
 
 /// Decodes the escapes in a path or query: `%41` is A. Invalid escapes are left as they are.
 pub(super) fn percent_decode(text: &str) -> Vec<u8> {
-    let bytes = text.as_bytes();
-    let mut decoded = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(byte) = bytes.get(at) {
-        let digits = (*byte == b'%').then(|| text.get(at + 1..at + 3)).flatten();
-        let escaped = digits
-            .filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
-            .and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        decoded.push(escaped.unwrap_or(*byte));
-        at += if escaped.is_some() { 3 } else { 1 };
-    }
-    decoded
+    percent_encoding::percent_decode_str(text).collect()
 }
 
 #[cfg(test)]
@@ -85,7 +74,7 @@ mod tests {
 
     fn query(text: &str) -> Query {
         let uri = format!("/x?{text}");
-        Query::of(&Request::builder().uri(uri).body(()).expect("a request"))
+        Query::of(&Request::builder().uri(uri).body(()).unwrap())
     }
 
     #[test]
@@ -101,9 +90,9 @@ mod tests {
     fn unknown_parameter_or_switch_value_is_rejected() {
         let known = ["prefix", "ttl"];
         assert!(query("prefix&ttl=5").check(&known).is_ok() && query("prefix=false").check(&known).is_ok());
-        for (text, said) in [("tll=60", "tll="), ("prefix=yes", "true or false")] {
+        for (text, expected) in [("tll=60", "tll="), ("prefix=yes", "true or false")] {
             let refused = query(text).check(&known).expect_err(text);
-            assert!(refused.message().contains(said), "{refused}");
+            assert!(refused.message().contains(expected), "{refused}");
         }
     }
 

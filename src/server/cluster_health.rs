@@ -5,7 +5,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use super::cluster_monitor::MemberSnapshot;
+use crate::journal::Id;
 
 /// A member whose status is older than this is considered down.
 const STALE_MS: u64 = 1600;
@@ -17,6 +17,23 @@ const MIN_FREE_DISK: u64 = 1 << 30;
 const MIN_CERTIFICATE_DAYS: i64 = 14;
 
 const DAY_S: i64 = 24 * 60 * 60;
+
+/// One member, as seen from this one.
+#[derive(Debug, Serialize)]
+pub struct MemberSnapshot {
+    pub id: Id,
+    pub name: String,
+    /// Its client URLs.
+    pub urls: Vec<String>,
+    /// Whether it is a voter.
+    pub voter: bool,
+    /// Whether this is the member that made the snapshot.
+    pub here: bool,
+    /// Age of its status.
+    pub age_ms: Option<u64>,
+    /// Its status, as JSON; `None` if it was never reached.
+    pub figures: Option<Value>,
+}
 
 /// The health summary. Field names are the JSON keys.
 #[derive(Debug, PartialEq, Serialize)]
@@ -32,7 +49,7 @@ pub struct ClusterHealth {
 /// Assesses one member's view of the cluster at `now`, in milliseconds since the Unix epoch.
 pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
     let voters = members.iter().filter(|member| member.voter);
-    let in_touch = voters.clone().filter(|member| has_leader(member)).count();
+    let connected = voters.clone().filter(|member| has_leader(member)).count();
     let mut warnings = Vec::new();
     for (member, figures) in members
         .iter()
@@ -46,7 +63,7 @@ pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
         );
     }
     ClusterHealth {
-        spare: in_touch.checked_sub(voters.count() / 2 + 1),
+        spare: connected.checked_sub(voters.count() / 2 + 1),
         alarms: alarms(members),
         warnings,
     }
@@ -74,7 +91,7 @@ fn alarms(members: &[MemberSnapshot]) -> Vec<String> {
         };
         members.iter().filter_map(running).any(has)
     };
-    let said = |name: &str| match name {
+    let describe = |name: &str| match name {
         "NOSPACE" => "NOSPACE: writes are refused".to_string(),
         name => format!("{name}: members have different data"),
     };
@@ -82,7 +99,7 @@ fn alarms(members: &[MemberSnapshot]) -> Vec<String> {
         .iter()
         .copied()
         .filter(|name| raised(name))
-        .map(said)
+        .map(describe)
         .collect()
 }
 
@@ -90,7 +107,7 @@ fn quota(figures: &Value) -> Option<String> {
     let size = figures["bytes"].as_u64()?;
     let quota = figures["quota"].as_u64()?;
     let percent = (size * 100).checked_div(quota)?;
-    (percent >= MAX_QUOTA_PERCENT).then(|| format!("{percent} % of the quota is used"))
+    (percent >= MAX_QUOTA_PERCENT).then(|| format!("{percent}% of the quota is used"))
 }
 
 fn disk(figures: &Value) -> Option<String> {
@@ -119,7 +136,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::journal::Id;
 
     const NOW: u64 = 1_700_000_000_000;
 
@@ -147,12 +163,20 @@ mod tests {
                 .map(|(number, (age, leader))| member(number, age, leader));
             assess(&members.collect::<Vec<_>>(), NOW).spare
         };
-        let well = (Some(0), Some("1"));
-        assert_eq!(cluster([well, well, well]), Some(1));
-        assert_eq!(cluster([well, well, (Some(0), None)]), Some(0), "cut off");
-        assert_eq!(cluster([well, well, (Some(9000), Some("1"))]), Some(0), "silent");
+        let healthy = (Some(0), Some("1"));
+        assert_eq!(cluster([healthy, healthy, healthy]), Some(1));
         assert_eq!(
-            cluster([well, (None, None), (Some(0), None)]),
+            cluster([healthy, healthy, (Some(0), None)]),
+            Some(0),
+            "partitioned"
+        );
+        assert_eq!(
+            cluster([healthy, healthy, (Some(9000), Some("1"))]),
+            Some(0),
+            "silent"
+        );
+        assert_eq!(
+            cluster([healthy, (None, None), (Some(0), None)]),
             None,
             "no majority"
         );
@@ -160,9 +184,9 @@ mod tests {
 
     #[test]
     fn impending_problems_produce_warnings() {
-        for (field, value, said) in [
+        for (field, value, expected) in [
             ("alarms", json!(["NOSPACE"]), "NOSPACE: writes are refused"),
-            ("bytes", json!(81), "n1: 81 % of the quota is used"),
+            ("bytes", json!(81), "n1: 81% of the quota is used"),
             ("free_disk", json!(5 << 20), "n1: the disk has 5.0 MiB left"),
             (
                 "certificate_expires",
@@ -172,13 +196,13 @@ mod tests {
             ("certificate_expires", json!(1), "n1: its certificate has expired"),
         ] {
             let mut members = [member(1, Some(0), Some("1"))];
-            let said_of = |members: &[MemberSnapshot]| {
+            let messages_of = |members: &[MemberSnapshot]| {
                 let health = assess(members, NOW);
                 [health.alarms, health.warnings].concat()
             };
-            assert_eq!(said_of(&members), Vec::<String>::new());
-            members[0].figures.as_mut().expect("a status")[field] = value;
-            assert_eq!(said_of(&members), [said]);
+            assert_eq!(messages_of(&members), Vec::<String>::new());
+            members[0].figures.as_mut().unwrap()[field] = value;
+            assert_eq!(messages_of(&members), [expected]);
         }
     }
 }

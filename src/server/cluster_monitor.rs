@@ -1,4 +1,5 @@
-//! The state of the whole cluster, as seen from one member: for the web page, `pontoon top` and `pontoon events`.
+//! The state of the whole cluster, as seen from one member: for the web page, `pontoon top` and `pontoon
+//! events`.
 //!
 //! While there are subscribers, this member polls the others a few times a second for their status and new
 //! journal records. It keeps each member's last response, so the data remains available if that member dies.
@@ -20,7 +21,7 @@ use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::cluster_health::{ClusterHealth, assess};
+use super::cluster_health::{ClusterHealth, MemberSnapshot, assess};
 use crate::journal::Id;
 use crate::raft::Node;
 use crate::raft::replica::{MAX_JOURNAL_RECORDS, Replica};
@@ -100,23 +101,6 @@ impl Records {
     }
 }
 
-/// One member, as seen from this one.
-#[derive(Debug, Serialize)]
-pub struct MemberSnapshot {
-    pub id: Id,
-    pub name: String,
-    /// Its client URLs.
-    pub urls: Vec<String>,
-    /// Whether it is a voter.
-    pub voter: bool,
-    /// Whether this is the member that made the snapshot.
-    pub here: bool,
-    /// Age of its status.
-    pub age_ms: Option<u64>,
-    /// Its status, as JSON; `None` if it was never reached.
-    pub figures: Option<Value>,
-}
-
 /// All members at one moment.
 #[derive(Debug, Serialize)]
 pub struct ClusterSnapshot {
@@ -133,7 +117,7 @@ pub struct ClusterSnapshot {
 pub struct Subscription {
     monitor: ClusterMonitor,
     /// How many records of each member this subscriber has received.
-    handed_out: BTreeMap<u64, u64>,
+    delivered: BTreeMap<u64, u64>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -174,7 +158,7 @@ impl ClusterMonitor {
             .send_modify(|subscribers| *subscribers += 1);
         Some(Subscription {
             monitor: self.clone(),
-            handed_out: BTreeMap::new(),
+            delivered: BTreeMap::new(),
             _permit: permit,
         })
     }
@@ -218,11 +202,12 @@ impl ClusterMonitor {
 
     async fn poll_member(&self, poll: InFlightPoll, node: &Node) {
         let id = poll.id;
-        let known = self.others().get(&id).map(|other| (other.run, other.after));
+        let position = self.others().get(&id).map(|other| (other.run, other.after));
+        let (run, after) = position.unwrap_or_default();
         let reply = self
             .inner
             .replica
-            .request_member_status(id, node, known.unwrap_or_default(), RESPONSE_TIMEOUT)
+            .request_member_status(id, node, run, after, RESPONSE_TIMEOUT)
             .await;
         if let Ok(reply) = reply {
             self.others().entry(id).or_default().take(reply);
@@ -291,7 +276,7 @@ impl Subscription {
         let mut events = BTreeMap::new();
         let replica = &self.monitor.inner.replica;
         let me = replica.identity().member_id();
-        let own_seen = self.handed_out.entry(me).or_default();
+        let own_seen = self.delivered.entry(me).or_default();
         let own = replica
             .metrics()
             .journal
@@ -302,7 +287,7 @@ impl Subscription {
             events.insert(me, own.iter().map(json).collect());
         }
         for (id, other) in self.monitor.others().iter() {
-            let seen = self.handed_out.entry(*id).or_default();
+            let seen = self.delivered.entry(*id).or_default();
             let (all, records) = other.records.after(*seen);
             *seen = all;
             if !records.is_empty() {
@@ -338,7 +323,7 @@ mod tests {
         assert_eq!(records.dropped, 5);
         let (seen, rest) = records.after(3);
         assert_eq!(seen, MAX_JOURNAL_RECORDS as u64 + 5);
-        assert_eq!(rest[0], "5", "two of them are gone");
+        assert_eq!(rest[0], "5", "two records were dropped");
         assert_eq!(rest.len(), MAX_JOURNAL_RECORDS);
     }
 }

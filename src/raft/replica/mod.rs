@@ -45,7 +45,7 @@ use tokio::sync::{Mutex, Notify, oneshot, watch};
 pub use self::checksum::Checksum;
 pub use self::disk_space::DiskSpace;
 pub(in crate::raft) use self::health::InboundProbes;
-pub use self::health::{GaveUp, Health};
+pub use self::health::{Health, Interrupted};
 pub use self::leadership::LeaderBackoff;
 use self::leadership::Leadership;
 use self::member_status::ResourceReport;
@@ -439,8 +439,8 @@ impl Replica {
 
     /// The read index for another member. `asker` is its id and the vote that it held when it sent the
     /// request.
-    pub async fn read_index_for(&self, asker: (u64, Option<Vote>)) -> Result<LogId, ReadIndexError> {
-        self.inner.read_indexes.read_index_for(asker).await
+    pub async fn read_index_for(&self, follower: u64, vote: Option<Vote>) -> Result<LogId, ReadIndexError> {
+        self.inner.read_indexes.read_index_for(follower, vote).await
     }
 
     /// This member's vote, which may not be durable yet.
