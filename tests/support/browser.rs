@@ -1,4 +1,4 @@
-//! A real browser, headless, driven over WebDriver's JSON protocol; none where none is installed.
+//! A headless Chromium, controlled through WebDriver.
 
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 use super::http::{Answer, ask};
 use super::process::{free_port, kill_and_reap, wait_for};
 
-/// How long anything may take.
+/// Timeout for any browser operation.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Names of the driver.
+/// Possible locations of chromedriver.
 const DRIVERS: [&str; 2] = ["chromedriver", "/usr/lib/chromium/chromedriver"];
 
 /// A window of Chromium.
@@ -25,8 +25,8 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Opens a window; none, with a line that says so, where Chromium and its driver are not installed.
-    pub async fn open(width: u32, height: u32) -> Option<Browser> {
+    /// Opens a window. Panics if Chromium and its driver are not installed.
+    pub async fn open(width: u32, height: u32) -> Browser {
         let port = free_port();
         let start = |driver: &&str| {
             Command::new(driver)
@@ -36,20 +36,18 @@ impl Browser {
                 .spawn()
                 .ok()
         };
-        let Some(driver) = DRIVERS.iter().find_map(start) else {
-            println!(
-                "chromedriver is not installed (apt-get install chromium chromium-driver): the page is not driven"
-            );
-            return None;
-        };
+        let driver = DRIVERS
+            .iter()
+            .find_map(start)
+            .expect("this test needs Chromium and chromedriver: install them with `just setup`");
         let mut browser = Browser {
             driver,
             endpoint: format!("http://127.0.0.1:{port}"),
             session: String::new(),
         };
-        wait_for(PATIENCE, "the driver", || async {
-            let dialled = tokio::net::TcpStream::connect(("127.0.0.1", port)).await;
-            dialled.ok().map(drop)
+        wait_for(PATIENCE, "chromedriver to listen", || async {
+            let connection = tokio::net::TcpStream::connect(("127.0.0.1", port)).await;
+            connection.ok().map(drop)
         })
         .await;
         let args = [
@@ -58,19 +56,19 @@ impl Browser {
             "--disable-gpu",
             "--disable-dev-shm-usage",
             "--hide-scrollbars",
-            // Without a GPU, animations take CPU time from the members, which distorts what the page measures.
+            // Without a GPU, animations take CPU time from the members and distort the page's figures.
             "--force-prefers-reduced-motion",
             "--disable-background-networking",
         ];
-        let wanted = json!({"capabilities": {"alwaysMatch": {
+        let capabilities = json!({"capabilities": {"alwaysMatch": {
             "browserName": "chrome",
             "goog:chromeOptions": {"args": args},
             "goog:loggingPrefs": {"browser": "ALL"},
         }}});
-        let session = browser.post("/session", wanted).await;
-        browser.session = format!("/session/{}", session["sessionId"].as_str().expect("a session"));
+        let session = browser.post("/session", capabilities).await;
+        browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         browser.resize(width, height).await;
-        Some(browser)
+        browser
     }
 
     async fn post(&self, path: &str, body: Value) -> Value {
@@ -88,36 +86,36 @@ impl Browser {
         self.in_session("goog/cdp/execute", body).await;
     }
 
-    /// The window's size, in pixels.
+    /// Sets the window size in pixels.
     pub async fn resize(&self, width: u32, height: u32) {
         let metrics = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
         self.chromium("Emulation.setDeviceMetricsOverride", metrics).await;
     }
 
-    /// As somebody sees it who prefers dark colours, or light ones.
+    /// Emulates a preference for the dark or the light color scheme.
     pub async fn prefer_dark(&self, dark: bool) {
         let value = if dark { "dark" } else { "light" };
         let features = json!({"features": [{"name": "prefers-color-scheme", "value": value}]});
         self.chromium("Emulation.setEmulatedMedia", features).await;
     }
 
-    /// Goes to an address.
+    /// Navigates to a URL.
     pub async fn go(&self, url: &str) {
         self.in_session("url", json!({"url": url})).await;
     }
 
-    /// What a script returns.
+    /// Runs a script and returns its result.
     pub async fn run(&self, script: &str) -> Value {
         let body = json!({"script": script, "args": []});
         self.in_session("execute/sync", body).await
     }
 
-    /// Waits until a script returns something that counts as true, and returns that.
+    /// Waits until a script returns a truthy value, and returns that value.
     pub async fn wait(&self, what: &str, script: &str) -> Value {
         wait_for(PATIENCE, what, || async {
             let found = self.run(script).await;
-            let is_so = !matches!(found, Value::Null | Value::Bool(false)) && found != "" && found != 0;
-            is_so.then_some(found)
+            let is_truthy = !matches!(found, Value::Null | Value::Bool(false)) && found != "" && found != 0;
+            is_truthy.then_some(found)
         })
         .await
     }
@@ -131,7 +129,7 @@ impl Browser {
             .to_string()
     }
 
-    /// Clicks, as a person does: where the element is, if nothing is in the way.
+    /// Clicks an element. Fails if another element covers it.
     pub async fn click(&self, selector: &str) {
         let element = self.element(selector).await;
         let done = self
@@ -140,7 +138,7 @@ impl Browser {
         assert!(done.is_null(), "{selector}: {done}");
     }
 
-    /// Types into an element, in the place of what is there.
+    /// Replaces the text of an input element.
     pub async fn fill(&self, selector: &str, text: &str) {
         let element = self.element(selector).await;
         self.in_session(&format!("element/{element}/clear"), json!({}))
@@ -148,7 +146,7 @@ impl Browser {
         self.type_into(selector, text).await;
     }
 
-    /// Types into an element; into one that takes a file, its path.
+    /// Types into an element. For a file input, `text` is the path.
     pub async fn type_into(&self, selector: &str, text: &str) {
         let element = self.element(selector).await;
         let body = json!({"text": text});
@@ -156,21 +154,21 @@ impl Browser {
         assert!(done.is_null(), "{selector}: {done}");
     }
 
-    /// What the console was told since it was last asked: errors and warnings.
+    /// Returns the console's errors and warnings since the last call.
     pub async fn complaints(&self) -> Vec<String> {
         let entries = self.in_session("se/log", json!({"type": "browser"})).await;
         let entries = entries.as_array().cloned().unwrap_or_default();
-        let counts = |entry: &&Value| entry["level"] == "SEVERE" || entry["level"] == "WARNING";
-        let said = |entry: &Value| entry["message"].as_str().unwrap_or_default().to_string();
-        entries.iter().filter(counts).map(said).collect()
+        let is_problem = |entry: &&Value| entry["level"] == "SEVERE" || entry["level"] == "WARNING";
+        let message = |entry: &Value| entry["message"].as_str().unwrap_or_default().to_string();
+        entries.iter().filter(is_problem).map(message).collect()
     }
 
-    /// The window as a PNG.
+    /// Returns a PNG screenshot of the window.
     pub async fn picture(&self) -> Vec<u8> {
         let path = format!("{}/screenshot", self.session);
         let picture = value(ask(&self.endpoint, "GET", &path, &[], b"").await);
-        let picture = picture.as_str().expect("a picture");
-        BASE64_STANDARD.decode(picture).expect("base64")
+        let picture = picture.as_str().unwrap();
+        BASE64_STANDARD.decode(picture).unwrap()
     }
 }
 
@@ -181,7 +179,7 @@ fn value(answer: Answer) -> Value {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // The driver ends its browser only when the session is ended; without an answer nothing more can be done.
+        // The driver closes the browser only when the session is deleted.
         let _ = self.end_session();
         kill_and_reap(&mut self.driver);
     }

@@ -31,7 +31,7 @@ static MACHINE: Semaphore = Semaphore::const_new(SHARES as usize);
 
 /// Acquires a share of the machine that is enough for one cluster.
 pub async fn machine() -> SemaphorePermit<'static> {
-    MACHINE.acquire().await.expect("it is never closed")
+    MACHINE.acquire().await.unwrap()
 }
 
 /// One member: its addresses, its directory and, while it runs, its process.
@@ -46,7 +46,7 @@ pub struct Member {
     pub binary: PathBuf,
     dir: PathBuf,
     /// The flags with which the member finds its cluster.
-    finds: Vec<String>,
+    bootstrap_flags: Vec<String>,
     child: Option<Child>,
     proxy: Proxy,
 }
@@ -137,7 +137,7 @@ impl Cluster {
 
     /// Sets the flags with which a member finds its cluster, from its next start on.
     pub fn set_finds(&mut self, member: usize, flags: &[&str]) {
-        self.members[member].finds = flags.iter().map(ToString::to_string).collect();
+        self.members[member].bootstrap_flags = flags.iter().map(ToString::to_string).collect();
     }
 
     /// Sets the extra flags of every member, from its next start on.
@@ -148,10 +148,13 @@ impl Cluster {
     /// Gives a stopped member new addresses and keeps its data.
     pub async fn relocate(&mut self, member: usize) {
         let member = &mut self.members[member];
-        assert!(member.child.is_none(), "{} still runs", member.name);
-        let elsewhere = Member::at_free_ports(member.name.clone(), member.dir.clone()).await;
-        let finds = std::mem::take(&mut member.finds);
-        *member = Member { finds, ..elsewhere };
+        assert!(member.child.is_none(), "{} is still running", member.name);
+        let relocated = Member::at_free_ports(member.name.clone(), member.dir.clone()).await;
+        let bootstrap_flags = std::mem::take(&mut member.bootstrap_flags);
+        *member = Member {
+            bootstrap_flags,
+            ..relocated
+        };
     }
 
     /// A directory that is removed with the cluster.
@@ -172,7 +175,7 @@ impl Cluster {
         command.args(["--advertise-client-urls", &member.client_url]);
         command.args(["--listen-peer-urls", &member.listen_peer_url]);
         command.args(["--initial-advertise-peer-urls", &member.peer_url]);
-        command.args(&member.finds);
+        command.args(&member.bootstrap_flags);
         command.args(["--initial-cluster-token", &self.token]);
         command.args(&self.flags);
         if !self.flags.iter().any(|flag| flag == "--founding-wait") {
@@ -185,7 +188,7 @@ impl Cluster {
     pub fn spawn(&mut self, member: usize) {
         let mut command = self.command(member);
         let member = &mut self.members[member];
-        assert!(member.child.is_none(), "{} runs already", member.name);
+        assert!(member.child.is_none(), "{} is already running", member.name);
         member.child = Some(spawn_logged(&mut command, &member.log_file()));
     }
 
@@ -204,22 +207,33 @@ impl Cluster {
 
     /// Sends SIGTERM and returns the exit status.
     pub async fn terminate(&mut self, member: usize) -> ExitStatus {
-        let mut child = self.members[member].child.take().expect("the member runs");
+        let mut child = self.members[member]
+            .child
+            .take()
+            .expect("the member is not running");
         signal(&child, "TERM");
         let ended = tokio::time::timeout(PATIENCE, await_exit(&mut child)).await;
         kill_and_reap(&mut child);
-        ended.expect("the member ends when told to")
+        ended.expect("the member did not exit after SIGTERM")
     }
 
     /// Pauses a member with SIGSTOP, which the process cannot detect.
     pub fn pause(&self, member: usize) {
-        freeze(self.members[member].child.as_ref().expect("the member runs"));
+        freeze(
+            self.members[member]
+                .child
+                .as_ref()
+                .expect("the member is not running"),
+        );
     }
 
     /// Resumes a member with SIGCONT.
     pub fn resume(&self, member: usize) {
         signal(
-            self.members[member].child.as_ref().expect("the member runs"),
+            self.members[member]
+                .child
+                .as_ref()
+                .expect("the member is not running"),
             "CONT",
         );
     }
@@ -227,8 +241,8 @@ impl Cluster {
     /// Deletes a stopped member's data directory.
     pub fn wipe(&self, member: usize) {
         let member = &self.members[member];
-        assert!(member.child.is_none(), "{} still runs", member.name);
-        std::fs::remove_dir_all(member.data_dir()).expect("the data directory can be removed");
+        assert!(member.child.is_none(), "{} is still running", member.name);
+        std::fs::remove_dir_all(member.data_dir()).unwrap();
     }
 
     /// Sets the state of a member's incoming peer connections.
@@ -238,19 +252,18 @@ impl Cluster {
 
     /// Waits for a member's process to exit on its own.
     pub async fn ends(&mut self, member: usize) -> ExitStatus {
-        let mut child = self.members[member].child.take().expect("the member runs");
+        let mut child = self.members[member]
+            .child
+            .take()
+            .expect("the member is not running");
         let ended = tokio::time::timeout(PATIENCE, await_exit(&mut child)).await;
         kill_and_reap(&mut child);
-        ended.expect("the member ends by itself")
+        ended.expect("the member did not exit")
     }
 
     /// Returns the exit status if a member's process has exited on its own.
     pub fn has_ended(&mut self, member: usize) -> Option<ExitStatus> {
-        self.members[member]
-            .child
-            .as_mut()?
-            .try_wait()
-            .expect("a child can be waited for")
+        self.members[member].child.as_mut()?.try_wait().unwrap()
     }
 
     /// A client of one member.
@@ -358,7 +371,7 @@ impl Member {
     async fn prepare(number: usize, parent: &Path) -> Member {
         let name = format!("n{number}");
         let dir = parent.join(&name);
-        std::fs::create_dir(&dir).expect("the member's directory can be made");
+        std::fs::create_dir(&dir).unwrap();
         Member::at_free_ports(name, dir).await
     }
 
@@ -372,7 +385,7 @@ impl Member {
             name,
             binary: BINARY.into(),
             dir,
-            finds: Vec::new(),
+            bootstrap_flags: Vec::new(),
             child: None,
             proxy,
         }

@@ -22,10 +22,10 @@ pub fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
 
 /// Flips a bit in place, so that all hard links are affected. A file that is too short is left unchanged.
 pub fn flip_bit(path: &Path, offset: u64) {
-    let file = File::options().read(true).write(true).open(path).expect("opened");
+    let file = File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     if file.read_exact_at(&mut byte, offset).is_ok() {
-        file.write_all_at(&[byte[0] ^ 1], offset).expect("written");
+        file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
     }
 }
 

@@ -90,7 +90,7 @@ impl Generator {
     }
 
     fn pick(&mut self, from: &[&[u8]]) -> Bytes {
-        Bytes::copy_from_slice(from.choose(&mut self.rng).expect("a list with elements"))
+        Bytes::copy_from_slice(from.choose(&mut self.rng).unwrap())
     }
 
     fn key(&mut self) -> Bytes {
@@ -124,7 +124,7 @@ impl Generator {
             4 => near.compacted + 1,
             5 => *[-1, i64::MAX, i64::MIN, near.revision + 1000]
                 .choose(&mut self.rng)
-                .expect("not empty"),
+                .unwrap(),
             6 | 7 => 0,
             _ => self.rng.random_range(floor..=near.revision.max(floor)),
         }
@@ -167,7 +167,7 @@ impl Generator {
     fn lease(&mut self) -> i64 {
         let one_in = if self.leases.len() > 1 { 5 } else { 30 };
         if self.one_in(one_in) {
-            *self.leases.choose(&mut self.rng).expect("not empty")
+            *self.leases.choose(&mut self.rng).unwrap()
         } else {
             0
         }
@@ -232,7 +232,7 @@ impl Generator {
 
     /// Returns a transaction near or just over the operation limit, which is shared with nested transactions.
     fn wide_txn(&mut self, near: Near) -> TxnRequest {
-        let count = *[127, 128, 129].choose(&mut self.rng).expect("not empty");
+        let count = *[127, 128, 129].choose(&mut self.rng).unwrap();
         let mut success: Vec<RequestOp> = (0..count).map(|_| self.op(near, MAX_DEPTH, true)).collect();
         if self.one_in(2) {
             let nested = self.txn(near, MAX_DEPTH);

@@ -76,7 +76,7 @@ impl Recorder {
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.begin.elapsed().as_nanos()).expect("a test ends within centuries")
+        u64::try_from(self.begin.elapsed().as_nanos()).unwrap()
     }
 
     /// Sends a request and records its outcome.
@@ -101,32 +101,29 @@ impl Recorder {
         } else {
             self.now()
         };
-        self.operations
-            .lock()
-            .expect("no recorder panicked")
-            .push(Operation {
-                start,
-                end,
-                request,
-                outcome,
-            });
+        self.operations.lock().unwrap().push(Operation {
+            start,
+            end,
+            request,
+            outcome,
+        });
         answer
     }
 
     /// Everything recorded so far.
     pub fn operations(&self) -> Vec<Operation> {
-        self.operations.lock().expect("no recorder panicked").clone()
+        self.operations.lock().unwrap().clone()
     }
 }
 
 /// Returns whether an error proves that the request had no effect: it was rejected before execution, or by
 /// the state machine itself.
 fn is_certain(status: &Status) -> bool {
-    let answered = matches!(
+    let is_rejection = matches!(
         status.code(),
         Code::InvalidArgument | Code::OutOfRange | Code::NotFound
     );
-    answered || status.message() == "etcdserver: too many requests"
+    is_rejection || status.message() == "etcdserver: too many requests"
 }
 
 /// The store's full history: the key-value pairs at each revision.
@@ -162,7 +159,7 @@ impl Past {
         let mut states = vec![Vec::new()];
         while let Some(answer) = answers.next().await {
             let Response::Range(range) = answer? else {
-                unreachable!("a range answers a range")
+                unreachable!("expected a range response")
             };
             states.push(range.kvs);
         }
@@ -171,12 +168,12 @@ impl Past {
 
     /// The store's revision.
     pub fn last(&self) -> i64 {
-        i64::try_from(self.states.len()).expect("a revision")
+        i64::try_from(self.states.len()).unwrap()
     }
 
     /// Returns the key-value pairs at an existing revision.
     pub fn at(&self, revision: i64) -> &[KeyValue] {
-        &self.states[usize::try_from(revision - 1).expect("revisions begin at 1")]
+        &self.states[usize::try_from(revision - 1).unwrap()]
     }
 }
 

@@ -7,9 +7,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Timeout for any step. It is generous because machines may be busy.
-// Longer than the server's idle timeout of 30 s.
-const PATIENCE: Duration = Duration::from_secs(90);
+/// Timeout for any step. It is longer than the server's idle timeout of 30 s.
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A response's status and headers, and its body if that has been read.
 #[derive(Debug, Clone, PartialEq)]
@@ -44,7 +43,7 @@ impl Http {
     /// Connects to an endpoint such as `http://127.0.0.1:1`.
     pub async fn connect(endpoint: &str) -> Http {
         let address = endpoint.trim_start_matches("http://");
-        let stream = TcpStream::connect(address).await.expect("a connection");
+        let stream = TcpStream::connect(address).await.unwrap();
         Http {
             stream: BufReader::new(stream),
         }
@@ -95,9 +94,9 @@ impl Http {
         let mut answer = self.head().await?;
         match answer.header("content-length") {
             Some(length) => {
-                answer.body = vec![0; length.parse().expect("a length")];
-                let read = timeout(PATIENCE, self.stream.read_exact(&mut answer.body)).await;
-                read.expect("the body comes in time").ok()?;
+                answer.body = vec![0; length.parse().unwrap()];
+                let read = timeout(TIMEOUT, self.stream.read_exact(&mut answer.body)).await;
+                read.expect("timed out reading the body").ok()?;
             }
             None => {
                 while let Some(chunk) = self.chunk().await {
@@ -110,36 +109,36 @@ impl Http {
 
     /// Reads one chunk of a chunked body. Returns `None` after the last.
     pub async fn chunk(&mut self) -> Option<Vec<u8>> {
-        let length = usize::from_str_radix(&self.line().await?, 16).expect("a chunk's length");
+        let length = usize::from_str_radix(&self.line().await?, 16).unwrap();
         let mut chunk = vec![0; length + 2];
-        let read = timeout(PATIENCE, self.stream.read_exact(&mut chunk)).await;
-        read.expect("the chunk comes in time").ok()?;
+        let read = timeout(TIMEOUT, self.stream.read_exact(&mut chunk)).await;
+        read.expect("timed out reading a chunk").ok()?;
         chunk.truncate(length);
         (length > 0).then_some(chunk)
     }
 
     /// Reads a chunk that must hold exactly one line of JSON.
     pub async fn json_chunk(&mut self) -> Option<Value> {
-        let chunk = String::from_utf8(self.chunk().await?).expect("text");
+        let chunk = String::from_utf8(self.chunk().await?).unwrap();
         assert!(
             chunk.ends_with('\n') && chunk.matches('\n').count() == 1,
-            "a chunk is a line: {chunk:?}"
+            "a chunk must be one line: {chunk:?}"
         );
-        Some(serde_json::from_str(&chunk).expect("JSON"))
+        Some(serde_json::from_str(&chunk).unwrap())
     }
 
     /// Returns whether the server closes the connection.
     pub async fn is_closed(&mut self) -> bool {
         let mut rest = Vec::new();
         // A reset also counts as closed.
-        let read = timeout(PATIENCE, self.stream.read_to_end(&mut rest)).await;
+        let read = timeout(TIMEOUT, self.stream.read_to_end(&mut rest)).await;
         read.is_ok()
     }
 
     async fn line(&mut self) -> Option<String> {
         let mut line = String::new();
-        let read = timeout(PATIENCE, self.stream.read_line(&mut line)).await;
-        match read.expect("an answer in time") {
+        let read = timeout(TIMEOUT, self.stream.read_line(&mut line)).await;
+        match read.expect("timed out waiting for a response") {
             Ok(0) | Err(_) => None,
             Ok(_) => Some(line.trim_end().to_string()),
         }
@@ -152,7 +151,7 @@ pub async fn ask(endpoint: &str, method: &str, path: &str, headers: &[(&str, &st
     http.ask(method, path, headers, body).await;
     http.answer()
         .await
-        .unwrap_or_else(|| panic!("{method} {path}: no answer"))
+        .unwrap_or_else(|| panic!("{method} {path}: no response"))
 }
 
 /// Sends a GET request.

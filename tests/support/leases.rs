@@ -74,7 +74,7 @@ impl Leases {
     pub async fn keep_alive_within(&mut self, limit: Duration, id: i64) -> Result<i64, Status> {
         let answered = tokio::time::timeout(limit, self.keep_alive(&[id])).await;
         let answers =
-            answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("the test's own deadline")))?;
+            answered.unwrap_or_else(|_| Err(Status::deadline_exceeded("the test's deadline expired")))?;
         Ok(answers.first().map_or(-1, |answer| answer.ttl))
     }
 
@@ -101,7 +101,7 @@ impl KeepAlive {
     pub async fn renew(&mut self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         let _ = self.requests.send(LeaseKeepAliveRequest { id });
         let answer = self.answers.message().await?;
-        answer.ok_or_else(|| Status::internal("the stream ended before its answer"))
+        answer.ok_or_else(|| Status::internal("the stream ended without a response"))
     }
 
     /// Waits for the end of the stream.

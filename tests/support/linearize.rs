@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use bytes::Bytes;
 use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{Compare, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use super::history::{Operation, Outcome};
@@ -266,7 +266,7 @@ fn answered(key: &Bytes, request: &Request, response: &Response) -> Option<Effec
         (Request::Delete(delete), Response::Delete(response)) if delete.key == *key => {
             assert!(
                 delete.range_end.is_empty(),
-                "the workload deletes keys one by one"
+                "the workload must delete single keys"
             );
             match response.deleted {
                 0 => Some((vec![Expect::Is(None)], None)),
@@ -281,7 +281,7 @@ fn answered(key: &Bytes, request: &Request, response: &Response) -> Option<Effec
 fn found_by_range(key: &Bytes, request: &RangeRequest, response: &RangeResponse) -> Option<Expect> {
     assert!(
         request.revision == 0 && request.limit == 0,
-        "the workload reads whole ranges, and now"
+        "the workload must read the latest revision without a limit"
     );
     let value = response
         .kvs
@@ -298,7 +298,7 @@ fn answered_txn(key: &Bytes, request: &TxnRequest, response: &TxnResponse) -> Op
             request
                 .compare
                 .iter()
-                .filter_map(|compare| told(key, compare, response.succeeded)),
+                .filter_map(|compare| implied_by(key, compare, response.succeeded)),
         );
     }
     let branch = if response.succeeded {
@@ -307,7 +307,7 @@ fn answered_txn(key: &Bytes, request: &TxnRequest, response: &TxnResponse) -> Op
         &request.failure
     };
     for (op, answer) in branch.iter().zip(&response.responses) {
-        if let (Some(Op::RequestRange(request)), Some(OpAnswer::ResponseRange(response))) =
+        if let (Some(Op::RequestRange(request)), Some(OpResponse::ResponseRange(response))) =
             (&op.request, &answer.response)
         {
             expect.extend(found_by_range(key, request, response));
@@ -318,7 +318,7 @@ fn answered_txn(key: &Bytes, request: &TxnRequest, response: &TxnResponse) -> Op
 }
 
 /// Returns the condition on the value that a comparison's outcome implies.
-fn told(key: &Bytes, compare: &Compare, held: bool) -> Option<Expect> {
+fn implied_by(key: &Bytes, compare: &Compare, held: bool) -> Option<Expect> {
     let equal = compare.result == CompareResult::Equal as i32;
     let value = compare.target == CompareTarget::Value as i32;
     match &compare.target_union {
@@ -353,7 +353,7 @@ fn executed(key: &Bytes, request: &Request) -> Option<Effect> {
             let expect: Vec<Expect> = txn
                 .compare
                 .iter()
-                .filter_map(|compare| told(key, compare, true))
+                .filter_map(|compare| implied_by(key, compare, true))
                 .collect();
             let write = written_by(key, txn.success.iter().filter_map(|op| op.request.as_ref()));
             (!expect.is_empty() || write.is_some()).then_some((expect, write))

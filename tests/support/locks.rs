@@ -33,7 +33,7 @@ pub fn client(endpoints: &[String], first: usize, options: Options) -> Arc<Clien
     let mut endpoints = endpoints.to_vec();
     let first = first % endpoints.len();
     endpoints.rotate_left(first);
-    Arc::new(Client::with(&endpoints, options).expect("addresses"))
+    Arc::new(Client::with(&endpoints, options).unwrap())
 }
 
 /// Writes the holder's key to the log, fenced by the key's create revision.

@@ -22,5 +22,5 @@ pub fn memory_dir() -> TempDir {
     } else {
         tempfile::tempdir()
     };
-    dir.expect("a temporary directory")
+    dir.unwrap()
 }

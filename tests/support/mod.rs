@@ -30,5 +30,5 @@ pub mod workload;
 pub fn from_env(name: &str, default: u64) -> u64 {
     std::env::var(name)
         .ok()
-        .map_or(default, |text| text.parse().expect("a number"))
+        .map_or(default, |text| text.parse().unwrap())
 }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{
     CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
@@ -292,7 +292,7 @@ impl Model {
     }
 
     fn take_op<'a>(&self, op: &'a RequestOp) -> TakenOp<'a> {
-        match op.request.as_ref().expect("checked: every operation is set") {
+        match op.request.as_ref().unwrap() {
             Op::RequestTxn(txn) => TakenOp::Txn(self.take(txn)),
             Op::RequestRange(range) => TakenOp::Range(range),
             Op::RequestPut(put) => TakenOp::Put(put),
@@ -347,15 +347,15 @@ impl Model {
         }
     }
 
-    fn run_op(&mut self, op: &TakenOp<'_>, write: &mut Write) -> OpAnswer {
+    fn run_op(&mut self, op: &TakenOp<'_>, write: &mut Write) -> OpResponse {
         match op {
-            TakenOp::Range(range) => OpAnswer::ResponseRange(self.range(range, write.current())),
+            TakenOp::Range(range) => OpResponse::ResponseRange(self.range(range, write.current())),
             TakenOp::Put(put) => {
                 write.changed = true;
-                OpAnswer::ResponsePut(self.put(put, write.begin + 1))
+                OpResponse::ResponsePut(self.put(put, write.begin + 1))
             }
-            TakenOp::Delete(delete) => OpAnswer::ResponseDeleteRange(self.delete(delete, write)),
-            TakenOp::Txn(nested) => OpAnswer::ResponseTxn(self.run(nested, write)),
+            TakenOp::Delete(delete) => OpResponse::ResponseDeleteRange(self.delete(delete, write)),
+            TakenOp::Txn(nested) => OpResponse::ResponseTxn(self.run(nested, write)),
         }
     }
 }

@@ -19,9 +19,9 @@ use super::process::wait_for;
 use super::watcher::{WatchStream, revision, short};
 
 /// How long a stream may be idle before the observer sends a progress request.
-const SILENCE: Duration = Duration::from_millis(300);
+const IDLE: Duration = Duration::from_millis(300);
 /// The number of idle periods after which the observer abandons a stream, since its member may be paused.
-const SILENCES: u32 = 5;
+const MAX_IDLE_PERIODS: u32 = 5;
 /// Pause before a new stream.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -53,7 +53,7 @@ impl Received {
             assert!(at >= self.up_to, "{} came after {}", short(&event), self.up_to);
             assert!(
                 at <= header,
-                "{} in an answer of revision {header}",
+                "{} in a response at revision {header}",
                 short(&event)
             );
             self.up_to = at;
@@ -78,7 +78,7 @@ impl Received {
             let before = std::mem::take(&mut now);
             let mut received = before.clone();
             for event in self.events.get(&at).into_iter().flatten() {
-                let kv = event.kv.clone().expect("a pair");
+                let kv = event.kv.clone().unwrap();
                 let is_creation = kv.create_revision == kv.mod_revision;
                 let previous = before.get(&kv.key).filter(|_| !is_creation);
                 assert_eq!(event.prev_kv.as_ref(), previous, "{}", short(event));
@@ -88,7 +88,10 @@ impl Received {
                 };
             }
             now = state(at);
-            assert_eq!(received, now, "the events of revision {at} do not lead to it");
+            assert_eq!(
+                received, now,
+                "the events of revision {at} do not produce its state"
+            );
         }
         let last = self.events.keys().next_back().copied().unwrap_or(0);
         assert!(
@@ -116,19 +119,19 @@ impl Observer {
 
     /// Returns the revision up to which all events have been received.
     pub fn up_to(&self) -> i64 {
-        *self.up_to.lock().expect("no panic")
+        *self.up_to.lock().unwrap()
     }
 
     /// Waits until all events up to `last` have been received, then stops the observer.
-    pub async fn finish(self, patience: Duration, last: i64) -> Received {
+    pub async fn finish(self, timeout: Duration, last: i64) -> Received {
         let what = format!("a watcher to receive everything up to {last}");
-        wait_for(patience, &what, || async {
+        wait_for(timeout, &what, || async {
             let is_over = self.task.is_finished();
             (is_over || self.up_to() >= last).then_some(())
         })
         .await;
         self.stop.store(true, Ordering::Relaxed);
-        self.task.await.expect("the observer saw what it was promised")
+        self.task.await.expect("a watch guarantee was violated")
     }
 }
 
@@ -162,22 +165,22 @@ async fn one_stream(
     stop: &AtomicBool,
     up_to: &std::sync::Mutex<i64>,
 ) -> Result<(), Status> {
-    let opening = tokio::time::timeout(SILENCE * SILENCES, WatchStream::open(endpoint));
-    let mut stream = opening.await.map_err(|_| Status::unavailable("no answer"))??;
+    let opening = tokio::time::timeout(IDLE * MAX_IDLE_PERIODS, WatchStream::open(endpoint));
+    let mut stream = opening.await.map_err(|_| Status::unavailable("no response"))??;
     received.streams += 1;
     stream.try_create(request).await?;
-    let mut silences = 0;
-    while !stop.load(Ordering::Relaxed) && silences < SILENCES {
-        match tokio::time::timeout(SILENCE, stream.next()).await {
+    let mut idle_periods = 0;
+    while !stop.load(Ordering::Relaxed) && idle_periods < MAX_IDLE_PERIODS {
+        match tokio::time::timeout(IDLE, stream.next()).await {
             Ok(response) => {
                 let response = response?;
                 assert!(!response.canceled, "{response:?}");
-                silences = 0;
+                idle_periods = 0;
                 received.take(response);
-                *up_to.lock().expect("no panic") = received.up_to;
+                *up_to.lock().unwrap() = received.up_to;
             }
             Err(_) => {
-                silences += 1;
+                idle_periods += 1;
                 stream.try_ask_progress().await?;
             }
         }

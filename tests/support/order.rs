@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{RequestOp, TxnResponse};
 
 use super::history::{Operation, Outcome, Past, only_reads};
@@ -60,13 +60,13 @@ impl<'a> Replay<'a> {
             places: vec![None; operations.len()],
         };
         for (index, operation) in operations.iter().enumerate() {
-            replay.sort_in(index, operation)?;
+            replay.classify(index, operation)?;
         }
         replay.open.sort_by_key(|index| operations[*index].start);
         Ok(replay)
     }
 
-    fn sort_in(&mut self, index: usize, operation: &Operation) -> Result<(), String> {
+    fn classify(&mut self, index: usize, operation: &Operation) -> Result<(), String> {
         let response = match &operation.outcome {
             Outcome::Answered(response) => response,
             Outcome::Unknown if !only_reads(&operation.request) => {
@@ -135,7 +135,7 @@ impl<'a> Replay<'a> {
     fn explain(&mut self, revision: i64) -> Result<(), String> {
         let new: Vec<&[u8]> = self.new_values(revision).collect();
         for (at, &index) in self.open.iter().enumerate() {
-            if !could_leave(&self.operations[index].request, &new) {
+            if !could_write(&self.operations[index].request, &new) {
                 continue;
             }
             let executed = self.model.answer(&self.operations[index].request).is_ok();
@@ -163,7 +163,7 @@ impl<'a> Replay<'a> {
 }
 
 /// A cheap filter before running the model: returns whether this request could have written these values.
-fn could_leave(request: &Request, new: &[&[u8]]) -> bool {
+fn could_write(request: &Request, new: &[&[u8]]) -> bool {
     let puts =
         |op: &RequestOp| matches!(&op.request, Some(Op::RequestPut(put)) if new.contains(&&put.value[..]));
     match request {
@@ -189,10 +189,10 @@ fn txn_has_written(txn: &TxnResponse) -> bool {
         .iter()
         .filter_map(|op| op.response.as_ref())
         .any(|op| match op {
-            OpAnswer::ResponsePut(_) => true,
-            OpAnswer::ResponseDeleteRange(delete) => delete.deleted > 0,
-            OpAnswer::ResponseTxn(nested) => txn_has_written(nested),
-            OpAnswer::ResponseRange(_) => false,
+            OpResponse::ResponsePut(_) => true,
+            OpResponse::ResponseDeleteRange(delete) => delete.deleted > 0,
+            OpResponse::ResponseTxn(nested) => txn_has_written(nested),
+            OpResponse::ResponseRange(_) => false,
         })
 }
 

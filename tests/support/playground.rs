@@ -1,4 +1,4 @@
-//! `pontoon cluster`, as somebody starts it to try it and to break it.
+//! Runs `pontoon cluster` and injects faults through its control API.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use super::http::get;
 use super::memory::memory_dir;
 use super::process::{signal, tail, wait_for};
 
-/// A running one, ended as by Ctrl-C.
+/// A running `pontoon cluster`. Dropping it shuts it down gracefully.
 pub struct Playground {
     child: Child,
     banner: String,
@@ -23,19 +23,19 @@ pub struct Playground {
 }
 
 impl Playground {
-    /// Starts it, and waits until it is ready.
+    /// Starts the cluster and waits until it is ready.
     pub fn start() -> Playground {
         let dir = memory_dir();
         let base = Playground::free_base();
-        let out = std::fs::File::create(dir.path().join("banner")).expect("a file");
+        let out = std::fs::File::create(dir.path().join("banner")).unwrap();
         let mut command = Command::new(BINARY);
         command
             .args(["cluster", "--base-port", &base.to_string(), "--data-dir"])
             .arg(dir.path().join("data"))
             .stdin(Stdio::null())
-            .stderr(out.try_clone().expect("a file"))
+            .stderr(out.try_clone().unwrap())
             .stdout(out);
-        let child = command.spawn().expect("started");
+        let child = command.spawn().unwrap();
         let mut playground = Playground {
             child,
             banner: String::new(),
@@ -46,8 +46,7 @@ impl Playground {
         while !playground.banner.contains("Ctrl-C stops all of it") {
             assert!(Instant::now() < deadline, "no banner: {}", playground.banner);
             std::thread::sleep(Duration::from_millis(50));
-            playground.banner =
-                std::fs::read_to_string(playground.dir.path().join("banner")).expect("a banner");
+            playground.banner = std::fs::read_to_string(playground.dir.path().join("banner")).unwrap();
         }
         playground
     }
@@ -55,14 +54,14 @@ impl Playground {
     /// A `--base-port` that is free.
     pub fn free_base() -> u16 {
         static NEXT: AtomicU16 = AtomicU16::new(0);
-        // Members are 10 apart; below the ports that other tests are given.
+        // The members' ports are 10 apart, and below the range that `free_port` uses.
         let free = |base: &u16| {
             (0..3).all(|n| (0..2).all(|m| TcpListener::bind(("127.0.0.1", base + 10 * n + m)).is_ok()))
         };
-        // Test processes that run side by side begin at different places, and so do tests.
+        // Concurrent tests and test processes start at different offsets.
         let first = std::process::id() as u16 % 32 + NEXT.fetch_add(1, Ordering::Relaxed);
         let mut bases = (0..32).map(|n| 10_000 + 30 * ((first + n) % 32));
-        bases.find(free).expect("free ports")
+        bases.find(free).unwrap()
     }
 
     /// The process that started the members.
@@ -73,15 +72,15 @@ impl Playground {
     /// The page's address, with the token.
     pub fn page(&self) -> &str {
         let mut lines = self.banner.lines().map(str::trim);
-        lines.find(|line| line.contains("#token=")).expect("an address")
+        lines.find(|line| line.contains("#token=")).unwrap()
     }
 
-    /// The token alone.
+    /// The page's token.
     pub fn token(&self) -> &str {
-        self.page().split_once("#token=").expect("a token").1
+        self.page().split_once("#token=").unwrap().1
     }
 
-    /// Where the cluster keeps everything.
+    /// The directory that holds the members' data and logs.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
@@ -106,35 +105,35 @@ impl Playground {
     /// A member's entry in the control API's `/state`. Members are counted from 1.
     pub async fn member_state(&self, member: u16) -> Value {
         let (_, body) = self.control("GET /state", "").await;
-        let mut state: Value = serde_json::from_str(&body).expect("JSON");
+        let mut state: Value = serde_json::from_str(&body).unwrap();
         state["members"][usize::from(member - 1)].take()
     }
 
-    /// The status code and body of a request to the control API. It is written by hand, because the API checks
-    /// the `Host` header.
+    /// Sends a request to the control API and returns the status code and body. The request is written by
+    /// hand, because the API checks the `Host` header.
     pub async fn control(&self, method_and_path: &str, body: &str) -> (u16, String) {
-        let file = std::fs::read_to_string(self.data_dir().join("control")).expect("the address file");
-        let (url, token) = file.trim().split_once(' ').expect("an address and a token");
+        let file = std::fs::read_to_string(self.data_dir().join("control")).unwrap();
+        let (url, token) = file.trim().split_once(' ').unwrap();
         let host = url.trim_start_matches("http://");
         let request = format!(
             "{method_and_path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\
              Connection: close\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
-        let mut stream = tokio::net::TcpStream::connect(host).await.expect("connected");
-        stream.write_all(request.as_bytes()).await.expect("sent");
+        let mut stream = tokio::net::TcpStream::connect(host).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
         let mut response = String::new();
-        stream.read_to_string(&mut response).await.expect("a response");
-        let (head, body) = response.split_once("\r\n\r\n").expect("a body");
+        stream.read_to_string(&mut response).await.unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-        (status.expect("a status code"), body.to_string())
+        (status.unwrap(), body.to_string())
     }
 
     /// A member's own status. Members are counted from 1.
     pub async fn status(&self, member: u16) -> Value {
         let state = get(&self.url(member), "/ui/state").await.json();
-        let mut members = state["members"].as_array().expect("members").iter();
-        members.find(|member| member["here"] == true).expect("itself")["figures"].clone()
+        let mut members = state["members"].as_array().unwrap().iter();
+        members.find(|member| member["here"] == true).unwrap()["figures"].clone()
     }
 
     /// Waits for a leader, counted from 1. All members must be running.
@@ -158,7 +157,7 @@ impl Playground {
             .args(args)
             .args(["--endpoints", &endpoints.join(",")])
             .output();
-        let output = output.expect("pontoon runs");
+        let output = output.unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 }

@@ -82,9 +82,9 @@ impl PoweredCluster {
         for &member in members {
             let id = self.cluster.members[member]
                 .process_id()
-                .expect("the member runs");
-            let pid = Pid::from_raw(id as i32).expect("a process id");
-            kill_process(pid, Signal::KILL).expect("the member can be killed");
+                .expect("the member is not running");
+            let pid = Pid::from_raw(id as i32).unwrap();
+            kill_process(pid, Signal::KILL).unwrap();
         }
         for &member in members {
             if let Some(disk) = self.disks.get_mut(member) {
@@ -109,14 +109,12 @@ impl Drop for PoweredCluster {
 
 /// A member compares the kernel's boot ID with the one that it stored. Only the stored one can be changed.
 fn change_boot_id(data_dir: &Path) {
-    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("a boot id");
+    let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     let marker = data_dir.join("running");
     if std::fs::read_to_string(&marker).is_ok_and(|stored| stored == boot_id) {
-        let mut file = File::create(marker).expect("the marker is writable");
+        let mut file = File::create(marker).unwrap();
         let written = file.write_all(b"00000000-0000-4000-8000-000000000000\n");
-        written
-            .and_then(|()| file.sync_all())
-            .expect("the marker is writable");
+        written.and_then(|()| file.sync_all()).unwrap();
     }
 }
 
@@ -133,9 +131,9 @@ impl LoopDisk {
     /// Mounts a new, empty file system at `path`, or returns why this machine cannot.
     fn create(path: &Path) -> Result<LoopDisk, String> {
         let image = path.with_extension("img");
-        std::fs::create_dir(path).expect("a mount point");
+        std::fs::create_dir(path).unwrap();
         let sized = File::create(&image).and_then(|file| file.set_len(IMAGE_BYTES));
-        sized.expect("an image file");
+        sized.unwrap();
         run(Command::new("mkfs.ext4")
             .args(["-q", "-F", "-E", "lazy_journal_init=1"])
             .arg(&image))?;
@@ -148,7 +146,7 @@ impl LoopDisk {
             .process_group(0);
         let mut switch = python.spawn().map_err(|error| format!("python3: {error}"))?;
         let mut disk = LoopDisk {
-            confirmations: BufReader::new(switch.stdout.take().expect("a pipe")),
+            confirmations: BufReader::new(switch.stdout.take().unwrap()),
             image,
             path: path.to_path_buf(),
             switch,
@@ -157,7 +155,7 @@ impl LoopDisk {
             return Err("python3 exited".to_string());
         }
         disk.mount()?;
-        std::fs::remove_dir(path.join("lost+found")).expect("a new file system");
+        std::fs::remove_dir(path.join("lost+found")).unwrap();
         disk.check_that_cuts_lose_data();
         Ok(disk)
     }
@@ -165,19 +163,15 @@ impl LoopDisk {
     /// Without this check, a kernel that flushed on shutdown would make every test pass.
     fn check_that_cuts_lose_data(&mut self) {
         let probe = self.path.join("probe");
-        let mut file = File::create(&probe).expect("the disk is writable");
+        let mut file = File::create(&probe).unwrap();
         let written = file.write_all(b"synced").and_then(|()| file.sync_all());
-        written
-            .and_then(|()| file.write_all(b", not synced"))
-            .expect("the disk is writable");
+        written.and_then(|()| file.write_all(b", not synced")).unwrap();
         drop(file);
         self.shut_down();
         self.remount();
         assert_eq!(std::fs::read(&probe).expect("the probe was synced"), b"synced");
-        std::fs::remove_file(probe).expect("the disk is writable");
-        File::open(&self.path)
-            .and_then(|dir| dir.sync_all())
-            .expect("the disk is writable");
+        std::fs::remove_file(probe).unwrap();
+        File::open(&self.path).and_then(|dir| dir.sync_all()).unwrap();
     }
 
     fn is_confirmed(&mut self) -> bool {
@@ -187,7 +181,7 @@ impl LoopDisk {
     }
 
     fn shut_down(&mut self) {
-        let requests = self.switch.stdin.as_mut().expect("a pipe");
+        let requests = self.switch.stdin.as_mut().unwrap();
         let is_done = requests.write_all(b"\n").is_ok() && self.is_confirmed();
         assert!(is_done, "cannot shut down {}", self.path.display());
     }
@@ -205,7 +199,7 @@ impl LoopDisk {
             assert!(began.elapsed() < PATIENCE, "{why}");
             std::thread::sleep(Duration::from_millis(10));
         }
-        self.mount().expect("the image mounts again");
+        self.mount().unwrap();
     }
 }
 

@@ -60,20 +60,16 @@ pub fn remove_settings(command: &mut Command) {
 /// variables.
 pub fn spawn_logged(command: &mut Command, log: &PathBuf) -> Child {
     remove_settings(command);
-    let output = File::options()
-        .create(true)
-        .append(true)
-        .open(log)
-        .expect("the log file opens");
-    let errors = output.try_clone().expect("the log file clones");
+    let output = File::options().create(true).append(true).open(log).unwrap();
+    let errors = output.try_clone().unwrap();
     let child = command.stdin(Stdio::null()).stdout(output).stderr(errors).spawn();
-    child.unwrap_or_else(|error| panic!("{command:?} does not start: {error}"))
+    child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"))
 }
 
 /// Polls until the child exits. Tests don't need the exact time.
 pub async fn await_exit(child: &mut Child) -> ExitStatus {
     loop {
-        if let Some(status) = child.try_wait().expect("a child can be waited for") {
+        if let Some(status) = child.try_wait().unwrap() {
             return status;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -88,9 +84,9 @@ pub fn kill_and_reap(child: &mut Child) {
 
 /// Sends a signal by its kill(1) name.
 pub fn signal(child: &Child, name: &str) {
-    let status = Command::new("kill")
-        .arg(format!("-{name}"))
-        .arg(child.id().to_string())
+    // The shell's built-in is used because minimal systems have no kill(1).
+    let status = Command::new("sh")
+        .args(["-c", &format!("kill -{name} {}", child.id())])
         .status();
     assert!(
         status.is_ok_and(|status| status.success()),
@@ -104,15 +100,15 @@ pub fn signal(child: &Child, name: &str) {
 pub fn freeze(child: &Child) {
     signal(child, "STOP");
     let start = Instant::now();
-    while !stands_still(child.id()) {
+    while !is_stopped(child.id()) {
         assert!(start.elapsed() < Duration::from_secs(30), "SIGSTOP has no effect");
         std::thread::sleep(Duration::from_millis(1));
     }
 }
 
 /// In `stat`, the state is the first field after the parenthesized name.
-fn stands_still(process: u32) -> bool {
-    let threads = std::fs::read_dir(format!("/proc/{process}/task")).expect("the child runs");
+fn is_stopped(process: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap();
     threads.filter_map(Result::ok).all(|thread| {
         let stat = std::fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
         stat.rsplit_once(") ")
@@ -129,7 +125,7 @@ pub fn tail(file: &std::path::Path) -> String {
 /// Returns an unused loopback port that no other caller has been given, for a child process to listen on.
 pub fn free_port() -> u16 {
     let listener = free_listener();
-    listener.local_addr().expect("it is bound").port()
+    listener.local_addr().unwrap().port()
 }
 
 /// Returns a listener on an unused port, for tests that listen themselves. Releasing and rebinding a port can
@@ -144,7 +140,7 @@ pub fn free_listener() -> TcpListener {
     for _ in 0..COUNT {
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let port = FIRST + (std::process::id().wrapping_mul(131) + step) % COUNT;
-        let port = u16::try_from(port).expect("within 16 bits");
+        let port = u16::try_from(port).unwrap();
         if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
             return listener;
         }
@@ -165,5 +161,5 @@ where
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    panic!("waited {limit:?} in vain for {what}");
+    panic!("timed out after {limit:?} waiting for {what}");
 }

@@ -38,14 +38,14 @@ impl Proxy {
     /// Listens on a free port for connections to `target`, a port on loopback.
     pub async fn start(target: u16) -> Proxy {
         let listener = free_listener();
-        let port = listener.local_addr().expect("it is bound").port();
-        listener.set_nonblocking(true).expect("a socket of ours");
-        let listener = TcpListener::from_std(listener).expect("within a runtime");
+        let port = listener.local_addr().unwrap().port();
+        listener.set_nonblocking(true).unwrap();
+        let listener = TcpListener::from_std(listener).unwrap();
         let (link, state) = watch::channel(Link::Up);
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 if *state.borrow() != Link::Cut {
-                    tokio::spawn(pass_on(client, target, state.clone()));
+                    tokio::spawn(forward(client, target, state.clone()));
                 }
             }
         });
@@ -69,7 +69,7 @@ impl Drop for Proxy {
 }
 
 /// Serves one connection until either side closes it, or the link is cut.
-async fn pass_on(client: TcpStream, target: u16, mut state: watch::Receiver<Link>) {
+async fn forward(client: TcpStream, target: u16, mut state: watch::Receiver<Link>) {
     let Ok(server) = TcpStream::connect(("127.0.0.1", target)).await else {
         return;
     };
@@ -90,7 +90,7 @@ async fn pump(
     mut to: impl AsyncWriteExt + Unpin,
     mut state: watch::Receiver<Link>,
 ) {
-    let (sent, mut on_its_way) = mpsc::channel::<(Instant, Vec<u8>)>(64);
+    let (sent, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(64);
     let delays = state.clone();
     let read = async move {
         let mut buffer = vec![0; 64 << 10];
@@ -106,7 +106,7 @@ async fn pump(
         }
     };
     let write = async move {
-        while let Some((due, bytes)) = on_its_way.recv().await {
+        while let Some((due, bytes)) = in_flight.recv().await {
             tokio::time::sleep_until(due).await;
             if state.wait_for(|link| *link != Link::Hold).await.is_err()
                 || to.write_all(&bytes).await.is_err()

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest, CompactionResponse,
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp,
@@ -96,10 +96,10 @@ impl Response {
         let Response::Txn(txn) = self else { return };
         for answer in txn.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
             match answer {
-                OpAnswer::ResponseRange(r) => r.header = header(revision),
-                OpAnswer::ResponsePut(r) => r.header = header(revision),
-                OpAnswer::ResponseDeleteRange(r) => r.header = header(revision),
-                OpAnswer::ResponseTxn(_) => {}
+                OpResponse::ResponseRange(r) => r.header = header(revision),
+                OpResponse::ResponsePut(r) => r.header = header(revision),
+                OpResponse::ResponseDeleteRange(r) => r.header = header(revision),
+                OpResponse::ResponseTxn(_) => {}
             }
         }
     }
@@ -110,7 +110,7 @@ impl Response {
             Response::Range(range) => range.kvs.iter_mut().for_each(visit),
             Response::Txn(txn) => {
                 for answer in txn.responses.iter_mut().filter_map(|op| op.response.as_mut()) {
-                    if let OpAnswer::ResponseRange(range) = answer {
+                    if let OpResponse::ResponseRange(range) = answer {
                         range.kvs.iter_mut().for_each(&mut *visit);
                     }
                 }
@@ -159,7 +159,7 @@ impl From<Status> for Refusal {
 pub type Answer = Result<Response, Refusal>;
 
 /// Larger than any response in the tests.
-const MAX_ANSWER: usize = 1 << 30;
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// A connection to one endpoint.
 #[derive(Clone)]
@@ -171,7 +171,7 @@ impl Client {
     /// Connects when first used.
     pub fn new(endpoint: &str) -> Client {
         Client {
-            kv: KvClient::new(channel(endpoint)).max_decoding_message_size(MAX_ANSWER),
+            kv: KvClient::new(channel(endpoint)).max_decoding_message_size(MAX_RESPONSE_BYTES),
         }
     }
 
@@ -198,7 +198,7 @@ impl Client {
     pub async fn call_within(&mut self, limit: Duration, request: Request) -> Result<Response, Status> {
         match tokio::time::timeout(limit, self.call(request)).await {
             Ok(answer) => answer,
-            Err(_) => Err(Status::deadline_exceeded("the test's own deadline")),
+            Err(_) => Err(Status::deadline_exceeded("the test's deadline expired")),
         }
     }
 
@@ -224,7 +224,7 @@ impl Client {
             ..Default::default()
         };
         let Response::Range(range) = self.call(Request::Range(request)).await? else {
-            unreachable!("a range answers a range")
+            unreachable!("expected a range response")
         };
         Ok(range
             .kvs
@@ -254,7 +254,7 @@ pub fn everything() -> RangeRequest {
 /// A lazily connected channel to `http://host:port`.
 pub fn channel(endpoint: &str) -> Channel {
     Endpoint::from_shared(endpoint.to_string())
-        .expect("a valid endpoint")
+        .unwrap()
         .connect_timeout(Duration::from_secs(1))
         .tcp_nodelay(true)
         .connect_lazy()
@@ -268,12 +268,12 @@ pub async fn enable_auth(endpoint: &str, password: &str) -> AuthClient<Channel> 
         password: password.to_string(),
         ..AuthUserAddRequest::default()
     };
-    auth.user_add(root).await.expect("added");
+    auth.user_add(root).await.unwrap();
     let grant = AuthUserGrantRoleRequest {
         user: "root".to_string(),
         role: "root".to_string(),
     };
-    auth.user_grant_role(grant).await.expect("granted");
-    auth.auth_enable(AuthEnableRequest {}).await.expect("enabled");
+    auth.user_grant_role(grant).await.unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     auth
 }

@@ -1,7 +1,7 @@
 //! A small in-memory file system, for tests that fill a disk.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use tempfile::TempDir;
 
@@ -13,28 +13,30 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts a disk in a new temporary directory. Returns `None` if this process may not mount one.
-    pub fn new(size: &str) -> Option<SmallDisk> {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut disk = SmallDisk::at(dir.path(), size)?;
+    /// Mounts a disk in a new temporary directory. Panics if this process is not allowed to mount.
+    pub fn new(size: &str) -> SmallDisk {
+        let dir = tempfile::tempdir().unwrap();
+        let mut disk = SmallDisk::at(dir.path(), size);
         disk._dir = Some(dir);
-        Some(disk)
+        disk
     }
 
     /// Like `new`, at the given path.
-    pub fn at(path: &Path, size: &str) -> Option<SmallDisk> {
-        std::fs::create_dir_all(path).expect("a directory");
+    pub fn at(path: &Path, size: &str) -> SmallDisk {
+        std::fs::create_dir_all(path).unwrap();
         let options = format!("size={size}");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &options, "tmpfs"]).arg(path);
-        let is_mounted = mount
-            .stderr(Stdio::null())
-            .status()
-            .is_ok_and(|status| status.success());
-        is_mounted.then(|| SmallDisk {
+        let output = mount.output().expect("this test needs mount");
+        assert!(
+            output.status.success(),
+            "this test needs root to mount a tmpfs: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        SmallDisk {
             path: path.to_path_buf(),
             _dir: None,
-        })
+        }
     }
 
     pub fn path(&self) -> &Path {
@@ -49,7 +51,7 @@ impl SmallDisk {
             .status();
         assert!(
             status.is_ok_and(|status| status.success()),
-            "a mounted tmpfs can grow"
+            "cannot resize the tmpfs"
         );
     }
 }

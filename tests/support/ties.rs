@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use pontoon::pb::etcdserverpb::range_request::SortTarget;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 use pontoon::pb::mvccpb::KeyValue;
 
@@ -31,10 +31,10 @@ fn settle_txn(request: &TxnRequest, response: &mut TxnResponse) {
     };
     for (op, answer) in branch.iter().zip(&mut response.responses) {
         match (&op.request, &mut answer.response) {
-            (Some(Op::RequestRange(request)), Some(OpAnswer::ResponseRange(response))) => {
+            (Some(Op::RequestRange(request)), Some(OpResponse::ResponseRange(response))) => {
                 settle_range(request, response);
             }
-            (Some(Op::RequestTxn(request)), Some(OpAnswer::ResponseTxn(response))) => {
+            (Some(Op::RequestTxn(request)), Some(OpResponse::ResponseTxn(response))) => {
                 settle_txn(request, response);
             }
             _ => {}

@@ -35,13 +35,13 @@ impl Authority {
     /// Like `new`, with basic constraints that may forbid signing.
     pub fn with_constraints(dir: &Path, name: &str, is_ca: IsCa) -> Authority {
         let dir = dir.join(name);
-        std::fs::create_dir(&dir).expect("a directory");
-        let mut params = CertificateParams::new(vec![]).expect("parameters");
+        std::fs::create_dir(&dir).unwrap();
+        let mut params = CertificateParams::new(vec![]).unwrap();
         params.is_ca = is_ca;
         params.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().expect("a key");
-        let cert = params.self_signed(&key).expect("a certificate");
-        std::fs::write(dir.join("ca.pem"), cert.pem()).expect("written");
+        let key = KeyPair::generate().unwrap();
+        let cert = params.self_signed(&key).unwrap();
+        std::fs::write(dir.join("ca.pem"), cert.pem()).unwrap();
         Authority {
             issuer: Issuer::new(params, key),
             dir,
@@ -61,12 +61,12 @@ impl Authority {
     /// Like `sign`, for these addresses and host names. The serial number is derived from the common name.
     pub fn sign_for(&self, name: &str, hosts: &[&str]) -> Files {
         let hosts: Vec<String> = hosts.iter().map(ToString::to_string).collect();
-        self.issue(name, CertificateParams::new(hosts).expect("parameters"))
+        self.issue(name, CertificateParams::new(hosts).unwrap())
     }
 
     /// Issues a certificate that is valid only in `year`, to mimic a machine with a wrong clock.
     pub fn sign_for_year(&self, year: i32) -> Files {
-        let mut params = CertificateParams::new(["127.0.0.1".to_string()]).expect("parameters");
+        let mut params = CertificateParams::new(["127.0.0.1".to_string()]).unwrap();
         (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year, 12, 31));
         self.issue(&year.to_string(), params)
     }
@@ -74,16 +74,16 @@ impl Authority {
     fn issue(&self, name: &str, mut params: CertificateParams) -> Files {
         params.distinguished_name.push(DnType::CommonName, name);
         params.serial_number = Some(serial(name));
-        let key = KeyPair::generate().expect("a key");
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate");
+        let key = KeyPair::generate().unwrap();
+        let cert = params.signed_by(&key, &self.issuer).unwrap();
         let files = Files {
             cert: self.dir.join(format!("{name}.pem")),
             key: self.dir.join(format!("{name}.key")),
             ca: self.ca(),
             ..Files::default()
         };
-        std::fs::write(&files.key, key.serialize_pem()).expect("written");
-        std::fs::write(&files.cert, cert.pem()).expect("written");
+        std::fs::write(&files.key, key.serialize_pem()).unwrap();
+        std::fs::write(&files.cert, cert.pem()).unwrap();
         files
     }
 
@@ -103,7 +103,7 @@ impl Authority {
             revoked_certs: names.iter().map(revoked).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
-        params.signed_by(&self.issuer).expect("a list")
+        params.signed_by(&self.issuer).unwrap()
     }
 }
 
@@ -189,12 +189,12 @@ impl Addresses {
 
 /// Returns a lazily connected channel that uses these TLS options.
 pub fn connect(url: &str, options: impl Into<Options>) -> Channel {
-    channel(url, ClientTls::new(options).expect("usable files"))
+    channel(url, ClientTls::new(options).unwrap())
 }
 
 /// Returns a lazily connected channel that uses this TLS configuration.
 pub fn channel(url: &str, tls: ClientTls) -> Channel {
-    let endpoint = Endpoint::from_shared(url.to_string()).expect("a URL");
+    let endpoint = Endpoint::from_shared(url.to_string()).unwrap();
     tls::channel(
         &endpoint.connect_timeout(Duration::from_secs(2)),
         Some(Arc::new(tls)),
@@ -213,7 +213,7 @@ pub async fn put(channel: &Channel) -> Result<(), Status> {
 
 /// Returns a path as a string argument.
 pub fn text(path: &Path) -> &str {
-    path.to_str().expect("a path of ours is text")
+    path.to_str().unwrap()
 }
 
 /// Returns whether a port admits a client with these TLS options. The probe is a put, so `Unimplemented` from
@@ -228,7 +228,7 @@ pub async fn is_let_in(url: &str, options: impl Into<Options>) -> bool {
 /// Waits until a port admits a client with these TLS options.
 pub async fn let_in(url: &str, options: impl Into<Options>) {
     let options = options.into();
-    wait_for(PATIENCE, &format!("{url} to let in {options:?}"), || async {
+    wait_for(PATIENCE, &format!("{url} to admit {options:?}"), || async {
         is_let_in(url, options.clone()).await.then_some(())
     })
     .await;
@@ -249,7 +249,7 @@ pub fn flags_of(prefix: &str, files: &Files) -> Vec<String> {
 /// Waits until the member fails to start, and returns the end of its log.
 pub async fn refusal(mut member: Running) -> String {
     let status = tokio::time::timeout(PATIENCE, await_exit(&mut member.0)).await;
-    let status = status.expect("the member refuses in time");
+    let status = status.expect("startup did not fail in time");
     assert_eq!(status.code(), Some(1));
     tail(&member.1)
 }

@@ -18,7 +18,7 @@ use super::process::PATIENCE;
 use super::rpc::channel;
 
 /// Larger than any response in the tests.
-const MAX_ANSWER: usize = 1 << 30;
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// A watch stream. Dropping it closes the stream.
 pub struct WatchStream {
@@ -55,15 +55,13 @@ impl WatchStream {
             let request = WatchRequest {
                 request_union: Some(RequestUnion::CreateRequest(first)),
             };
-            requests.send(request).await.expect("there is room");
+            requests.send(request).await.unwrap();
         }
         let mut request = Request::new(ReceiverStream::new(outgoing));
         for (name, value) in metadata {
-            request
-                .metadata_mut()
-                .insert(*name, value.parse().expect("ASCII"));
+            request.metadata_mut().insert(*name, value.parse().unwrap());
         }
-        let mut client = WatchClient::new(channel(endpoint)).max_decoding_message_size(MAX_ANSWER);
+        let mut client = WatchClient::new(channel(endpoint)).max_decoding_message_size(MAX_RESPONSE_BYTES);
         let responses = client.watch(request).await?.into_inner();
         Ok(WatchStream {
             requests: Some(requests),
@@ -74,14 +72,14 @@ impl WatchStream {
 
     /// Sends a request without waiting for a response.
     pub async fn send(&self, request: RequestUnion) {
-        self.try_send(request).await.expect("the stream is open");
+        self.try_send(request).await.unwrap();
     }
 
     /// Creates a watcher and waits for the response. Other responses are buffered for [`WatchStream::next`].
     pub async fn create(&mut self, request: WatchCreateRequest) -> WatchResponse {
         self.send(RequestUnion::CreateRequest(request)).await;
         loop {
-            let response = self.receive().await.expect("an answer");
+            let response = self.receive().await.unwrap();
             if response.created {
                 return response;
             }
@@ -101,12 +99,12 @@ impl WatchStream {
     }
 
     async fn try_send(&self, request: RequestUnion) -> Result<(), Status> {
-        let requests = self.requests.as_ref().expect("not closed on this side");
+        let requests = self.requests.as_ref().unwrap();
         let request = WatchRequest {
             request_union: Some(request),
         };
         let sent = requests.send(request).await;
-        sent.map_err(|_| Status::unavailable("the stream is over"))
+        sent.map_err(|_| Status::unavailable("the stream has ended"))
     }
 
     /// Sends a cancel request.
@@ -128,8 +126,9 @@ impl WatchStream {
 
     async fn receive(&mut self) -> Result<WatchResponse, Status> {
         let next = tokio::time::timeout(PATIENCE, self.responses.message()).await;
-        let next = next.unwrap_or_else(|_| panic!("waited {PATIENCE:?} in vain for a watch response"));
-        next?.ok_or_else(|| Status::ok("the stream's end"))
+        let next =
+            next.unwrap_or_else(|_| panic!("timed out after {PATIENCE:?} waiting for a watch response"));
+        next?.ok_or_else(|| Status::ok("the stream has ended"))
     }
 
     /// Returns the next response, or the status with which the stream ended.
@@ -143,14 +142,14 @@ impl WatchStream {
     /// The next response, if one comes within `limit`.
     pub async fn next_within(&mut self, limit: Duration) -> Option<WatchResponse> {
         let next = tokio::time::timeout(limit, self.next()).await.ok()?;
-        Some(next.expect("the stream goes on"))
+        Some(next.unwrap())
     }
 
     /// Collects events across messages until there are at least `count`.
     pub async fn events(&mut self, count: usize) -> Vec<Event> {
         let mut events = Vec::new();
         while events.len() < count {
-            let response = self.next().await.expect("the stream goes on");
+            let response = self.next().await.unwrap();
             assert!(!response.canceled, "{response:?}");
             events.extend(response.events);
         }
@@ -158,7 +157,7 @@ impl WatchStream {
     }
 
     /// Like `events`, formatted with [`short`].
-    pub async fn told(&mut self, count: usize) -> Vec<String> {
+    pub async fn short_events(&mut self, count: usize) -> Vec<String> {
         self.events(count).await.iter().map(short).collect()
     }
 }

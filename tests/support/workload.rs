@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, TxnRequest};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -77,7 +77,7 @@ pub fn swapped(txn: &TxnRequest) -> (&[u8], &str) {
     let Some(TargetUnion::Value(old)) = &compare.target_union else {
         panic!("a swap compares a value")
     };
-    (&compare.key, std::str::from_utf8(old).expect("values are text"))
+    (&compare.key, std::str::from_utf8(old).unwrap())
 }
 
 /// Puts one value to two keys atomically.
@@ -132,7 +132,7 @@ impl Workload {
     pub async fn finish(self) -> Recorder {
         self.stop.store(true, Ordering::Relaxed);
         for client in self.clients {
-            client.await.expect("a client doesn't panic");
+            client.await.unwrap();
         }
         self.recorder
     }
@@ -157,7 +157,7 @@ impl Worker {
             let key = self.rng.random_range(0..KEYS);
             let request = self.request(key);
             match self.recorder.call(&mut self.client, CALL_LIMIT, request).await {
-                Ok(response) => self.look(key, &response),
+                Ok(response) => self.observe(key, &response),
                 // The member is down or has no leader, so back off.
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
@@ -187,11 +187,11 @@ impl Worker {
     }
 
     /// Records a key's value for the next compare-and-swap.
-    fn look(&mut self, key: usize, response: &Response) {
+    fn observe(&mut self, key: usize, response: &Response) {
         let range = match response {
             Response::Range(range) => range,
             Response::Txn(txn) => match txn.responses.first().and_then(|first| first.response.as_ref()) {
-                Some(OpAnswer::ResponseRange(range)) => range,
+                Some(OpResponse::ResponseRange(range)) => range,
                 _ => return,
             },
             _ => return,
