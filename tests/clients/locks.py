@@ -1,6 +1,6 @@
-"""aetcd's own lock, held again and again while members fail; each write of a holder has the lock as its fence.
+"""Acquires aetcd's lock repeatedly while members fail. Each write is fenced by the lock.
 
-Run by tests/it/lock_faults.rs as `locks.py URL,URL,URL`, until it is killed.
+tests/it/faults/locks.rs runs it as `locks.py URL,URL,URL`, and kills it at the end.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ async def main(urls):
     for url in itertools.cycle(urls):
         try:
             await asyncio.wait_for(hold(url), 15)
-        except Exception as error:  # Members are paused and killed: the next one may answer.
+        except Exception as error:  # Members are paused and killed: try the next one.
             print(f"{url}: {error!r}", file=sys.stderr)
             await asyncio.sleep(0.2)
 

@@ -1,7 +1,7 @@
-"""aetcd, a client over gRPC, on a cluster of three whose leader is killed half way.
+"""Runs aetcd, a gRPC client, against three members, with a leader kill halfway through.
 
-Run by tests/it/clients.rs as `over_grpc.py URL,URL,URL`: prints `kill N` when member N is to be killed, and goes on
-when a line comes back.
+tests/it/compat/clients.rs runs it as `over_grpc.py URL,URL,URL`. It prints `kill N` to have member N killed,
+and continues when it reads a line.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from urllib.parse import urlparse
 
 import aetcd
 
-PATIENCE = 30
+TIMEOUT = 30
 
 
 def connect(url):
@@ -20,8 +20,8 @@ def connect(url):
 
 
 async def eventually(what, attempt):
-    """Tries until it gives something, through an election."""
-    deadline = time.monotonic() + PATIENCE
+    """Retries until the attempt returns a result, which may take an election."""
+    deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             result = await attempt()
@@ -29,7 +29,7 @@ async def eventually(what, attempt):
                 return result
         except aetcd.exceptions.ClientError as error:
             print(f"{what}: {error!r}", file=sys.stderr)
-        assert time.monotonic() < deadline, f"waited in vain: {what}"
+        assert time.monotonic() < deadline, f"timed out: {what}"
         await asyncio.sleep(0.05)
 
 
@@ -52,11 +52,15 @@ async def main(urls):
     }
     members = [member async for member in clients[0].members()]
     assert len(members) == 3
-    led = next(places[urlparse(url).netloc] for member in members if member.id == leader for url in member.client_urls)
-    one, two = (client for at, client in enumerate(clients) if at != led)
+    victim = next(
+        places[urlparse(url).netloc]
+        for member in members if member.id == leader
+        for url in member.client_urls
+    )
+    one, two = (client for at, client in enumerate(clients) if at != victim)
 
     await one.put(b"gr/a", b"first")
-    assert (await clients[led].get(b"gr/a")).value == b"first"
+    assert (await clients[victim].get(b"gr/a")).value == b"first"
     assert await two.replace(b"gr/a", b"first", b"second") is True
     assert await two.replace(b"gr/a", b"first", b"third") is False
     done, _ = await one.transaction(
@@ -74,17 +78,18 @@ async def main(urls):
 
     seen, begun = [], asyncio.Event()
     watching = asyncio.create_task(watch(one, seen, begun))
-    await asyncio.wait_for(begun.wait(), PATIENCE)
+    await asyncio.wait_for(begun.wait(), TIMEOUT)
 
-    print(f"kill {led}", flush=True)
-    assert await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline), "nobody answers"
+    print(f"kill {victim}", flush=True)
+    line = await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
+    assert line, "the test did not confirm the kill"
 
     keys = [f"gr/w/{n}".encode() for n in range(20)]
     for key in keys:
         await eventually(f"put {key}", lambda: two.put(key, b"x"))
     await eventually("delete", lambda: two.delete(keys[0]))
     await eventually("end", lambda: two.put(b"gr/w/end", b""))
-    await asyncio.wait_for(watching, PATIENCE)
+    await asyncio.wait_for(watching, TIMEOUT)
     revisions = [event.kv.mod_revision for event in seen]
     assert revisions == sorted(set(revisions)), f"out of order or twice: {revisions}"
     put = [event.kv.key for event in seen if event.kind == aetcd.rtypes.EventKind.PUT]
@@ -94,7 +99,7 @@ async def main(urls):
     await eventually("keep alive", lease.refresh)
     assert 0 < await lease.remaining_ttl() <= 60
     assert await lock.is_acquired() is True
-    waiting = asyncio.create_task(other.acquire(timeout=PATIENCE))
+    waiting = asyncio.create_task(other.acquire(timeout=TIMEOUT))
     await asyncio.sleep(0.2)
     assert not waiting.done()
     assert await lock.release() is True and await waiting is True

@@ -1,7 +1,7 @@
-"""etcd3gw, a client over the JSON gateway, on a cluster of three whose leader is killed half way.
+"""Runs etcd3gw, a JSON gateway client, against three members, with a leader kill halfway through.
 
-Run by tests/it/clients.rs as `over_json.py URL,URL,URL`: prints `kill N` when member N is to be killed, and goes on when
-a line comes back.
+tests/it/compat/clients.rs runs it as `over_json.py URL,URL,URL`. It prints `kill N` to have member N killed,
+and continues when it reads a line.
 """
 
 import sys
@@ -12,18 +12,18 @@ from urllib.parse import urlparse
 import etcd3gw
 from etcd3gw.exceptions import Etcd3Exception
 
-PATIENCE = 30
+TIMEOUT = 30
 
 
 def connect(url):
     place = urlparse(url)
-    # Without api_path: it asks /version which one to use.
+    # Without api_path: the client then selects it from /version.
     return etcd3gw.client(host=place.hostname, port=place.port, timeout=20)
 
 
 def eventually(what, attempt):
-    """Tries until it gives something, through an election."""
-    deadline = time.monotonic() + PATIENCE
+    """Retries until the attempt returns a result, which may take an election."""
+    deadline = time.monotonic() + TIMEOUT
     while True:
         try:
             result = attempt()
@@ -31,12 +31,12 @@ def eventually(what, attempt):
                 return result
         except Etcd3Exception as error:
             print(f"{what}: {error}", file=sys.stderr)
-        assert time.monotonic() < deadline, f"waited in vain: {what}"
+        assert time.monotonic() < deadline, f"timed out: {what}"
         time.sleep(0.05)
 
 
 class Seen:
-    """The events of a watch, in the order in which they came."""
+    """The events of a watch, in arrival order."""
 
     def __init__(self):
         self.events = []
@@ -50,20 +50,20 @@ class Seen:
     def wait_for(self, key):
         with self.changed:
             found = lambda: any(event["kv"]["key"] == key for event in self.events)
-            assert self.changed.wait_for(found, PATIENCE), f"no event of {key}: {self.events}"
+            assert self.changed.wait_for(found, TIMEOUT), f"no event of {key}: {self.events}"
 
 
 def main(urls):
     clients = [connect(url) for url in urls]
     leader = clients[0].status()["leader"]
     ids = [client.status()["header"]["member_id"] for client in clients]
-    led = ids.index(leader)
+    victim = ids.index(leader)
     one, two = (client for client, id in zip(clients, ids) if id != leader)
     assert len(one.members()) == 3
     assert one.api_path == "/v3/", one.api_path
 
     assert one.put("gw/a", "first")
-    assert clients[led].get("gw/a") == [b"first"]
+    assert clients[victim].get("gw/a") == [b"first"]
     assert one.create("gw/a", "second") is False
     assert two.create("gw/new", "here") is True
     assert two.replace("gw/a", "first", "third") is True
@@ -72,7 +72,7 @@ def main(urls):
 
     lease = one.lease(ttl=60)
     assert one.put("gw/leased", "x", lease=lease) and lease.keys() == [b"gw/leased"]
-    lock, other = one.lock("door", ttl=60), two.lock("door", ttl=60)
+    lock, other = one.lock("job", ttl=60), two.lock("job", ttl=60)
     assert lock.acquire() is True and other.acquire() is False
 
     seen = Seen()
@@ -80,8 +80,8 @@ def main(urls):
     one.put("gw/w/begin", "")
     seen.wait_for(b"gw/w/begin")
 
-    print(f"kill {led}", flush=True)
-    assert sys.stdin.readline(), "nobody answers"
+    print(f"kill {victim}", flush=True)
+    assert sys.stdin.readline(), "the test did not confirm the kill"
 
     keys = [f"gw/w/{n}".encode() for n in range(20)]
     for key in keys:

@@ -1,7 +1,7 @@
-// Go's clientv3 on a cluster of three whose leader is killed half way.
+// Runs Go's clientv3 against three members, with a leader kill halfway through.
 //
-// Run by tests/it/clients.rs as `over-go URL,URL,URL`: prints `kill N` when member N is to be killed, and goes on when a
-// line comes back.
+// tests/it/compat/clients.rs runs it as `over-go URL,URL,URL`. It prints `kill N` to have member N killed,
+// and continues when it reads a line.
 package main
 
 import (
@@ -30,17 +30,17 @@ func expect(holds bool, what any) {
 	}
 }
 
-// The place in urls of the member that leads.
+// Returns the index of the leader in urls.
 func leader(ctx context.Context, client *clientv3.Client, urls []string) int {
 	for place, url := range urls {
 		if status := must(client.Status(ctx, url)); status.Leader == status.Header.MemberId {
 			return place
 		}
 	}
-	panic("nobody leads")
+	panic("no leader")
 }
 
-// Writes a key once, however often it has to try.
+// Writes a key exactly once, with retries.
 func create(ctx context.Context, client *clientv3.Client, key string) {
 	isNew := clientv3.Compare(clientv3.Version(key), "=", 0)
 	for {
@@ -71,14 +71,14 @@ func main() {
 	expect(mutex.Lock(ctx) == nil, "the lock is free")
 
 	// This watch is at the leader, so the library has to resume it elsewhere.
-	led := leader(ctx, client, urls)
-	watcher := must(clientv3.New(clientv3.Config{Endpoints: urls[led : led+1]}))
+	victim := leader(ctx, client, urls)
+	watcher := must(clientv3.New(clientv3.Config{Endpoints: urls[victim : victim+1]}))
 	from := clientv3.WithRev(swapped.Header.Revision)
 	watch := watcher.Watch(ctx, "go/w/", clientv3.WithPrefix(), from, clientv3.WithCreatedNotify())
 	expect((<-watch).Created, "the watch begins")
 	watcher.SetEndpoints(urls...)
 
-	fmt.Println("kill", led)
+	fmt.Println("kill", victim)
 	must(bufio.NewReader(os.Stdin).ReadString('\n'))
 
 	for number := 0; number < writes; number++ {

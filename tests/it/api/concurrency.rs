@@ -19,29 +19,30 @@ use tonic::{Status, Streaming};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::leases::{Leases, attach};
 use crate::support::process::{kill_and_reap, signal, wait_for};
+use crate::support::programs::require;
 use crate::support::rpc::{Client, Request, Response, channel, everything};
 
 /// A client of one member, with its own lease.
 #[derive(Clone)]
-struct Party {
+struct Participant {
     lease: i64,
     lock: LockClient<Channel>,
     election: ElectionClient<Channel>,
 }
 
-impl Party {
-    fn at(endpoint: &str, lease: i64) -> Party {
-        Party {
+impl Participant {
+    fn at(endpoint: &str, lease: i64) -> Participant {
+        Participant {
             lease,
             lock: LockClient::new(channel(endpoint)),
             election: ElectionClient::new(channel(endpoint)),
         }
     }
 
-    async fn with_lease(cluster: &Cluster, member: usize, lease: i64) -> Party {
+    async fn with_lease(cluster: &Cluster, member: usize, lease: i64) -> Participant {
         let endpoint = &cluster.members[member].client_url;
-        Leases::new(endpoint).grant(lease, 600).await.expect("a grant");
-        Party::at(endpoint, lease)
+        Leases::new(endpoint).grant(lease, 600).await.unwrap();
+        Participant::at(endpoint, lease)
     }
 
     /// Acquires the lock and returns the key that owns it.
@@ -55,8 +56,8 @@ impl Party {
     }
 
     fn locking(&self, name: &'static str) -> JoinHandle<Result<String, Status>> {
-        let mut party = self.clone();
-        tokio::spawn(async move { party.lock(name).await })
+        let mut participant = self.clone();
+        tokio::spawn(async move { participant.lock(name).await })
     }
 
     async fn unlock(&mut self, key: &str) -> Result<(), Status> {
@@ -73,12 +74,12 @@ impl Party {
             value: value.as_bytes().to_vec().into(),
         };
         let response = self.election.campaign(request).await?.into_inner();
-        Ok(response.leader.expect("a leader's key"))
+        Ok(response.leader.unwrap())
     }
 
     fn campaigning(&self, name: &'static str, value: &'static str) -> JoinHandle<Result<LeaderKey, Status>> {
-        let mut party = self.clone();
-        tokio::spawn(async move { party.campaign(name, value).await })
+        let mut participant = self.clone();
+        tokio::spawn(async move { participant.campaign(name, value).await })
     }
 
     async fn proclaim(&mut self, leader: Option<LeaderKey>, value: &str) -> Result<(), Status> {
@@ -104,30 +105,26 @@ impl Party {
         let request = LeaderRequest {
             name: name.as_bytes().to_vec().into(),
         };
-        self.election
-            .observe(request)
-            .await
-            .expect("a stream")
-            .into_inner()
+        self.election.observe(request).await.unwrap().into_inner()
     }
 }
 
 fn value(response: &LeaderResponse) -> String {
-    let kv = response.kv.as_ref().expect("a pair");
+    let kv = response.kv.as_ref().unwrap();
     String::from_utf8_lossy(&kv.value).into_owned()
 }
 
 /// Returns the value of the next observed leader.
 async fn next(observed: &mut Streaming<LeaderResponse>) -> String {
     let next = tokio::time::timeout(PATIENCE, observed.message()).await;
-    value(&next.expect("in time").expect("no error").expect("no end"))
+    value(&next.unwrap().unwrap().unwrap())
 }
 
 /// Returns all key-value pairs.
 async fn pairs(client: &mut Client) -> Vec<KeyValue> {
-    match client.call(Request::Range(everything())).await.expect("a range") {
+    match client.call(Request::Range(everything())).await.unwrap() {
         Response::Range(range) => range.kvs,
-        other => panic!("a range answers a range: {other:?}"),
+        other => panic!("expected a range response: {other:?}"),
     }
 }
 
@@ -139,58 +136,61 @@ async fn keys(client: &mut Client) -> Vec<String> {
         .collect()
 }
 
-/// Waits until a key exists or is deleted, depending on `there`.
-async fn await_key(cluster: &Cluster, key: &str, there: bool) {
-    wait_for(PATIENCE, &format!("{key} there: {there}"), || async {
+/// Waits until a key exists or is deleted, depending on `exists`.
+async fn await_key(cluster: &Cluster, key: &str, exists: bool) {
+    wait_for(PATIENCE, &format!("{key} to exist: {exists}"), || async {
         let found = keys(&mut cluster.client(0)).await.contains(&key.to_string());
-        (found == there).then_some(())
+        (found == exists).then_some(())
     })
     .await;
 }
 
 async fn ended<T>(waiting: JoinHandle<Result<T, Status>>) -> Result<T, Status> {
     let ended = tokio::time::timeout(PATIENCE, waiting).await;
-    ended.expect("it ends in time").expect("it does not panic")
+    ended.unwrap().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lock_is_granted_in_arrival_order() {
     let cluster = Cluster::start(3).await;
-    let mut first = Party::with_lease(&cluster, 0, 0xa).await;
-    let second = Party::with_lease(&cluster, 1, 0xb).await;
-    let third = Party::with_lease(&cluster, 2, 0xc).await;
-    let fourth = Party::with_lease(&cluster, 0, 0xd).await;
-    assert_eq!(first.lock("job").await.expect("the lock"), "job/a");
-    assert_eq!(first.lock("job").await.expect("it has it already"), "job/a");
+    let mut first = Participant::with_lease(&cluster, 0, 0xa).await;
+    let second = Participant::with_lease(&cluster, 1, 0xb).await;
+    let third = Participant::with_lease(&cluster, 2, 0xc).await;
+    let fourth = Participant::with_lease(&cluster, 0, 0xd).await;
+    assert_eq!(first.lock("job").await.unwrap(), "job/a");
+    assert_eq!(
+        first.lock("job").await.expect("the holder may lock again"),
+        "job/a"
+    );
     let waiting = second.locking("job");
     await_key(&cluster, "job/b", true).await;
-    let gives_up = third.locking("job");
+    let canceled = third.locking("job");
     await_key(&cluster, "job/c", true).await;
     let last = fourth.locking("job");
     await_key(&cluster, "job/d", true).await;
     assert!(!waiting.is_finished() && !last.is_finished());
     // A waiter that disconnects leaves the queue without waking another waiter.
-    gives_up.abort();
+    canceled.abort();
     await_key(&cluster, "job/c", false).await;
-    first.unlock("job/a").await.expect("unlocked");
-    assert_eq!(ended(waiting).await.expect("the lock"), "job/b");
-    assert!(!last.is_finished(), "two own the lock");
+    first.unlock("job/a").await.unwrap();
+    assert_eq!(ended(waiting).await.unwrap(), "job/b");
+    assert!(!last.is_finished(), "the lock has two holders");
     // Revoking the holder's lease releases the lock.
     Leases::new(&cluster.members[2].client_url)
         .revoke(0xb)
         .await
-        .expect("revoked");
-    assert_eq!(ended(last).await.expect("the lock"), "job/d");
+        .unwrap();
+    assert_eq!(ended(last).await.unwrap(), "job/d");
     assert_eq!(keys(&mut cluster.client(1)).await, ["job/d"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiter_fails_when_its_lease_is_revoked() {
     let cluster = Cluster::start(1).await;
-    let mut owner = Party::with_lease(&cluster, 0, 0xa).await;
-    let other = Party::with_lease(&cluster, 0, 0xb).await;
-    owner.lock("job").await.expect("the lock");
-    let leader = owner.campaign("post", "me").await.expect("leads");
+    let mut owner = Participant::with_lease(&cluster, 0, 0xa).await;
+    let other = Participant::with_lease(&cluster, 0, 0xb).await;
+    owner.lock("job").await.unwrap();
+    let leader = owner.campaign("post", "me").await.unwrap();
     let locking = other.locking("job");
     let campaigning = other.campaigning("post", "you");
     await_key(&cluster, "job/b", true).await;
@@ -198,62 +198,64 @@ async fn waiter_fails_when_its_lease_is_revoked() {
     Leases::new(&cluster.members[0].client_url)
         .revoke(0xb)
         .await
-        .expect("revoked");
-    let said = |status: Status| (status.code(), status.message().to_string());
+        .unwrap();
+    let error = |status: Status| (status.code(), status.message().to_string());
     assert_eq!(
-        said(ended(locking).await.expect_err("no lock")),
+        error(ended(locking).await.unwrap_err()),
         (tonic::Code::Unknown, "mutex: session is expired".to_string())
     );
     assert_eq!(
-        said(ended(campaigning).await.expect_err("no leadership")),
+        error(ended(campaigning).await.unwrap_err()),
         (tonic::Code::Unknown, "election: not leader".to_string())
     );
-    owner.resign(Some(leader)).await.expect("resigned");
+    owner.resign(Some(leader)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_see_each_leader_in_order() {
     let cluster = Cluster::start(3).await;
-    let mut first = Party::with_lease(&cluster, 0, 0xa).await;
-    let second = Party::with_lease(&cluster, 1, 0xb).await;
+    let mut first = Participant::with_lease(&cluster, 0, 0xa).await;
+    let second = Participant::with_lease(&cluster, 1, 0xb).await;
     let mut early = second.clone().observe("post").await;
-    let leader = first.campaign("post", "one").await.expect("leads");
+    let leader = first.campaign("post", "one").await.unwrap();
     assert_eq!((&leader.key[..], leader.lease), (&b"post/a"[..], 0xa));
     assert_eq!(next(&mut early).await, "one");
-    let mut late = Party::at(&cluster.members[2].client_url, 0).observe("post").await;
+    let mut late = Participant::at(&cluster.members[2].client_url, 0)
+        .observe("post")
+        .await;
     assert_eq!(next(&mut late).await, "one");
     let waiting = second.campaigning("post", "other");
     await_key(&cluster, "post/b", true).await;
-    first
-        .proclaim(Some(leader.clone()), "two")
+    first.proclaim(Some(leader.clone()), "two").await.unwrap();
+    let again = first
+        .campaign("post", "three")
         .await
-        .expect("proclaimed");
-    let again = first.campaign("post", "three").await.expect("leads already");
+        .expect("the leader may campaign again");
     assert_eq!(again, leader);
     for observed in [&mut early, &mut late] {
         assert_eq!(next(observed).await, "two");
         assert_eq!(next(observed).await, "three");
     }
-    assert_eq!(first.leader("post").await.expect("a leader"), "three");
+    assert_eq!(first.leader("post").await.unwrap(), "three");
     let mut stale = leader.clone();
     stale.rev += 1;
-    let refused = first
-        .proclaim(Some(stale.clone()), "four")
-        .await
-        .expect_err("not leader");
+    let refused = first.proclaim(Some(stale.clone()), "four").await.unwrap_err();
     assert_eq!(refused.message(), "election: not leader");
-    first.resign(Some(stale)).await.expect("nothing to resign from");
+    first
+        .resign(Some(stale))
+        .await
+        .expect("resigning with a stale key is a no-op");
     assert!(!waiting.is_finished());
-    first.resign(Some(leader)).await.expect("resigned");
-    let leader = ended(waiting).await.expect("leads");
+    first.resign(Some(leader)).await.unwrap();
+    let leader = ended(waiting).await.unwrap();
     for observed in [&mut early, &mut late] {
         assert_eq!(next(observed).await, "other");
     }
     first
         .resign(Some(leader))
         .await
-        .expect("anybody may who knows the key");
-    let refused = first.leader("post").await.expect_err("nobody leads");
+        .expect("any client with the leader key may resign");
+    let refused = first.leader("post").await.unwrap_err();
     assert_eq!(refused.message(), "election: no leader");
 }
 
@@ -263,22 +265,22 @@ async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
     let leader = cluster.leader().await;
     let here = (leader + 1) % 3;
     let there = (leader + 2) % 3;
-    let mut owner = Party::with_lease(&cluster, here, 0xa).await;
-    let other = Party::with_lease(&cluster, there, 0xb).await;
-    owner.lock("job").await.expect("the lock");
+    let mut owner = Participant::with_lease(&cluster, here, 0xa).await;
+    let other = Participant::with_lease(&cluster, there, 0xb).await;
+    owner.lock("job").await.unwrap();
     let waiting = other.locking("job");
     await_key(&cluster, "job/b", true).await;
-    let mut observed = Party::at(&cluster.members[there].client_url, 0)
+    let mut observed = Participant::at(&cluster.members[there].client_url, 0)
         .observe("post")
         .await;
     cluster.kill(leader);
     let post = owner.campaign("post", "one").await;
-    let post = post.expect("a transaction that can be made twice survives a leader");
+    let post = post.expect("an idempotent transaction must survive a failover");
     assert_eq!(next(&mut observed).await, "one");
-    assert!(!waiting.is_finished(), "two own the lock");
-    owner.unlock("job/a").await.expect("unlocked");
-    assert_eq!(ended(waiting).await.expect("the lock"), "job/b");
-    owner.resign(Some(post)).await.expect("resigned");
+    assert!(!waiting.is_finished(), "the lock has two holders");
+    owner.unlock("job/a").await.unwrap();
+    assert_eq!(ended(waiting).await.unwrap(), "job/b");
+    owner.resign(Some(post)).await.unwrap();
 }
 
 /// The cleanup of a canceled request must not affect the queue position of a later request.
@@ -286,145 +288,144 @@ async fn lock_passes_to_the_next_waiter_after_a_leader_kill() {
 async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let silent = (leader + 1) % 3;
+    let paused = (leader + 1) % 3;
     let other = (leader + 2) % 3;
-    let mut first = Party::with_lease(&cluster, other, 0xa).await;
-    let second = Party::with_lease(&cluster, silent, 0xb).await;
-    let third = Party::with_lease(&cluster, leader, 0xc).await;
-    first.lock("job").await.expect("the lock");
-    let unanswered = second.locking("job");
+    let mut first = Participant::with_lease(&cluster, other, 0xa).await;
+    let second = Participant::with_lease(&cluster, paused, 0xb).await;
+    let third = Participant::with_lease(&cluster, leader, 0xc).await;
+    first.lock("job").await.unwrap();
+    let pending = second.locking("job");
     await_key(&cluster, "job/b", true).await;
     let stopped = third.locking("job");
     await_key(&cluster, "job/c", true).await;
 
-    cluster.pause(silent);
-    unanswered.abort();
-    let elsewhere = |member: usize, lease| Party::at(&cluster.members[member].client_url, lease);
+    cluster.pause(paused);
+    pending.abort();
+    let elsewhere = |member: usize, lease| Participant::at(&cluster.members[member].client_url, lease);
     let mut second = elsewhere(other, 0xb);
-    let asked_again = second.locking("job");
-    first.unlock("job/a").await.expect("unlocked");
-    assert_eq!(ended(asked_again).await.expect("the lock"), "job/b");
-    cluster.resume(silent);
-    cluster.await_serving(silent).await;
+    let retried = second.locking("job");
+    first.unlock("job/a").await.unwrap();
+    assert_eq!(ended(retried).await.unwrap(), "job/b");
+    cluster.resume(paused);
+    cluster.await_serving(paused).await;
     // Give the member time to clean up after the first request.
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(!stopped.is_finished(), "two own the lock");
+    assert!(!stopped.is_finished(), "the lock has two holders");
 
     let mut third = elsewhere(other, 0xc);
     cluster.terminate(leader).await;
-    let told = ended(stopped).await.expect_err("the member has stopped");
-    assert_eq!(told.code(), tonic::Code::Unavailable, "{told}");
+    let status = ended(stopped).await.unwrap_err();
+    assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
     let in_queue = keys(&mut cluster.client(other)).await;
     assert_eq!(in_queue, ["job/b", "job/c"]);
-    second.unlock("job/b").await.expect("unlocked");
-    assert_eq!(third.lock("job").await.expect("the lock"), "job/c");
+    second.unlock("job/b").await.unwrap();
+    assert_eq!(third.lock("job").await.unwrap(), "job/c");
 }
 
 /// Makes a fixed series of calls to Pontoon or etcd and returns the responses.
 async fn script(endpoint: &str) -> Vec<String> {
     let mut leases = Leases::new(endpoint);
     for id in [7, 8] {
-        leases.grant(id, 600).await.expect("a grant");
+        leases.grant(id, 600).await.unwrap();
     }
     let mut client = Client::new(endpoint);
-    let mut said = Vec::new();
-    let mut say = |what: &str, answer: Result<String, Status>| {
+    let mut transcript = Vec::new();
+    let mut record = |what: &str, answer: Result<String, Status>| {
         let answer = answer.map_err(|status| (status.code(), status.message().to_string()));
-        said.push(format!("{what}: {answer:?}"));
+        transcript.push(format!("{what}: {answer:?}"));
     };
     let none = |answer: Result<(), Status>| answer.map(|()| "done".to_string());
-    let mut seven = Party::at(endpoint, 7);
-    let mut unknown = Party::at(endpoint, 99);
-    say("lock", seven.lock("job").await);
-    say("lock again", seven.lock("job").await);
-    say("nameless", seven.lock("").await);
-    say("unknown lease", unknown.lock("job").await);
-    say("unlock nothing", none(seven.unlock("").await));
-    say("unlock what is not there", none(seven.unlock("no/key").await));
-    say("unlock", none(seven.unlock("job/7").await));
+    let mut seven = Participant::at(endpoint, 7);
+    let mut unknown = Participant::at(endpoint, 99);
+    record("lock", seven.lock("job").await);
+    record("lock again", seven.lock("job").await);
+    record("nameless", seven.lock("").await);
+    record("unknown lease", unknown.lock("job").await);
+    record("unlock an empty key", none(seven.unlock("").await));
+    record("unlock a missing key", none(seven.unlock("no/key").await));
+    record("unlock", none(seven.unlock("job/7").await));
     // Omit revisions: on a repeated request, Pontoon puts the key again and etcd doesn't.
     let plain = |LeaderKey { name, key, lease, .. }: LeaderKey| format!("{name:?} {key:?} {lease}");
-    let led = seven.campaign("post", "one").await;
-    let leader = led.as_ref().ok().cloned();
-    say("campaign", led.map(plain));
-    say("campaign again", seven.campaign("post", "one").await.map(plain));
-    say(
+    let elected = seven.campaign("post", "one").await;
+    let leader = elected.as_ref().ok().cloned();
+    record("campaign", elected.map(plain));
+    record("campaign again", seven.campaign("post", "one").await.map(plain));
+    record(
         "campaign with another value",
         seven.campaign("post", "two").await.map(plain),
     );
-    say(
+    record(
         "campaign with an unknown lease",
         unknown.campaign("post", "x").await.map(plain),
     );
-    say("leader", seven.leader("post").await);
-    say("no leader", seven.leader("nobody").await);
+    record("leader", seven.leader("post").await);
+    record("no leader", seven.leader("nobody").await);
     let changed = |change: &dyn Fn(&mut LeaderKey)| {
-        let mut key = leader.clone().expect("it leads");
+        let mut key = leader.clone().unwrap();
         change(&mut key);
         Some(key)
     };
-    say("proclaim", none(seven.proclaim(changed(&|_| ()), "three").await));
-    say("proclaim nothing", none(seven.proclaim(None, "x").await));
-    say(
-        "proclaim emptily",
+    record("proclaim", none(seven.proclaim(changed(&|_| ()), "three").await));
+    record(
+        "proclaim without a leader key",
+        none(seven.proclaim(None, "x").await),
+    );
+    record(
+        "proclaim with an empty leader key",
         none(seven.proclaim(Some(LeaderKey::default()), "x").await),
     );
-    say(
-        "proclaim late",
+    record(
+        "proclaim with a stale revision",
         none(seven.proclaim(changed(&|key| key.rev -= 1), "x").await),
     );
-    say(
+    record(
         "proclaim with an unknown lease",
         none(seven.proclaim(changed(&|key| key.lease = 99), "x").await),
     );
-    say(
+    record(
         "proclaim with another lease",
         none(seven.proclaim(changed(&|key| key.lease = 8), "four").await),
     );
     let pairs = pairs(&mut client).await.into_iter();
     let pairs: Vec<_> = pairs.map(|kv| (kv.key, kv.value, kv.lease)).collect();
-    say("pairs", Ok(format!("{pairs:?}")));
-    say("resign nothing", none(seven.resign(None).await));
-    say(
+    record("pairs", Ok(format!("{pairs:?}")));
+    record("resign without a leader key", none(seven.resign(None).await));
+    record(
         "resign without a key",
         none(seven.resign(changed(&|key| key.key.clear())).await),
     );
-    say(
-        "resign late",
+    record(
+        "resign with a stale revision",
         none(seven.resign(changed(&|key| key.rev -= 1)).await),
     );
-    say("leader", seven.leader("post").await);
-    say(
+    record("leader", seven.leader("post").await);
+    record(
         "resign",
         none(seven.resign(changed(&|key| key.name.clear())).await),
     );
-    say("leader", seven.leader("post").await);
+    record("leader", seven.leader("post").await);
     // Without a lease in the request, the server grants one with a TTL of one minute.
-    let mut nobody = Party::at(endpoint, 0);
-    say(
+    let mut leaseless = Participant::at(endpoint, 0);
+    record(
         "lock without a lease",
-        nobody.lock("free").await.map(|key| key[..5].to_string()),
+        leaseless.lock("free").await.map(|key| key[..5].to_string()),
     );
-    let listed = leases.list().await.expect("a list").leases;
+    let listed = leases.list().await.unwrap().leases;
     let ids = listed
         .into_iter()
         .map(|lease| lease.id)
         .filter(|id| ![7, 8].contains(id));
     for id in ids {
-        say(
+        record(
             "its lease",
-            Ok(leases
-                .times(id, false)
-                .await
-                .expect("times")
-                .granted_ttl
-                .to_string()),
+            Ok(leases.times(id, false).await.unwrap().granted_ttl.to_string()),
         );
     }
-    said
+    transcript
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(script).await;
 }
@@ -436,34 +437,33 @@ struct Etcdctl {
 }
 
 impl Etcdctl {
-    /// Starts etcdctl, if it is installed.
-    fn start(cluster: &Cluster, args: &[&str]) -> Option<Etcdctl> {
+    fn start(cluster: &Cluster, args: &[&str]) -> Etcdctl {
         let endpoints: Vec<&str> = cluster.members.iter().map(|member| &*member.client_url).collect();
-        let mut command = Command::new("etcdctl");
+        let mut command = Command::new(require("etcdctl"));
         command
             .env("ETCDCTL_API", "3")
             .args(["--endpoints", &endpoints.join(",")])
             .args(args);
-        let started = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn();
-        let Ok(mut child) = started else {
-            println!("skipped: no etcdctl on this machine");
-            return None;
-        };
-        let lines = BufReader::new(child.stdout.take().expect("a pipe"));
-        Some(Etcdctl { child, lines })
+        let mut child = command
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap());
+        Etcdctl { child, lines }
     }
 
     /// Waits for the next line of output.
     fn line(&mut self) -> String {
         let mut line = String::new();
-        tokio::task::block_in_place(|| self.lines.read_line(&mut line)).expect("a line");
+        tokio::task::block_in_place(|| self.lines.read_line(&mut line)).unwrap();
         line.trim_end().to_string()
     }
 
     /// Reads the remaining output until the process exits.
     fn rest(&mut self) -> String {
         let mut rest = String::new();
-        tokio::task::block_in_place(|| self.lines.read_to_string(&mut rest)).expect("text");
+        tokio::task::block_in_place(|| self.lines.read_to_string(&mut rest)).unwrap();
         rest
     }
 
@@ -479,73 +479,66 @@ impl Drop for Etcdctl {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcdctl"]
 async fn etcdctl_shares_lock_and_election_queues() {
     let cluster = Cluster::start(3).await;
-    let mut party = Party::with_lease(&cluster, 0, 0xa).await;
+    let mut participant = Participant::with_lease(&cluster, 0, 0xa).await;
     // etcdctl holds the lock and our client waits.
-    let Some(mut owner) = Etcdctl::start(&cluster, &["lock", "job"]) else {
-        return;
-    };
+    let mut owner = Etcdctl::start(&cluster, &["lock", "job"]);
     let key = owner.line();
     assert!(key.starts_with("job/"), "{key}");
-    let waiting = party.locking("job");
+    let waiting = participant.locking("job");
     await_key(&cluster, "job/a", true).await;
     tokio::time::sleep(Duration::from_millis(300)).await;
-    assert!(!waiting.is_finished(), "two own the lock");
+    assert!(!waiting.is_finished(), "the lock has two holders");
     owner.interrupt();
-    assert_eq!(ended(waiting).await.expect("the lock"), "job/a");
+    assert_eq!(ended(waiting).await.unwrap(), "job/a");
     assert_eq!(owner.rest().trim(), "");
     // Our client holds the lock and etcdctl waits.
-    let mut waiter = Etcdctl::start(&cluster, &["lock", "job", "echo", "mine"]).expect("as before");
+    let mut waiter = Etcdctl::start(&cluster, &["lock", "job", "echo", "mine"]);
     wait_for(PATIENCE, "etcdctl to wait", || async {
         (keys(&mut cluster.client(0)).await.len() == 2).then_some(())
     })
     .await;
-    party.unlock("job/a").await.expect("unlocked");
+    participant.unlock("job/a").await.unwrap();
     assert_eq!(waiter.line(), "mine");
     assert_eq!(waiter.rest(), "");
     // The same for elections.
-    let mut candidate = Etcdctl::start(&cluster, &["elect", "post", "etcdctl"]).expect("as before");
+    let mut candidate = Etcdctl::start(&cluster, &["elect", "post", "etcdctl"]);
     let key = candidate.line();
     assert!(key.starts_with("post/"), "{key}");
     assert_eq!(candidate.line(), "etcdctl");
-    let waiting = party.campaigning("post", "party");
+    let waiting = participant.campaigning("post", "party");
     await_key(&cluster, "post/a", true).await;
-    let mut observer = Etcdctl::start(&cluster, &["elect", "-l", "post"]).expect("as before");
+    let mut observer = Etcdctl::start(&cluster, &["elect", "-l", "post"]);
     assert_eq!((observer.line(), observer.line()), (key, "etcdctl".to_string()));
     candidate.interrupt();
-    let leader = ended(waiting).await.expect("leads");
+    let leader = ended(waiting).await.unwrap();
     assert_eq!(
         (observer.line(), observer.line()),
         ("post/a".to_string(), "party".to_string())
     );
-    party.resign(Some(leader)).await.expect("resigned");
+    participant.resign(Some(leader)).await.unwrap();
 }
 
 /// Unrelated keys under the lock's prefix count too: the key that was created first is the head of the queue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_key_under_the_prefix_joins_the_queue() {
     let cluster = Cluster::start(1).await;
-    let party = Party::with_lease(&cluster, 0, 0xa).await;
+    let participant = Participant::with_lease(&cluster, 0, 0xa).await;
     let mut client = cluster.client(0);
-    client
-        .call(Request::Put(attach("job/foreign", 0)))
-        .await
-        .expect("a put");
+    client.call(Request::Put(attach("job/foreign", 0))).await.unwrap();
     // Modifying the head key does not release the lock. Only deleting it does.
-    let waiting = party.locking("job");
+    let waiting = participant.locking("job");
     await_key(&cluster, "job/a", true).await;
-    client
-        .call(Request::Put(attach("job/foreign", 0)))
-        .await
-        .expect("a put");
-    client.call(Request::Put(attach("job0", 0))).await.expect("a put");
+    client.call(Request::Put(attach("job/foreign", 0))).await.unwrap();
+    client.call(Request::Put(attach("job0", 0))).await.unwrap();
     tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!waiting.is_finished());
     let delete = pontoon::pb::etcdserverpb::DeleteRangeRequest {
         key: b"job/foreign".to_vec().into(),
         ..Default::default()
     };
-    client.call(Request::Delete(delete)).await.expect("a delete");
-    assert_eq!(ended(waiting).await.expect("the lock"), "job/a");
+    client.call(Request::Delete(delete)).await.unwrap();
+    assert_eq!(ended(waiting).await.unwrap(), "job/a");
 }

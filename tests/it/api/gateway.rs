@@ -145,12 +145,12 @@ fn comparable(path: &str, status: u16, body: &[u8]) -> (u16, Value) {
         return (0, body);
     }
     if let Some(member) = body.get_mut("member") {
-        let shape: Vec<String> = member.as_object().expect("a member").keys().cloned().collect();
+        let shape: Vec<String> = member.as_object().unwrap().keys().cloned().collect();
         *member = json!(shape);
     }
     if let Some(members) = body.get_mut("members").and_then(Value::as_array_mut) {
         for member in members.iter_mut() {
-            let shape: Vec<String> = member.as_object().expect("a member").keys().cloned().collect();
+            let shape: Vec<String> = member.as_object().unwrap().keys().cloned().collect();
             *member = json!(shape);
         }
         // Members are listed by ID, and the IDs differ.
@@ -181,13 +181,10 @@ fn strip(value: &mut Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn json_responses_match_etcd() {
-    let Some(binary) = Etcd::find() else {
-        println!("skipped: no etcd on this machine");
-        return;
-    };
     let cluster = Cluster::start(1).await;
-    let etcd = Etcd::start(&binary).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
     let ours = &cluster.members[0].client_url;
     for (path, body) in SCRIPT {
         let real = post(&etcd.endpoint, path, body).await;
@@ -204,7 +201,7 @@ async fn json_responses_match_etcd() {
         assert_eq!(
             comparable(path, own.status, &own.body),
             comparable(path, real.status, &real.body),
-            "{path} {body}: ours (left) and etcd {}",
+            "{path} {body}: Pontoon (left) and etcd {}",
             etcd.version
         );
     }
@@ -264,7 +261,7 @@ async fn any_content_type_is_accepted_and_tokens_are_forwarded() {
         r#"{"name":"root","password":"secret"}"#,
     )
     .await;
-    let token = login.json()["token"].as_str().expect("a token").to_string();
+    let token = login.json()["token"].as_str().unwrap().to_string();
     for token in [token.clone(), format!("Bearer {token}")] {
         let headers = [("Authorization", token.as_str())];
         let answer = ask(url, "POST", "/v3/kv/range", &headers, br#"{"key":"YQ=="}"#).await;
@@ -296,7 +293,7 @@ async fn snapshot_is_streamed_as_json_lines() {
     let cluster = Cluster::start(1).await;
     let mut http = Http::connect(&cluster.members[0].client_url).await;
     http.ask("POST", "/v3/maintenance/snapshot", &[], b"{}").await;
-    let head = http.head().await.expect("an answer");
+    let head = http.head().await.unwrap();
     assert_eq!(
         (head.status, head.header("transfer-encoding")),
         (200, Some("chunked"))
@@ -306,10 +303,10 @@ async fn snapshot_is_streamed_as_json_lines() {
         assert!(line["result"]["blob"].is_string(), "{line}");
         blobs += 1;
     }
-    assert!(blobs >= 2, "the database and its sum");
+    assert!(blobs >= 2, "expected the database and its checksum");
     // The connection serves the next request.
     http.ask("POST", "/v3/kv/put", &[], br#"{"key":"YQ=="}"#).await;
-    assert_eq!(http.answer().await.expect("an answer").status, 200);
+    assert_eq!(http.answer().await.unwrap().status, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -328,7 +325,7 @@ async fn gateway_can_be_disabled_and_hosts_and_origins_restricted() {
         async move {
             let mut http = Http::connect(url).await;
             http.send(request).await;
-            http.answer().await.expect("an answer")
+            http.answer().await.unwrap()
         }
     };
     assert_eq!(from("bad.example").await.status, 421);
@@ -343,7 +340,7 @@ async fn gateway_can_be_disabled_and_hosts_and_origins_restricted() {
     let request = "POST /v3/kv/range HTTP/1.1\r\nHost: good.example\r\nContent-Length: 2\r\n\r\n{}";
     let mut http = Http::connect(url).await;
     http.send(request).await;
-    let answer = http.answer().await.expect("an answer");
+    let answer = http.answer().await.unwrap();
     assert_eq!(
         (answer.status, answer.text()),
         (404, "404 page not found\n".to_string())
@@ -355,24 +352,21 @@ async fn gateway_can_be_disabled_and_hosts_and_origins_restricted() {
 async fn watched(endpoint: &str, body: &str, lines: usize) -> (u16, Vec<Value>) {
     let mut http = Http::connect(endpoint).await;
     http.ask("POST", "/v3/watch", &[], body.as_bytes()).await;
-    let head = http.head().await.expect("an answer");
-    let mut said = Vec::new();
-    while said.len() < lines {
-        let mut line = http.json_chunk().await.expect("a line");
+    let head = http.head().await.unwrap();
+    let mut responses = Vec::new();
+    while responses.len() < lines {
+        let mut line = http.json_chunk().await.unwrap();
         strip(&mut line);
-        said.push(line);
+        responses.push(line);
     }
-    (head.status, said)
+    (head.status, responses)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn watch_stream_matches_etcd_chunk_by_chunk() {
-    let Some(binary) = Etcd::find() else {
-        println!("skipped: no etcd on this machine");
-        return;
-    };
     let cluster = Cluster::start(1).await;
-    let etcd = Etcd::start(&binary).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
     let endpoints = [cluster.members[0].client_url.as_str(), etcd.endpoint.as_str()];
     for endpoint in endpoints {
         for (path, body) in [
@@ -404,7 +398,7 @@ async fn watch_stream_matches_etcd_chunk_by_chunk() {
         assert_eq!(
             ours,
             watched(endpoints[1], body, lines).await,
-            "{body}: ours (left) and etcd"
+            "{body}: Pontoon (left) and etcd"
         );
     }
 }
@@ -418,11 +412,8 @@ async fn watch_outlives_its_request_body_and_accepts_more_requests() {
     ended
         .ask("POST", "/v3/watch", &[], br#"{"create_request":{"key":"YQ=="}}"#)
         .await;
-    assert_eq!(ended.head().await.expect("an answer").status, 200);
-    assert_eq!(
-        ended.json_chunk().await.expect("a line")["result"]["created"],
-        true
-    );
+    assert_eq!(ended.head().await.unwrap().status, 200);
+    assert_eq!(ended.json_chunk().await.unwrap()["result"]["created"], true);
     // The request body stays open, and creates and cancels further watches.
     let mut open = Http::connect(url).await;
     let piece = |text: &str| format!("{:x}\r\n{text}\r\n", text.len());
@@ -430,15 +421,12 @@ async fn watch_outlives_its_request_body_and_accepts_more_requests() {
         .await;
     open.send(piece(r#"{"create_request":"#)).await;
     open.send(piece(r#"{"key":"YQ==","watch_id":"7"}}"#)).await;
-    assert_eq!(open.head().await.expect("an answer").status, 200);
-    assert_eq!(
-        open.json_chunk().await.expect("a line")["result"]["watch_id"],
-        "7"
-    );
+    assert_eq!(open.head().await.unwrap().status, 200);
+    assert_eq!(open.json_chunk().await.unwrap()["result"]["watch_id"], "7");
     for n in 1..=3 {
         post(url, "/v3/kv/put", r#"{"key":"YQ=="}"#).await;
         for http in [&mut ended, &mut open] {
-            let line = http.json_chunk().await.expect("a line");
+            let line = http.json_chunk().await.unwrap();
             assert_eq!(
                 line["result"]["events"][0]["kv"]["version"],
                 n.to_string(),
@@ -447,20 +435,17 @@ async fn watch_outlives_its_request_body_and_accepts_more_requests() {
         }
     }
     open.send(piece(r#"{"cancel_request":{"watch_id":7}}"#)).await;
-    assert_eq!(
-        open.json_chunk().await.expect("a line")["result"]["canceled"],
-        true
-    );
+    assert_eq!(open.json_chunk().await.unwrap()["result"]["canceled"], true);
 }
 
 /// Returns a server's responses to calls that depend on earlier responses: a lock, an observed election, and
 /// adding and removing a member.
 async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     let mut call = async |path: &'static str, body: Value| {
         let answer = post(endpoint, path, &body.to_string()).await;
         let (status, comparable) = comparable(path, answer.status, &answer.body);
-        said.push(json!([path, status, comparable]));
+        responses.push(json!([path, status, comparable]));
         answer.json()
     };
     call("/v3/lease/grant", json!({"ID": 9, "TTL": 1000})).await;
@@ -471,29 +456,29 @@ async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
     call("/v3/lock/unlock", json!({"key": held["key"]})).await;
     call("/v3/lock/unlock", json!({})).await;
 
-    let vacancy = json!({"name": "cG9zdA=="});
-    call("/v3/election/leader", vacancy.clone()).await;
+    let election = json!({"name": "cG9zdA=="});
+    call("/v3/election/leader", election.clone()).await;
     let mut observed = Http::connect(endpoint).await;
     observed
         .ask(
             "POST",
             "/v3/election/observe",
             &[],
-            vacancy.to_string().as_bytes(),
+            election.to_string().as_bytes(),
         )
         .await;
     let candidate = json!({"name": "cG9zdA==", "lease": 9, "value": "b25l"});
-    let led = call("/v3/election/campaign", candidate.clone()).await;
-    assert_eq!(observed.head().await.expect("an answer").status, 200);
-    let mut leaders = vec![observed.json_chunk().await.expect("a line")];
-    let leader = &led["leader"];
+    let elected = call("/v3/election/campaign", candidate.clone()).await;
+    assert_eq!(observed.head().await.unwrap().status, 200);
+    let mut leaders = vec![observed.json_chunk().await.unwrap()];
+    let leader = &elected["leader"];
     call(
         "/v3/election/proclaim",
         json!({"leader": leader, "value": "dHdv"}),
     )
     .await;
-    leaders.push(observed.json_chunk().await.expect("a line"));
-    call("/v3/election/leader", vacancy).await;
+    leaders.push(observed.json_chunk().await.unwrap());
+    call("/v3/election/leader", election).await;
     call("/v3/election/proclaim", json!({"value": "dHdv"})).await;
     call("/v3/election/resign", json!({})).await;
     call("/v3/election/resign", json!({"leader": leader})).await;
@@ -503,25 +488,25 @@ async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
     )
     .await;
     call("/v3/election/campaign", candidate).await;
-    leaders.push(observed.json_chunk().await.expect("a line"));
+    leaders.push(observed.json_chunk().await.unwrap());
 
-    let place = |port: u16| json!([format!("http://127.0.0.1:{port}")]);
+    let peer_urls = |port: u16| json!([format!("http://127.0.0.1:{port}")]);
     let added = call(
         "/v3/cluster/member/add",
-        json!({"peerURLs": place(1), "isLearner": true}),
+        json!({"peerURLs": peer_urls(1), "isLearner": true}),
     )
     .await;
     let id = &added["member"]["ID"];
     call(
         "/v3/cluster/member/add",
-        json!({"peerURLs": place(2), "isLearner": true}),
+        json!({"peerURLs": peer_urls(2), "isLearner": true}),
     )
     .await;
     call("/v3/cluster/member/add", json!({"peerURLs": ["nowhere"]})).await;
     // Don't update the learner, because etcd 3.4 and 3.5 would then list it as a voter.
     call(
         "/v3/cluster/member/update",
-        json!({"ID": 7, "peerURLs": place(3)}),
+        json!({"ID": 7, "peerURLs": peer_urls(3)}),
     )
     .await;
     call("/v3/cluster/member/promote", json!({"ID": id})).await;
@@ -533,11 +518,30 @@ async fn locks_elections_and_members(endpoint: &str) -> Vec<Value> {
     let hash = call("/v3/maintenance/hash", json!({})).await;
     assert!(hash["hash"].is_u64(), "{hash}");
     leaders.iter_mut().for_each(strip);
-    said.extend(leaders);
-    said
+    responses.extend(leaders);
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn lock_election_and_member_responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(locks_elections_and_members).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gateway_serves_locks_elections_and_members() {
+    let cluster = Cluster::start(1).await;
+    let responses = locks_elections_and_members(&cluster.members[0].client_url).await;
+    for path in [
+        "/v3/lock/lock",
+        "/v3/lock/unlock",
+        "/v3/election/campaign",
+        "/v3/election/proclaim",
+        "/v3/cluster/member/add",
+        "/v3/cluster/member/remove",
+        "/v3/maintenance/defragment",
+    ] {
+        let first = responses.iter().find(|response| response[0] == path).unwrap();
+        assert_eq!(first[1], 200, "{first}");
+    }
 }

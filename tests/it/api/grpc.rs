@@ -21,13 +21,13 @@ use crate::support::rpc::{Request, Response, channel, everything, put_request};
 async fn health_reflection_and_large_responses_work() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
-    health_is_told_of_the_whole(url).await;
-    reflection_tells_every_service(url).await;
-    an_answer_may_be_larger_than_any_request(&cluster).await;
-    health_ends_with_the_member(cluster).await;
+    check_health(url).await;
+    check_reflection(url).await;
+    check_large_response(&cluster).await;
+    check_health_on_shutdown(cluster).await;
 }
 
-async fn health_is_told_of_the_whole(url: &str) {
+async fn check_health(url: &str) {
     let mut health = HealthClient::new(channel(url));
     let of = |service: &str| HealthCheckRequest {
         service: service.to_string(),
@@ -35,20 +35,17 @@ async fn health_is_told_of_the_whole(url: &str) {
     let serving = HealthCheckResponse {
         status: ServingStatus::Serving as i32,
     };
-    let answer = health.check(of("")).await.expect("an answer").into_inner();
+    let answer = health.check(of("")).await.unwrap().into_inner();
     assert_eq!(answer, serving);
-    let refused = health
-        .check(of("etcdserverpb.KV"))
-        .await
-        .expect_err("one health for all");
+    let refused = health.check(of("etcdserverpb.KV")).await.unwrap_err();
     assert_eq!(refused.code(), Code::NotFound);
-    let mut told = health.watch(of("")).await.expect("a stream").into_inner();
-    assert_eq!(told.message().await.expect("no error"), Some(serving));
+    let mut updates = health.watch(of("")).await.unwrap().into_inner();
+    assert_eq!(updates.message().await.unwrap(), Some(serving));
 }
 
 /// Checks the service list and one service's descriptor, over reflection v1 and the v1alpha that older tools
 /// use.
-async fn reflection_tells_every_service(url: &str) {
+async fn check_reflection(url: &str) {
     const SERVICES: [&str; 8] = [
         "etcdserverpb.Auth",
         "etcdserverpb.Cluster",
@@ -59,7 +56,7 @@ async fn reflection_tells_every_service(url: &str) {
         "v3electionpb.Election",
         "v3lockpb.Lock",
     ];
-    macro_rules! told {
+    macro_rules! reflect {
         ($version:ident, $ask:ident, $of:expr) => {{
             use $version::server_reflection_client::ServerReflectionClient;
             use $version::server_reflection_request::MessageRequest::$ask;
@@ -70,8 +67,8 @@ async fn reflection_tells_every_service(url: &str) {
             };
             let mut client = ServerReflectionClient::new(channel(url));
             let answers = client.server_reflection_info(stream::iter([request])).await;
-            let answer = answers.expect("a stream").into_inner().message().await;
-            match answer.expect("no error").expect("an answer").message_response {
+            let answer = answers.unwrap().into_inner().message().await;
+            match answer.unwrap().unwrap().message_response {
                 Some(MessageResponse::ListServicesResponse(list)) => list
                     .service
                     .into_iter()
@@ -82,14 +79,17 @@ async fn reflection_tells_every_service(url: &str) {
                     .iter()
                     .map(|file| {
                         let file = prost_reflect::prost_types::FileDescriptorProto::decode(&file[..]);
-                        file.expect("a descriptor").name().to_string()
+                        file.unwrap().name().to_string()
                     })
                     .collect::<Vec<String>>(),
                 other => panic!("{other:?}"),
             }
         }};
     }
-    for services in [told!(v1, ListServices, ""), told!(v1alpha, ListServices, "")] {
+    for services in [
+        reflect!(v1, ListServices, ""),
+        reflect!(v1alpha, ListServices, ""),
+    ] {
         for service in SERVICES {
             assert!(
                 services.iter().any(|named| named == service),
@@ -97,56 +97,52 @@ async fn reflection_tells_every_service(url: &str) {
             );
         }
     }
-    let file = told!(v1, FileContainingSymbol, "etcdserverpb.KV.Range");
+    let file = reflect!(v1, FileContainingSymbol, "etcdserverpb.KV.Range");
     assert!(file.iter().any(|name| name.ends_with("rpc.proto")), "{file:?}");
     assert_eq!(
         file,
-        told!(v1alpha, FileContainingSymbol, "etcdserverpb.KV.Range")
+        reflect!(v1alpha, FileContainingSymbol, "etcdserverpb.KV.Range")
     );
 }
 
-async fn an_answer_may_be_larger_than_any_request(cluster: &Cluster) {
+async fn check_large_response(cluster: &Cluster) {
     const VALUES: usize = 70;
     const VALUE: usize = 1_500_000;
     let mut client = cluster.client(0);
     for number in 0..VALUES {
         let put = put_request(format!("large/{number}").as_bytes(), &vec![b'v'; VALUE]);
-        client.call(Request::Put(put)).await.expect("a put");
+        client.call(Request::Put(put)).await.unwrap();
     }
-    let Response::Range(range) = client
-        .call(Request::Range(everything()))
-        .await
-        .expect("a range of 100 MB")
-    else {
-        panic!("a range answers a range");
+    let Response::Range(range) = client.call(Request::Range(everything())).await.unwrap() else {
+        panic!("expected a range response");
     };
     let bytes: usize = range.kvs.iter().map(|kv| kv.value.len()).sum();
     assert_eq!((range.count, bytes), (VALUES as i64, VALUES * VALUE));
 }
 
 /// A health watch ends when the member shuts down, and does not delay the shutdown.
-async fn health_ends_with_the_member(mut cluster: Cluster) {
+async fn check_health_on_shutdown(mut cluster: Cluster) {
     let mut health = HealthClient::new(channel(&cluster.members[0].client_url));
-    let told = health.watch(HealthCheckRequest::default()).await;
-    let mut told = told.expect("a stream").into_inner();
-    assert!(told.message().await.expect("no error").is_some());
+    let updates = health.watch(HealthCheckRequest::default()).await;
+    let mut updates = updates.unwrap().into_inner();
+    assert!(updates.message().await.unwrap().is_some());
     assert!(cluster.terminate(0).await.success());
-    let last = told.message().await.expect("no error").expect("a word");
+    let last = updates.message().await.unwrap().unwrap();
     assert_eq!(last.status(), ServingStatus::NotServing);
-    assert_eq!(told.message().await.expect("no error"), None);
-    let log = std::fs::read_to_string(cluster.members[0].log_file()).expect("a log");
+    assert_eq!(updates.message().await.unwrap(), None);
+    let log = std::fs::read_to_string(cluster.members[0].log_file()).unwrap();
     assert!(!log.contains("aborted the requests"), "{log}");
 }
 
 /// Makes blocking calls with a client deadline, and returns the response to each.
-async fn overdue(endpoint: &str) -> Vec<String> {
+async fn exceed_deadlines(endpoint: &str) -> Vec<String> {
     for id in [7, 8] {
         let grant = json!({"ID": id, "TTL": 600}).to_string();
         assert_eq!(post(endpoint, "/v3/lease/grant", &grant).await.status, 200);
     }
     let held = post(endpoint, "/v3/lock/lock", r#"{"name":"bG9jaw==","lease":7}"#).await;
     assert_eq!(held.status, 200);
-    let mut said = Vec::new();
+    let mut responses = Vec::new();
     for (path, body) in [
         ("/v3/lock/lock", r#"{"name":"bG9jaw==","lease":8}"#),
         ("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#),
@@ -160,17 +156,17 @@ async fn overdue(endpoint: &str) -> Vec<String> {
         )
         .await;
         let last = answer.text().lines().last().unwrap_or_default().to_string();
-        let mut last: Value = serde_json::from_str(&last).expect("JSON");
+        let mut last: Value = serde_json::from_str(&last).unwrap();
         last.sort_all_objects();
-        said.push(format!("{path}: {} {last}", answer.status));
+        responses.push(format!("{path}: {} {last}", answer.status));
     }
     // A waiter that timed out is removed from the queue.
-    wait_for(PATIENCE, "the place to be given back", || async {
-        let place = post(endpoint, "/v3/kv/range", r#"{"key":"bG9jay84"}"#).await;
-        place.json().get("kvs").is_none().then_some(())
+    wait_for(PATIENCE, "the waiter to leave the queue", || async {
+        let waiter = post(endpoint, "/v3/kv/range", r#"{"key":"bG9jay84"}"#).await;
+        waiter.json().get("kvs").is_none().then_some(())
     })
     .await;
-    said
+    responses
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,14 +176,18 @@ async fn server_enforces_client_deadlines() {
         r#"/v3/lock/lock: 504 {"code":4,"error":"context deadline exceeded","message":"context deadline exceeded"}"#,
         r#"/v3/watch: 200 {"error":{"grpc_code":4,"http_code":504,"http_status":"Gateway Timeout","message":"context deadline exceeded"}}"#,
     ];
-    assert_eq!(overdue(&cluster.members[0].client_url).await, expected);
-    let Some(binary) = Etcd::find() else { return };
-    let etcd = Etcd::start(&binary).await;
+    assert_eq!(exceed_deadlines(&cluster.members[0].client_url).await, expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcd_also_enforces_client_deadlines() {
+    let etcd = Etcd::start(&Etcd::binary()).await;
     // In etcd, whether the status code is preserved depends on a race.
-    for said in overdue(&etcd.endpoint).await {
+    for response in exceed_deadlines(&etcd.endpoint).await {
         assert!(
-            said.contains("context deadline exceeded"),
-            "etcd {}: {said}",
+            response.contains("context deadline exceeded"),
+            "etcd {}: {response}",
             etcd.version
         );
     }
@@ -197,11 +197,11 @@ async fn server_enforces_client_deadlines() {
 async fn writes_over_the_in_flight_limit_are_rejected_and_not_applied() {
     let cluster = Cluster::start_with(1, &["--max-in-flight", "1"]).await;
     let client = cluster.client(0);
-    let mut made = 0;
+    let mut applied = 0;
     let mut refused = 0;
     let mut round = 0;
     // On an idle machine, the first round is enough.
-    while made == 0 || refused == 0 {
+    while applied == 0 || refused == 0 {
         let puts = (0..100).map(|number| {
             let mut client = client.clone();
             let key = format!("{round}/{number}");
@@ -209,25 +209,25 @@ async fn writes_over_the_in_flight_limit_are_rejected_and_not_applied() {
         });
         for answer in join_all(puts).await {
             match answer {
-                Ok(_) => made += 1,
+                Ok(_) => applied += 1,
                 Err(status) => {
-                    let said = (status.code(), status.message());
-                    assert_eq!(said, (Code::ResourceExhausted, "etcdserver: too many requests"));
+                    let error = (status.code(), status.message());
+                    assert_eq!(error, (Code::ResourceExhausted, "etcdserver: too many requests"));
                     refused += 1;
                 }
             }
         }
         round += 1;
-        assert!(round < 1000, "never too many: {made} made");
+        assert!(round < 1000, "the limit was never reached after {applied} puts");
     }
     let count = RangeRequest {
         count_only: true,
         ..everything()
     };
     let Ok(Response::Range(range)) = client.clone().call(Request::Range(count)).await else {
-        panic!("reads are not counted");
+        panic!("the limit must not apply to reads");
     };
-    assert_eq!(range.count, made, "{refused} were refused");
+    assert_eq!(range.count, applied, "{refused} were refused");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -237,7 +237,7 @@ async fn unsupported_http_paths_return_404() {
     for path in ["/debug/pprof/", "/config/local/log", "/v2/keys/a"] {
         let mut http = Http::connect(url).await;
         http.ask("GET", path, &[], b"").await;
-        let answer = http.answer().await.expect("an answer");
+        let answer = http.answer().await.unwrap();
         assert_eq!(
             (answer.status, answer.text().as_str()),
             (404, "404 page not found\n"),

@@ -17,9 +17,9 @@ async fn health_endpoints_report_why_a_member_is_unhealthy() {
     let mut cluster = Cluster::start(3).await;
     let member = cluster.follower().await;
     let url = cluster.members[member].client_url.clone();
-    let answer = get(&url, "/health").await;
+    let response = get(&url, "/health").await;
     assert_eq!(
-        (answer.status, answer.text().as_str()),
+        (response.status, response.text().as_str()),
         (200, r#"{"health":"true","reason":""}"#)
     );
     assert_eq!(get(&url, "/readyz").await.text(), "ok\n");
@@ -35,13 +35,13 @@ async fn health_endpoints_report_why_a_member_is_unhealthy() {
     for other in (0..3).filter(|other| *other != member) {
         cluster.kill(other);
     }
-    let answer = wait_for(PATIENCE, "the member to see that it is alone", || async {
-        let answer = get(&url, "/health").await;
-        (answer.status == 503 && answer.text().contains("RAFT NO LEADER")).then_some(answer)
+    let response = wait_for(PATIENCE, "the member to report that it has no leader", || async {
+        let response = get(&url, "/health").await;
+        (response.status == 503 && response.text().contains("RAFT NO LEADER")).then_some(response)
     })
     .await;
-    assert_eq!(answer.json()["health"], "false");
-    let status = cluster.status(member).await.expect("it answers");
+    assert_eq!(response.json()["health"], "false");
+    let status = cluster.status(member).await.unwrap();
     assert_eq!(
         (status.leader, &status.errors[..]),
         (0, &["etcdserver: no leader".to_string()][..])
@@ -76,16 +76,16 @@ async fn health_endpoints_name_the_peers_missing_for_bootstrap() {
         TcpStream::connect(("127.0.0.1", port)).await.ok()
     })
     .await;
-    let answer = wait_for(PATIENCE, "the member to miss the other one", || async {
-        let answer = get(&url, "/livez").await;
-        answer.text().contains("waiting for n2").then_some(answer)
+    let response = wait_for(PATIENCE, "the member to report its missing peer", || async {
+        let response = get(&url, "/livez").await;
+        response.text().contains("waiting for n2").then_some(response)
     })
     .await;
-    assert_eq!(answer.status, 503);
+    assert_eq!(response.status, 503);
     assert!(
-        answer.text().starts_with("[-]in_a_cluster failed: not yet: "),
+        response.text().starts_with("[-]in_a_cluster failed: not yet: "),
         "{}",
-        answer.text()
+        response.text()
     );
     assert_eq!(get(&url, "/readyz/serializable_read").await.status, 503);
     assert_eq!(get(&url, "/metrics").await.status, 503);
@@ -108,34 +108,34 @@ async fn kv_endpoint_reads_and_writes_without_json() {
     let put = |path: &'static str, headers: &'static [(&str, &str)], value: &'static [u8]| {
         ask(url, "PUT", path, headers, value)
     };
-    let said = |answer: &Answer| (answer.status, answer.text());
+    let summary = |response: &Answer| (response.status, response.text());
     let ok = (200, "OK\n".to_string());
-    assert_eq!(said(&put("/kv/colour", &[], b"blue").await), ok);
-    assert_eq!(said(&put("/kv//a%20b%00", &[], b"\xff\x00").await), ok);
-    assert_eq!(said(&put("/kv/colours", &[], b"red\tand\nwhite").await), ok);
+    assert_eq!(summary(&put("/kv/colour", &[], b"blue").await), ok);
+    assert_eq!(summary(&put("/kv//a%20b%00", &[], b"\xff\x00").await), ok);
+    assert_eq!(summary(&put("/kv/colours", &[], b"red\tand\nwhite").await), ok);
 
     let colour = get(url, "/kv/colour").await;
-    assert_eq!(said(&colour), (200, "blue".to_string()));
+    assert_eq!(summary(&colour), (200, "blue".to_string()));
     assert_eq!(colour.header("etag"), Some("\"2\""));
     assert_eq!(colour.header("pontoon-revision"), Some("4"));
     assert_eq!(colour.header("x-content-type-options"), Some("nosniff"));
     assert_eq!(get(url, "/kv//a%20b%00").await.body, b"\xff\x00");
     assert_eq!(
-        said(&get(url, "/kv/none").await),
+        summary(&get(url, "/kv/none").await),
         (404, "key not found\n".to_string())
     );
     assert_eq!(get(url, "/kv/").await.status, 400);
     let head = {
         let mut http = Http::connect(url).await;
         http.ask("HEAD", "/kv/colour", &[], b"").await;
-        http.head().await.expect("an answer")
+        http.head().await.unwrap()
     };
     assert_eq!((head.status, head.header("content-length")), (200, Some("4")));
 
     let lines = "colour\tblue\ncolours\tred\\tand\\nwhite\n".to_string();
-    assert_eq!(said(&get(url, "/kv/col?prefix").await), (200, lines));
+    assert_eq!(summary(&get(url, "/kv/col?prefix").await), (200, lines));
     assert_eq!(
-        said(&get(url, "/kv/?prefix&keys").await).1,
+        summary(&get(url, "/kv/?prefix&keys").await).1,
         "/a b\0\ncolour\ncolours\n"
     );
     let cut = get(url, "/kv/?prefix&keys&limit=1").await;
@@ -145,7 +145,7 @@ async fn kv_endpoint_reads_and_writes_without_json() {
     );
 
     assert_eq!(
-        said(&put("/kv/colour", &[("If-Match", "\"2\"")], b"green").await),
+        summary(&put("/kv/colour", &[("If-Match", "\"2\"")], b"green").await),
         ok
     );
     assert_eq!(
@@ -158,7 +158,10 @@ async fn kv_endpoint_reads_and_writes_without_json() {
             .status,
         412
     );
-    assert_eq!(said(&put("/kv/new", &[("If-None-Match", "*")], b"1").await), ok);
+    assert_eq!(
+        summary(&put("/kv/new", &[("If-None-Match", "*")], b"1").await),
+        ok
+    );
     assert_eq!(get(url, "/kv/colour").await.text(), "green");
     assert_eq!(get(url, "/kv/colour?rev=4").await.text(), "blue");
     assert_eq!(get(url, "/kv/colour?rev=99").await.status, 400);
@@ -180,12 +183,12 @@ async fn kv_endpoint_reads_and_writes_without_json() {
         412
     );
     assert_eq!(
-        said(&ask(url, "DELETE", "/kv/new", &[], b"").await),
+        summary(&ask(url, "DELETE", "/kv/new", &[], b"").await),
         (200, "1\n".to_string())
     );
     assert_eq!(ask(url, "DELETE", "/kv/new", &[], b"").await.status, 404);
     assert_eq!(
-        said(&ask(url, "DELETE", "/kv/col?prefix", &[], b"").await),
+        summary(&ask(url, "DELETE", "/kv/col?prefix", &[], b"").await),
         (200, "2\n".to_string())
     );
     assert_eq!(get(url, "/kv/colour").await.status, 404);
@@ -201,12 +204,12 @@ async fn unlisted_origins_cannot_write() {
     };
     assert_eq!(ask(url, "PUT", "/kv/a", &[], b"1").await.status, 200);
     assert_eq!(put("2", "https://listed.example").await, 200);
-    assert_eq!(put("3", url).await, 200, "a page of its own");
+    assert_eq!(put("3", url).await, 200, "the member's own origin");
     assert_eq!(put("4", "https://other.example").await, 403);
     let delete = br#"{"key":"AA==","range_end":"AA=="}"#;
     let foreign = [("origin", "null"), ("content-type", "text/plain")];
-    let answer = ask(url, "POST", "/v3/kv/deleterange", &foreign, delete).await;
-    assert_eq!(answer.status, 403);
+    let response = ask(url, "POST", "/v3/kv/deleterange", &foreign, delete).await;
+    assert_eq!(response.status, 403);
     assert_eq!(get(url, "/kv/a").await.text(), "3");
 }
 
@@ -233,16 +236,17 @@ async fn malformed_http_requests_are_harmless() {
     }
     // Valid requests, immediately followed by garbage.
     let mut http = Http::connect(url).await;
-    http.send("GET /version HTTP/1.1\r\nHost: x\r\n\r\nGET /version HTTP/1.1\r\nHost: x\r\n\r\n\x01\x02 garbage\r\n\r\n").await;
+    let valid = "GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
+    http.send(format!("{valid}{valid}\x01\x02 garbage\r\n\r\n")).await;
     for _ in 0..2 {
-        assert_eq!(http.answer().await.expect("an answer").status, 200);
+        assert_eq!(http.answer().await.unwrap().status, 200);
     }
     assert!(http.is_closed().await);
 
     let long = "h".repeat(200_000);
     let mut http = Http::connect(url).await;
     http.ask("GET", "/version", &[("x-long", &long)], b"").await;
-    assert!(http.head().await.is_none_or(|answer| answer.status == 431));
+    assert!(http.head().await.is_none_or(|response| response.status == 431));
     let many: Vec<(String, String)> = (0..5000).map(|n| (format!("x-{n}"), "v".to_string())).collect();
     let many: Vec<(&str, &str)> = many
         .iter()
@@ -250,17 +254,17 @@ async fn malformed_http_requests_are_harmless() {
         .collect();
     let mut http = Http::connect(url).await;
     http.ask("GET", "/version", &many, b"").await;
-    assert!(http.head().await.is_none_or(|answer| answer.status == 431));
+    assert!(http.head().await.is_none_or(|response| response.status == 431));
 
     // Bodies have the gRPC message limit: the flag plus 512 KiB, and a third more for JSON.
     let large = vec![b'v'; (10_000 + 512 * 1024) * 4 / 3 + 64 * 1024 + 1];
     for (method, path) in [("PUT", "/kv/a"), ("POST", "/v3/kv/put"), ("POST", "/v3/watch")] {
-        let answer = ask(url, method, path, &[], &large).await;
+        let response = ask(url, method, path, &[], &large).await;
         assert!(
-            [413, 429, 501].contains(&answer.status),
+            [413, 429, 501].contains(&response.status),
             "{method} {path}: {} {}",
-            answer.status,
-            answer.text()
+            response.status,
+            response.text()
         );
     }
     let too_large = ask(url, "PUT", "/kv/a", &[], &large[..20_000]).await;
@@ -268,11 +272,7 @@ async fn malformed_http_requests_are_harmless() {
         (too_large.status, too_large.text().as_str()),
         (413, "etcdserver: request is too large\n")
     );
-    cluster
-        .client(0)
-        .put("still", "here")
-        .await
-        .expect("gRPC is served");
+    cluster.client(0).put("still", "here").await.unwrap();
     assert_eq!(get(url, "/kv/still").await.text(), "here");
 }
 
@@ -283,7 +283,7 @@ async fn member_shuts_down_with_open_connections() {
     let silent = Http::connect(&url).await;
     let mut idle = Http::connect(&url).await;
     idle.ask("GET", "/version", &[], b"").await;
-    idle.answer().await.expect("an answer");
+    idle.answer().await.unwrap();
     let mut half = Http::connect(&url).await;
     half.send("GET /version HT").await;
     let began = std::time::Instant::now();
@@ -306,14 +306,14 @@ async fn kv_endpoint_supports_watches_and_ttls() {
     }
     let mut http = Http::connect(url).await;
     http.ask("GET", "/kv/w?watch&prefix&rev=2", &[], b"").await;
-    assert_eq!(http.head().await.expect("an answer").status, 200);
-    let mut said = String::new();
-    while said.lines().count() < 2 {
-        said += &String::from_utf8(http.chunk().await.expect("a line")).expect("text");
+    assert_eq!(http.head().await.unwrap().status, 200);
+    let mut events = String::new();
+    while events.lines().count() < 2 {
+        events += &String::from_utf8(http.chunk().await.unwrap()).unwrap();
     }
-    assert_eq!(said, "2\tPUT\tw\\n\tone\n3\tPUT\tw\\n\ttwo\n");
+    assert_eq!(events, "2\tPUT\tw\\n\tone\n3\tPUT\tw\\n\ttwo\n");
     assert_eq!(ask(url, "DELETE", "/kv/w%0a", &[], b"").await.status, 200);
-    assert_eq!(http.chunk().await.expect("a line"), b"4\tDELETE\tw\\n\n");
+    assert_eq!(http.chunk().await.unwrap(), b"4\tDELETE\tw\\n\n");
 
     assert_eq!(
         ask(url, "PUT", "/kv/short?ttl=1000", &[], b"lived").await.status,
@@ -322,7 +322,7 @@ async fn kv_endpoint_supports_watches_and_ttls() {
     let lease = get(url, "/kv/short")
         .await
         .header("pontoon-lease")
-        .expect("a lease")
+        .unwrap()
         .to_string();
     let other = ask(url, "PUT", &format!("/kv/other?lease={lease}"), &[], b"").await;
     assert_eq!(other.status, 200, "{}", other.text());
@@ -362,17 +362,17 @@ async fn max_concurrent_streams_is_advertised_only_if_set() {
             .client_url
             .trim_start_matches("http://")
             .to_string();
-        let mut stream = TcpStream::connect(address).await.expect("a connection");
+        let mut stream = TcpStream::connect(address).await.unwrap();
         let preface = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", EMPTY_SETTINGS].concat();
-        stream.write_all(&preface).await.expect("sent");
+        stream.write_all(&preface).await.unwrap();
         let mut head = [0; 9];
-        stream.read_exact(&mut head).await.expect("a frame");
+        stream.read_exact(&mut head).await.unwrap();
         assert_eq!(head[3], 4, "the first frame has the settings");
         let mut settings = vec![0; usize::from(head[1]) << 8 | usize::from(head[2])];
-        stream.read_exact(&mut settings).await.expect("settings");
+        stream.read_exact(&mut settings).await.unwrap();
         let streams = settings.chunks(6).find_map(|setting| {
-            let number = u16::from_be_bytes(setting[..2].try_into().expect("two bytes"));
-            let value = u32::from_be_bytes(setting[2..].try_into().expect("four bytes"));
+            let number = u16::from_be_bytes(setting[..2].try_into().unwrap());
+            let value = u32::from_be_bytes(setting[2..].try_into().unwrap());
             (number == MAX_CONCURRENT_STREAMS).then_some(value)
         });
         assert_eq!(streams, expected, "{flags:?}");
@@ -385,12 +385,12 @@ async fn grpc_responses_omit_date_and_content_length() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
     let mut client = KvClient::new(channel(url));
-    let header = |answer: &tonic::metadata::MetadataMap| {
-        ["date", "content-length"].map(|name| answer.get(name).is_some())
+    let header = |response: &tonic::metadata::MetadataMap| {
+        ["date", "content-length"].map(|name| response.get(name).is_some())
     };
-    let put = client.put(put_request(b"key", b"value")).await.expect("a put");
+    let put = client.put(put_request(b"key", b"value")).await.unwrap();
     assert_eq!(header(put.metadata()), [false, false]);
-    let range = client.range(everything()).await.expect("a range");
+    let range = client.range(everything()).await.unwrap();
     assert_eq!(header(range.metadata()), [false, false]);
     let plain = get(url, "/kv/key").await;
     assert!(plain.header("date").is_some() && plain.header("content-length") == Some("5"));

@@ -31,9 +31,9 @@ async fn put(client: &mut Client, key: &str, lease: i64) -> Result<i64, Status> 
 }
 
 /// Returns the key-value pairs under a prefix, and the revision at which they were read.
-async fn below(client: &mut Client, prefix: &str) -> Result<(Vec<KeyValue>, i64), Status> {
+async fn range_prefix(client: &mut Client, prefix: &str) -> Result<(Vec<KeyValue>, i64), Status> {
     let mut end = prefix.as_bytes().to_vec();
-    *end.last_mut().expect("a prefix") += 1;
+    *end.last_mut().unwrap() += 1;
     let request = RangeRequest {
         key: prefix.as_bytes().to_vec().into(),
         range_end: end.into(),
@@ -41,12 +41,12 @@ async fn below(client: &mut Client, prefix: &str) -> Result<(Vec<KeyValue>, i64)
     };
     match client.call(Request::Range(request)).await? {
         Response::Range(range) => Ok((range.kvs, range.header.map_or(0, |header| header.revision))),
-        other => panic!("a range answers a range: {other:?}"),
+        other => panic!("expected a range response: {other:?}"),
     }
 }
 
 /// Tries each running member in turn until one succeeds.
-async fn somewhere<T, F>(cluster: &Cluster, what: &str, act: impl Fn(usize) -> F) -> T
+async fn on_any_member<T, F>(cluster: &Cluster, what: &str, act: impl Fn(usize) -> F) -> T
 where
     F: Future<Output = Result<T, Status>>,
 {
@@ -63,8 +63,8 @@ where
     .await
 }
 
-fn refusal<T: std::fmt::Debug>(answer: Result<T, Status>) -> (Code, String) {
-    let status = answer.expect_err("a refusal");
+fn refusal<T: std::fmt::Debug>(response: Result<T, Status>) -> (Code, String) {
+    let status = response.unwrap_err();
     (status.code(), status.message().to_string())
 }
 
@@ -76,37 +76,36 @@ async fn lease_lifecycle_is_the_same_on_every_member() {
         let mut elsewhere = leases(&cluster, (member + 1) % 3);
         let mut client = cluster.client(member);
         let mut other = cluster.client((member + 1) % 3);
-        let granted = here.grant(0, 1000).await.expect("a grant");
+        let granted = here.grant(0, 1000).await.unwrap();
         assert!(granted.id > 0 && granted.ttl == 1000, "{granted:?}");
         let id = granted.id;
         for key in ["k/b", "k/a", "k/c"] {
-            put(&mut client, key, id).await.expect("a put");
+            put(&mut client, key, id).await.unwrap();
         }
         // Detach one key from the lease and attach another.
-        put(&mut client, "k/a", 0).await.expect("a put");
-        let before = put(&mut client, "k/d", id).await.expect("a put");
-        let times = elsewhere.times(id, true).await.expect("times");
+        put(&mut client, "k/a", 0).await.unwrap();
+        let before = put(&mut client, "k/d", id).await.unwrap();
+        let times = elsewhere.times(id, true).await.unwrap();
         let keys: Vec<&[u8]> = times.keys.iter().map(|key| &key[..]).collect();
         assert_eq!(keys, [b"k/b", b"k/c", b"k/d"]);
         assert!(
             (990..=1000).contains(&times.ttl) && times.granted_ttl == 1000,
             "{times:?}"
         );
-        let listed = elsewhere.list().await.expect("a list");
+        let listed = elsewhere.list().await.unwrap();
         assert_eq!(
             listed.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(),
             [id]
         );
-        let revoked = elsewhere.revoke(id).await.expect("a revoke");
+        let revoked = elsewhere.revoke(id).await.unwrap();
+        assert_eq!(revoked.header.unwrap().revision, before + 1, "one revision");
+        let (remaining, _) = range_prefix(&mut other, "k/").await.unwrap();
         assert_eq!(
-            revoked.header.expect("a header").revision,
-            before + 1,
-            "one revision"
+            remaining.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(),
+            [b"k/a"]
         );
-        let (left, _) = below(&mut other, "k/").await.expect("a range");
-        assert_eq!(left.iter().map(|kv| &kv.key[..]).collect::<Vec<_>>(), [b"k/a"]);
-        assert_eq!(here.times(id, false).await.expect("times").ttl, -1);
-        assert_eq!(here.keep_alive(&[id]).await.expect("an answer")[0].ttl, 0);
+        assert_eq!(here.times(id, false).await.unwrap().ttl, -1);
+        assert_eq!(here.keep_alive(&[id]).await.unwrap()[0].ttl, 0);
         let unknown = (
             Code::NotFound,
             "etcdserver: requested lease not found".to_string(),
@@ -118,15 +117,15 @@ async fn lease_lifecycle_is_the_same_on_every_member() {
 
 /// Returns the revision, the only header field that is comparable between clusters and over time.
 fn plain(header: Option<ResponseHeader>) -> i64 {
-    header.expect("a header").revision
+    header.unwrap().revision
 }
 
 /// Makes a fixed series of calls and returns the responses.
 async fn script(endpoint: &str) -> Vec<String> {
     let mut leases = Leases::new(endpoint);
     let mut client = Client::new(endpoint);
-    let mut said = Vec::new();
-    let mut say = |what: &str, answer: String| said.push(format!("{what}: {answer}"));
+    let mut transcript = Vec::new();
+    let mut record = |what: &str, response: String| transcript.push(format!("{what}: {response}"));
     for (id, ttl) in [
         (7, 100),
         (7, 100),
@@ -140,22 +139,23 @@ async fn script(endpoint: &str) -> Vec<String> {
         (13, i64::MIN),
         (14, 3),
     ] {
-        let answer = leases.grant(id, ttl).await;
-        let answer = answer.map(|granted| (plain(granted.header), granted.id, granted.ttl, granted.error));
-        say(
+        let response = leases.grant(id, ttl).await;
+        let response =
+            response.map(|granted| (plain(granted.header), granted.id, granted.ttl, granted.error));
+        record(
             &format!("grant {id} {ttl}"),
-            format!("{:?}", answer.map_err(|s| (s.code(), s.message().to_string()))),
+            format!("{:?}", response.map_err(|s| (s.code(), s.message().to_string()))),
         );
     }
     for (key, lease) in [("a", 7), ("b", 7), ("c", -3), ("d", 99), ("a", -3), ("e", 7)] {
-        let answer = put(&mut client, key, lease).await;
-        say(
+        let response = put(&mut client, key, lease).await;
+        record(
             &format!("put {key} {lease}"),
-            format!("{:?}", answer.map_err(|s| (s.code(), s.message().to_string()))),
+            format!("{:?}", response.map_err(|s| (s.code(), s.message().to_string()))),
         );
     }
     for id in [7, -3, 99, 0, 8, 9, 10, 11, 13] {
-        let times = leases.times(id, true).await.expect("times");
+        let times = leases.times(id, true).await.unwrap();
         let mut keys = times.keys;
         keys.sort();
         // A second may have passed since the grant.
@@ -164,7 +164,7 @@ async fn script(endpoint: &str) -> Vec<String> {
         } else {
             times.ttl == 0
         };
-        say(
+        record(
             &format!("times {id}"),
             format!(
                 "{:?}",
@@ -179,25 +179,25 @@ async fn script(endpoint: &str) -> Vec<String> {
             ),
         );
     }
-    let renewed = leases.keep_alive(&[7, 99, -3, 7, 0]).await.expect("answers");
-    for answer in renewed {
-        say(
+    let renewed = leases.keep_alive(&[7, 99, -3, 7, 0]).await.unwrap();
+    for response in renewed {
+        record(
             "keep alive",
-            format!("{:?}", (plain(answer.header), answer.id, answer.ttl)),
+            format!("{:?}", (plain(response.header), response.id, response.ttl)),
         );
     }
-    let (pairs, _) = below(&mut client, "a").await.expect("a range");
-    say("a", format!("{pairs:?}"));
+    let (pairs, _) = range_prefix(&mut client, "a").await.unwrap();
+    record("a", format!("{pairs:?}"));
     for id in [7, 7, 99, 0, -3, 8] {
-        let answer = leases.revoke(id).await.map(|revoked| plain(revoked.header));
-        say(
+        let response = leases.revoke(id).await.map(|revoked| plain(revoked.header));
+        record(
             &format!("revoke {id}"),
-            format!("{:?}", answer.map_err(|s| (s.code(), s.message().to_string()))),
+            format!("{:?}", response.map_err(|s| (s.code(), s.message().to_string()))),
         );
-        let (pairs, revision) = below(&mut client, "a").await.expect("a range");
-        say("left", format!("{pairs:?} at {revision}"));
+        let (pairs, revision) = range_prefix(&mut client, "a").await.unwrap();
+        record("left", format!("{pairs:?} at {revision}"));
     }
-    let listed = leases.list().await.expect("a list");
+    let listed = leases.list().await.unwrap();
     // 9, 10, 13 and 14 are about to expire.
     let long: Vec<i64> = listed
         .leases
@@ -205,11 +205,12 @@ async fn script(endpoint: &str) -> Vec<String> {
         .map(|lease| lease.id)
         .filter(|id| [11, i64::MAX].contains(id))
         .collect();
-    say("list", format!("{long:?}"));
-    said
+    record("list", format!("{long:?}"));
+    transcript
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn responses_match_etcd() {
     crate::support::etcd::answers_are_etcds(script).await;
 }
@@ -220,17 +221,17 @@ async fn expiry_deletes_all_keys_in_one_revision() {
     let mut leases = leases(&cluster, 0);
     let mut client = cluster.client(1);
     let began = Instant::now();
-    leases.grant(7, 2).await.expect("a grant");
+    leases.grant(7, 2).await.unwrap();
     for key in ["k/1", "k/2", "k/3"] {
-        put(&mut client, key, 7).await.expect("a put");
+        put(&mut client, key, 7).await.unwrap();
     }
-    put(&mut client, "other", 0).await.expect("a put");
-    let (_, before) = below(&mut client, "k/").await.expect("a range");
-    let mut open = leases.open().await.expect("a stream");
-    assert_eq!(open.renew(7).await.expect("an answer").ttl, 2);
+    put(&mut client, "other", 0).await.unwrap();
+    let (_, before) = range_prefix(&mut client, "k/").await.unwrap();
+    let mut open = leases.open().await.unwrap();
+    assert_eq!(open.renew(7).await.unwrap().ttl, 2);
     let renewed = Instant::now();
-    let (pairs, revision) = wait_for(PATIENCE, "the keys to vanish", || async {
-        let (pairs, revision) = below(&mut cluster.client(1), "k/").await.ok()?;
+    let (pairs, revision) = wait_for(PATIENCE, "the keys to be deleted", || async {
+        let (pairs, revision) = range_prefix(&mut cluster.client(1), "k/").await.ok()?;
         (pairs.len() < 3).then_some((pairs, revision))
     })
     .await;
@@ -239,68 +240,71 @@ async fn expiry_deletes_all_keys_in_one_revision() {
         renewed.elapsed(),
         began.elapsed()
     );
-    assert!(began.elapsed() >= Duration::from_secs(2), "it ended early");
+    assert!(
+        began.elapsed() >= Duration::from_secs(2),
+        "the lease expired early"
+    );
     assert_eq!((pairs.len(), revision), (0, before + 1), "all in one revision");
-    let answer = open.renew(7).await.expect("the stream goes on");
-    assert_eq!((answer.ttl, answer.id), (0, 7));
-    assert_eq!(plain(answer.header), before + 1);
+    let response = open.renew(7).await.unwrap();
+    assert_eq!((response.ttl, response.id), (0, 7));
+    assert_eq!(plain(response.header), before + 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keep_alive_works_through_any_member_after_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
-    leases(&cluster, 0).grant(7, 4).await.expect("a grant");
-    put(&mut cluster.client(0), "held", 7).await.expect("a put");
+    leases(&cluster, 0).grant(7, 4).await.unwrap();
+    put(&mut cluster.client(0), "held", 7).await.unwrap();
     let leader = cluster.leader().await;
     cluster.kill(leader);
     let until = Instant::now() + Duration::from_secs(6);
     let others = [(leader + 1) % 3, (leader + 2) % 3];
     for member in others.iter().cycle() {
         let ttl = leases(&cluster, *member).keep_alive_within(PATIENCE, 7).await;
-        assert_eq!(ttl.expect("a renewal"), 4, "through member {member}");
+        assert_eq!(ttl.unwrap(), 4, "through member {member}");
         if Instant::now() > until {
             break;
         }
         tokio::time::sleep(Duration::from_millis(400)).await;
     }
-    let (held, _) = below(&mut cluster.client((leader + 1) % 3), "held")
+    let (held, _) = range_prefix(&mut cluster.client((leader + 1) % 3), "held")
         .await
-        .expect("a range");
+        .unwrap();
     assert_eq!(held.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keep_alive_stream_fails_without_a_leader() {
     let mut cluster = Cluster::start(3).await;
-    leases(&cluster, 0).grant(7, 1000).await.expect("a grant");
-    let mut open = leases(&cluster, 0).open().await.expect("a stream");
-    assert_eq!(open.renew(7).await.expect("an answer").ttl, 1000);
+    leases(&cluster, 0).grant(7, 1000).await.unwrap();
+    let mut open = leases(&cluster, 0).open().await.unwrap();
+    assert_eq!(open.renew(7).await.unwrap().ttl, 1000);
     cluster.kill(1);
     cluster.kill(2);
-    let status = open.renew(7).await.expect_err("no answer without a quorum");
+    let status = open.renew(7).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shutdown_closes_keep_alive_streams() {
     let mut cluster = Cluster::start(3).await;
-    leases(&cluster, 0).grant(7, 1000).await.expect("a grant");
-    let mut open = leases(&cluster, 1).open().await.expect("a stream");
-    assert_eq!(open.renew(7).await.expect("an answer").ttl, 1000);
+    leases(&cluster, 0).grant(7, 1000).await.unwrap();
+    let mut open = leases(&cluster, 1).open().await.unwrap();
+    assert_eq!(open.renew(7).await.unwrap().ttl, 1000);
     let ended = tokio::spawn(async move { open.end().await });
     assert_eq!(cluster.terminate(1).await.code(), Some(0));
-    let status = ended.await.expect("the stream ends");
+    let status = ended.await.unwrap();
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deposed_leader_does_not_renew_leases() {
     let cluster = Cluster::start(3).await;
-    leases(&cluster, 0).grant(7, 1000).await.expect("a grant");
+    leases(&cluster, 0).grant(7, 1000).await.unwrap();
     let leader = cluster.leader().await;
     // Connect before the pause, so that the renewal waits in the paused process's socket buffer.
-    let mut waiting = leases(&cluster, leader).open().await.expect("a stream");
-    assert_eq!(waiting.renew(7).await.expect("an answer").ttl, 1000);
+    let mut waiting = leases(&cluster, leader).open().await.unwrap();
+    assert_eq!(waiting.renew(7).await.unwrap().ttl, 1000);
     cluster.pause(leader);
     let renewal = tokio::spawn(async move { waiting.renew(7).await });
     let other = (leader + 1) % 3;
@@ -315,37 +319,37 @@ async fn deposed_leader_does_not_renew_leases() {
     })
     .await;
     cluster.resume(leader);
-    if let Ok(answer) = renewal.await.expect("it ends") {
+    if let Ok(response) = renewal.await.unwrap() {
         assert_eq!(
-            answer.ttl, 0,
-            "the lease was revoked before the deposed leader could answer"
+            response.ttl, 0,
+            "the lease was revoked before the deposed leader could respond"
         );
     }
 }
 
 /// Returns the remaining TTL of lease 7 from any member that responds.
-async fn left(cluster: &Cluster) -> i64 {
+async fn remaining(cluster: &Cluster) -> i64 {
     let times = |member: usize| async move { leases(cluster, member).times(7, false).await };
-    somewhere(cluster, "the time left", times).await.ttl
+    on_any_member(cluster, "the time left", times).await.ttl
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remaining_ttl_survives_failover_and_restart() {
     let mut cluster = Cluster::start_with(3, &["--lease-checkpoint-interval", "1s"]).await;
-    leases(&cluster, 0).grant(7, 60).await.expect("a grant");
+    leases(&cluster, 0).grant(7, 60).await.unwrap();
     // Let enough time pass that one checkpoint interval, one election timeout and rounding can't hide a
     // reset.
     let seen = wait_for(PATIENCE, "some of the time to pass", || async {
-        Some(left(&cluster).await).filter(|left| *left <= 56)
+        Some(remaining(&cluster).await).filter(|remaining| *remaining <= 56)
     })
     .await;
     let leader = cluster.leader().await;
     let bound = seen + 3;
     cluster.kill(leader);
-    let after_kill = left(&cluster).await;
+    let after_kill = remaining(&cluster).await;
     assert!(
         after_kill <= bound,
-        "{after_kill} s after a change of leaders, {seen} s before"
+        "{after_kill} s after a failover, {seen} s before"
     );
     assert!(after_kill > 0);
     cluster.restart(leader).await;
@@ -355,22 +359,22 @@ async fn remaining_ttl_survives_failover_and_restart() {
     for member in 0..3 {
         cluster.spawn(member);
     }
-    let after_restart = left(&cluster).await;
+    let after_restart = remaining(&cluster).await;
     // The intermediate leader may or may not have written a new checkpoint.
     assert!(
         after_restart <= bound + 2,
-        "{after_restart} s after a restart of all, {seen} s before"
+        "{after_restart} s after a full restart, {seen} s before"
     );
     // A renewal clears the checkpoint, so no later leader falls back to it.
     let renew = |member: usize| {
         let mut here = leases(&cluster, member);
         async move { here.keep_alive_within(CALL, 7).await }
     };
-    assert_eq!(somewhere(&cluster, "a renewal", renew).await, 60);
+    assert_eq!(on_any_member(&cluster, "a renewal", renew).await, 60);
     let renewed = Instant::now();
     let leader = cluster.leader().await;
     cluster.kill(leader);
-    let after_renewal = left(&cluster).await;
+    let after_renewal = remaining(&cluster).await;
     let passed = renewed.elapsed().as_secs() as i64 + 1;
     assert!(
         after_renewal >= 60 - passed,
@@ -409,7 +413,7 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
         }
         assert!(
             began.elapsed() < length + PATIENCE + Duration::from_secs(ttl as u64),
-            "lease {id} does not end"
+            "lease {id} does not expire"
         );
         // Sometimes wait until just before expiry.
         let pause = rng.random_range(100..ttl as u64 * 900);
@@ -419,7 +423,7 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_lease_ends_early_under_member_faults() {
+async fn no_lease_expires_early_under_member_faults() {
     let seed = from_env("PONTOON_SEED", 1);
     let faults = from_env("PONTOON_LEASE_FAULTS", 3);
     println!("PONTOON_SEED={seed} PONTOON_LEASE_FAULTS={faults}");
@@ -434,12 +438,12 @@ async fn no_lease_ends_early_under_member_faults() {
     // A mix of TTLs, so that some leases are checkpointed and some are not.
     let ttls: Vec<i64> = (0..12).map(|id| 2 + id % 4).collect();
     for (id, ttl) in (1..).zip(&ttls) {
-        leases(&cluster, 0).grant(id, *ttl).await.expect("a grant");
+        leases(&cluster, 0).grant(id, *ttl).await.unwrap();
         // The key shows whether the lease is alive. This put fails if the lease has already expired, which
         // would make it useless for the test.
         put(&mut cluster.client(0), &format!("lease {id}"), id)
             .await
-            .expect("a put");
+            .unwrap();
     }
     let length = Duration::from_millis(2500 * faults);
     let keepers = (1..)
@@ -468,8 +472,8 @@ async fn no_lease_ends_early_under_member_faults() {
     let seen = join_all(keepers).await;
     let mut renewals = 0;
     for ((id, ttl), seen) in (1..).zip(&ttls).zip(seen) {
-        let seen: Seen = seen.expect("it ends");
-        let gone = seen.gone.expect("it ended");
+        let seen: Seen = seen.unwrap();
+        let gone = seen.gone.unwrap();
         renewals += seen.renewed.len();
         for sent in seen.renewed {
             let lived = gone.saturating_duration_since(sent);
@@ -482,28 +486,22 @@ async fn no_lease_ends_early_under_member_faults() {
         }
     }
     println!("{renewals} renewals");
-    assert!(renewals > 12, "hardly anything was renewed");
+    assert!(renewals > 12, "too few renewals");
 }
 
 /// Returns a member's resident memory in KiB.
 fn memory(cluster: &Cluster, member: usize) -> u64 {
-    let path = format!(
-        "/proc/{}/status",
-        cluster.members[member].process_id().expect("it runs")
-    );
-    let status = std::fs::read_to_string(path).expect("a process on Linux");
-    let line = status
-        .lines()
-        .find(|line| line.starts_with("VmRSS:"))
-        .expect("its memory");
+    let path = format!("/proc/{}/status", cluster.members[member].process_id().unwrap());
+    let status = std::fs::read_to_string(path).unwrap();
+    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
     line.split_whitespace()
         .nth(1)
         .and_then(|kib| kib.parse().ok())
-        .expect("a number")
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_leases_live() {
+async fn many_leases_are_granted_listed_and_renewed() {
     let count = from_env("PONTOON_LEASES", 5000) as i64;
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -512,28 +510,29 @@ async fn many_leases_live() {
     let client = leases(&cluster, leader);
     let grants = futures::stream::iter(1..=count).map(|id| {
         let mut client = client.clone();
-        async move { client.grant(id, 10_000 + id).await.expect("a grant").id }
+        async move { client.grant(id, 10_000 + id).await.unwrap().id }
     });
     let granted: Vec<i64> = grants.buffered(256).collect().await;
     let granting = began.elapsed();
     let after = memory(&cluster, leader);
     println!(
-        "{count} leases granted in {granting:?}; the leader's memory grew from {before} to {after} KiB, {} bytes a lease",
+        "{count} leases granted in {granting:?}; leader memory {before} to {after} KiB, {} bytes per lease",
         after.saturating_sub(before) * 1024 / count as u64
     );
     let follower = (leader + 1) % 3;
     let began = Instant::now();
-    let listed = leases(&cluster, follower).list().await.expect("a list");
+    let listed = leases(&cluster, follower).list().await.unwrap();
     println!("listed in {:?}", began.elapsed());
     let listed: Vec<i64> = listed.leases.iter().map(|lease| lease.id).collect();
     assert_eq!(listed, granted, "in the order of their expiry");
     let began = Instant::now();
-    let renewed = leases(&cluster, follower)
-        .keep_alive(&granted)
-        .await
-        .expect("answers");
+    let renewed = leases(&cluster, follower).keep_alive(&granted).await.unwrap();
     println!("renewed in {:?} through a follower", began.elapsed());
-    let order: Vec<i64> = renewed.iter().map(|answer| answer.id).collect();
-    assert_eq!(order, granted, "one answer each, in order");
-    assert!(renewed.iter().all(|answer| answer.ttl == 10_000 + answer.id));
+    let order: Vec<i64> = renewed.iter().map(|response| response.id).collect();
+    assert_eq!(order, granted, "one response each, in order");
+    assert!(
+        renewed
+            .iter()
+            .all(|response| response.ttl == 10_000 + response.id)
+    );
 }

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::process::{await_exit, kill_and_reap, spawn_logged, wait_for};
+use crate::support::programs::require;
 use crate::support::rpc::{Client, Request, channel, everything, put_request};
 
 const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
@@ -37,8 +38,8 @@ async fn status(cluster: &Cluster, member: usize) -> StatusResponse {
 }
 
 async fn alarms(cluster: &Cluster, member: usize) -> Vec<AlarmMember> {
-    let answer = maintenance(cluster, member).alarm(AlarmRequest::default()).await;
-    answer.expect("alarms").into_inner().alarms
+    let response = maintenance(cluster, member).alarm(AlarmRequest::default()).await;
+    response.unwrap().into_inner().alarms
 }
 
 async fn disarm(cluster: &Cluster, member: usize) {
@@ -48,26 +49,23 @@ async fn disarm(cluster: &Cluster, member: usize) {
             member_id: alarm.member_id,
             alarm: alarm.alarm,
         };
-        let cleared = maintenance(cluster, member)
-            .alarm(request)
-            .await
-            .expect("disarmed");
+        let cleared = maintenance(cluster, member).alarm(request).await.unwrap();
         assert_eq!(cleared.into_inner().alarms, [alarm]);
     }
 }
 
 async fn defragment(cluster: &Cluster, member: usize) {
     let mut client = maintenance(cluster, member);
-    let answer = client.defragment(DefragmentRequest::default());
-    let answer = tokio::time::timeout(PATIENCE, answer).await.expect("in time");
-    assert_eq!(answer.expect("defragmented").into_inner().header, None);
+    let response = client.defragment(DefragmentRequest::default());
+    let response = tokio::time::timeout(PATIENCE, response).await.unwrap();
+    assert_eq!(response.unwrap().into_inner().header, None);
 }
 
 async fn hash_kv(cluster: &Cluster, member: usize, revision: i64) -> Result<HashKvResponse, Status> {
-    let answer = maintenance(cluster, member)
+    let response = maintenance(cluster, member)
         .hash_kv(HashKvRequest { revision })
         .await?;
-    Ok(answer.into_inner())
+    Ok(response.into_inner())
 }
 
 fn big_put(key: &str) -> PutRequest {
@@ -92,25 +90,21 @@ async fn fill(client: &mut Client) -> usize {
             }
         }
     }
-    panic!("the quota did not trip");
+    panic!("the quota was never exceeded");
 }
 
 /// Compacts all history and waits until every member has reclaimed it, leaving little more than the ten keys.
 async fn compact(cluster: &Cluster) {
-    let revision = status(cluster, 0).await.header.expect("a header").revision;
+    let revision = status(cluster, 0).await.header.unwrap().revision;
     let request = CompactionRequest {
         revision,
         physical: true,
     };
-    cluster
-        .client(0)
-        .call(Request::Compact(request))
-        .await
-        .expect("compacted");
+    cluster.client(0).call(Request::Compact(request)).await.unwrap();
     let in_use = status(cluster, 0).await.db_size_in_use;
     assert!(
         in_use < LEFT,
-        "a physical compaction is answered when it is done: {in_use} bytes are left"
+        "{in_use} bytes are in use after a physical compaction"
     );
     for member in 1..cluster.members.len() {
         wait_for(PATIENCE, "the others to reclaim", || async move {
@@ -131,7 +125,7 @@ fn delete(key: &str) -> DeleteRangeRequest {
 fn bytes_below(dir: &Path) -> u64 {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
-        let metadata = entry.metadata().expect("a file's data");
+        let metadata = entry.metadata().unwrap();
         bytes += if metadata.is_dir() {
             bytes_below(&entry.path())
         } else {
@@ -151,7 +145,7 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
     let mut client = cluster.client(0);
     let written = fill(&mut client).await;
     println!("full after {written} puts of {VALUE} bytes");
-    assert!(written > 20, "the quota is not used");
+    assert!(written > 20, "the quota was exceeded too early");
     let raised = alarms(&cluster, 0).await;
     assert!(!raised.is_empty() && raised.iter().all(|alarm| alarm.alarm() == AlarmType::Nospace));
     for member in 0..3 {
@@ -162,12 +156,18 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
             async move { client.put("small", "v").await.err() }
         })
         .await;
-        let refused = client.put("small", "v").await.expect_err("no room");
+        let refused = client.put("small", "v").await.unwrap_err();
         assert_eq!(
             (refused.code(), refused.message()),
             (Code::ResourceExhausted, NO_SPACE)
         );
-        assert!(client.get("k1").await.expect("reads go on").is_some());
+        assert!(
+            client
+                .get("k1")
+                .await
+                .expect("reads are served during the alarm")
+                .is_some()
+        );
         let status = status(&cluster, member).await;
         let line = format!("memberID:{} alarm:NOSPACE ", raised[0].member_id);
         assert!(status.errors.contains(&line), "{:?}", status.errors);
@@ -176,7 +176,7 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
     client
         .call(Request::Delete(delete("k1")))
         .await
-        .expect("deletes go on");
+        .expect("deletes are served during the alarm");
     // Alarms are part of the applied state, so they survive a restart.
     cluster.kill(2);
     cluster.restart(2).await;
@@ -194,7 +194,7 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
     disarm(&cluster, 1).await;
     for member in 0..3 {
         let client = cluster.client(member);
-        wait_for(PATIENCE, "writes to go on", || {
+        wait_for(PATIENCE, "writes to resume", || {
             let mut client = client.clone();
             async move { client.put("small", "v").await.ok() }
         })
@@ -204,55 +204,46 @@ async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcdctl"]
 async fn etcdctl_recovers_from_an_exceeded_quota() {
-    let etcdctl = |arguments: &[&str], endpoint: &str| {
-        let mut command = Command::new("etcdctl");
+    let etcdctl = require("etcdctl");
+    let cluster = Cluster::start_with(1, &["--quota-backend-bytes", QUOTA]).await;
+    fill(&mut cluster.client(0)).await;
+    let run = |arguments: &[&str]| {
+        let mut command = Command::new(&etcdctl);
         command
             .env("ETCDCTL_API", "3")
-            .args(["--endpoints", endpoint])
+            .args(["--endpoints", &cluster.members[0].client_url])
             .args(arguments);
-        let output = command.stdin(Stdio::null()).output().ok()?;
+        let output = command.stdin(Stdio::null()).output().unwrap();
         let text = [output.stdout, output.stderr].concat();
-        Some((
+        (
             output.status.success(),
             String::from_utf8_lossy(&text).into_owned(),
-        ))
+        )
     };
-    if etcdctl(&["version"], "").is_none() {
-        println!("skipped: etcdctl is not installed");
-        return;
-    }
-    let cluster = Cluster::start_with(1, &["--quota-backend-bytes", QUOTA]).await;
-    let endpoint = cluster.members[0].client_url.clone();
-    fill(&mut cluster.client(0)).await;
-    let run = |arguments: &[&str]| etcdctl(arguments, &endpoint).expect("it runs");
-    let (went_well, said) = run(&["put", "a", "b"]);
-    assert!(!went_well && said.contains(NO_SPACE), "{said}");
-    let (_, said) = run(&["alarm", "list"]);
-    assert!(said.contains("alarm:NOSPACE"), "{said}");
-    let revision = status(&cluster, 0)
-        .await
-        .header
-        .expect("a header")
-        .revision
-        .to_string();
+    let (succeeded, output) = run(&["put", "a", "b"]);
+    assert!(!succeeded && output.contains(NO_SPACE), "{output}");
+    let (_, output) = run(&["alarm", "list"]);
+    assert!(output.contains("alarm:NOSPACE"), "{output}");
+    let revision = status(&cluster, 0).await.header.unwrap().revision.to_string();
     for arguments in [
         &["compact", &revision, "--physical"][..],
         &["defrag"],
         &["alarm", "disarm"],
         &["put", "a", "b"],
     ] {
-        let (went_well, said) = run(arguments);
-        assert!(went_well, "{arguments:?}: {said}");
+        let (succeeded, output) = run(arguments);
+        assert!(succeeded, "{arguments:?}: {output}");
     }
-    let (_, said) = run(&["alarm", "list"]);
-    assert_eq!(said, "");
-    let (went_well, said) = run(&["endpoint", "hashkv"]);
-    assert!(went_well, "{said}");
+    let (_, output) = run(&["alarm", "list"]);
+    assert_eq!(output, "");
+    let (succeeded, output) = run(&["endpoint", "hashkv"]);
+    assert!(succeeded, "{output}");
 }
 
 /// Writes until `stop` is set. For every `n` below `acknowledged`, key `n` has the value `n`.
-async fn write_on(mut client: Client, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicUsize>) {
+async fn write_until_stopped(mut client: Client, stop: Arc<AtomicBool>, acknowledged: Arc<AtomicUsize>) {
     while !stop.load(Ordering::Relaxed) {
         let number = acknowledged.load(Ordering::Relaxed);
         match client
@@ -268,7 +259,7 @@ async fn write_on(mut client: Client, stop: Arc<AtomicBool>, acknowledged: Arc<A
 
 async fn assert_nothing_is_lost(client: &mut Client, acknowledged: usize) {
     for number in 0..acknowledged {
-        let found = client.get(&format!("count {number:06}")).await.expect("a read");
+        let found = client.get(&format!("count {number:06}")).await.unwrap();
         assert_eq!(found, Some(number.to_string()));
     }
 }
@@ -280,7 +271,7 @@ async fn fragment(cluster: &Cluster, rounds: usize) {
         client
             .call(Request::Put(big_put(&format!("k{}", count % 10))))
             .await
-            .expect("put");
+            .unwrap();
     }
     compact(cluster).await;
 }
@@ -291,27 +282,31 @@ async fn defragmentation_under_load_shrinks_files_and_loses_nothing() {
     fragment(&cluster, 400).await;
     let stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::new(AtomicUsize::new(0));
-    let writer = tokio::spawn(write_on(cluster.client(0), stop.clone(), acknowledged.clone()));
+    let writer = tokio::spawn(write_until_stopped(
+        cluster.client(0),
+        stop.clone(),
+        acknowledged.clone(),
+    ));
     let before = state_bytes(&cluster, 0);
     for _ in 0..3 {
         defragment(&cluster, 0).await;
     }
     let after = state_bytes(&cluster, 0);
     println!(
-        "{before} to {after} bytes while {} puts went on",
+        "{before} to {after} bytes while {} puts succeeded",
         acknowledged.load(Ordering::Relaxed)
     );
     assert!(after < before / 2, "{before} to {after}");
     stop.store(true, Ordering::Relaxed);
-    writer.await.expect("the writer ends");
+    writer.await.unwrap();
     let count = acknowledged.load(Ordering::Relaxed);
-    let hash = hash_kv(&cluster, 0, 0).await.expect("a hash");
+    let hash = hash_kv(&cluster, 0, 0).await.unwrap();
     assert_nothing_is_lost(&mut cluster.client(0), count).await;
     // The data on disk is intact too.
     assert!(cluster.terminate(0).await.success());
     cluster.restart(0).await;
     assert_nothing_is_lost(&mut cluster.client(0), count).await;
-    let again = hash_kv(&cluster, 0, hash.hash_revision).await.expect("a hash");
+    let again = hash_kv(&cluster, 0, hash.hash_revision).await.unwrap();
     assert_eq!(
         (hash.hash, hash.compact_revision),
         (again.hash, again.compact_revision)
@@ -324,34 +319,30 @@ async fn kill_during_defragmentation_loses_nothing() {
     fragment(&cluster, 200).await;
     for number in 0..100 {
         let key = format!("big {number}");
-        cluster
-            .client(0)
-            .call(Request::Put(big_put(&key)))
-            .await
-            .expect("put");
+        cluster.client(0).call(Request::Put(big_put(&key))).await.unwrap();
     }
     let mut halfway = 0;
     for round in 0..6 {
-        let hash = hash_kv(&cluster, 0, 0).await.expect("a hash");
+        let hash = hash_kv(&cluster, 0, 0).await.unwrap();
         let mut client = maintenance(&cluster, 0);
-        let asked = tokio::spawn(async move { client.defragment(DefragmentRequest::default()).await });
+        let request = tokio::spawn(async move { client.defragment(DefragmentRequest::default()).await });
         let state = cluster.members[0].data_dir().join("state");
         let engines = || std::fs::read_dir(&state).map_or(0, Iterator::count);
         wait_for(PATIENCE, "the copy to begin or to end", || {
-            let seen = engines() > 1 || asked.is_finished();
+            let seen = engines() > 1 || request.is_finished();
             async move { seen.then_some(()) }
         })
         .await;
         tokio::time::sleep(Duration::from_millis(30 * round)).await;
         cluster.kill(0);
         halfway += usize::from(engines() > 1);
-        let _ = asked.await;
+        let _ = request.await;
         cluster.restart(0).await;
-        assert_eq!(engines(), 1, "what is not in use is removed");
-        let again = hash_kv(&cluster, 0, hash.hash_revision).await.expect("a hash");
+        assert_eq!(engines(), 1, "the unused engine must be removed");
+        let again = hash_kv(&cluster, 0, hash.hash_revision).await.unwrap();
         assert_eq!(hash.hash, again.hash, "round {round}");
     }
-    println!("{halfway} of 6 kills hit a copy under way");
+    println!("{halfway} of 6 kills interrupted a copy");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -362,22 +353,22 @@ async fn hashes_match_on_all_members_and_report_their_revisions() {
         client
             .put(&format!("k{}", number % 7), &number.to_string())
             .await
-            .expect("put");
+            .unwrap();
     }
-    client.call(Request::Delete(delete("k3"))).await.expect("deleted");
+    client.call(Request::Delete(delete("k3"))).await.unwrap();
     let latest = client
         .call(Request::Range(everything()))
         .await
-        .expect("read")
+        .unwrap()
         .revision();
-    let fresh = hash_kv(&cluster, 0, 0).await.expect("a hash");
+    let fresh = hash_kv(&cluster, 0, 0).await.unwrap();
     assert_eq!((fresh.hash_revision, fresh.compact_revision), (latest, -1));
     let all_equal = async |revision: i64| {
-        let first = hash_kv(&cluster, 0, revision).await.expect("a hash");
+        let first = hash_kv(&cluster, 0, revision).await.unwrap();
         for member in 1..3 {
             // A linearizable read ensures that the member has caught up.
-            cluster.client(member).get("k1").await.expect("read");
-            let other = hash_kv(&cluster, member, revision).await.expect("a hash");
+            cluster.client(member).get("k1").await.unwrap();
+            let other = hash_kv(&cluster, member, revision).await.unwrap();
             assert_eq!(
                 (first.hash, first.compact_revision, first.hash_revision),
                 (other.hash, other.compact_revision, other.hash_revision)
@@ -391,7 +382,7 @@ async fn hashes_match_on_all_members_and_report_their_revisions() {
         revision: latest - 5,
         physical: true,
     };
-    client.call(Request::Compact(request)).await.expect("compacted");
+    client.call(Request::Compact(request)).await.unwrap();
     let compacted = all_equal(latest).await;
     assert_eq!(compacted.compact_revision, latest - 5);
     assert_ne!(compacted.hash, fresh.hash);
@@ -399,17 +390,17 @@ async fn hashes_match_on_all_members_and_report_their_revisions() {
         (latest + 1, "a future revision"),
         (latest - 6, "has been compacted"),
     ] {
-        let refused = hash_kv(&cluster, 1, revision).await.expect_err("refused");
+        let refused = hash_kv(&cluster, 1, revision).await.unwrap_err();
         assert_eq!(refused.code(), Code::OutOfRange);
         assert!(refused.message().ends_with(text), "{refused}");
     }
     let mut hashes = Vec::new();
     for member in 0..3 {
-        let answer = maintenance(&cluster, member)
+        let response = maintenance(&cluster, member)
             .hash(HashRequest::default())
             .await
-            .expect("a hash");
-        hashes.push(answer.into_inner().hash);
+            .unwrap();
+        hashes.push(response.into_inner().hash);
     }
     assert!(
         hashes[0] != 0 && hashes.iter().all(|hash| *hash == hashes[0]),
@@ -420,30 +411,27 @@ async fn hashes_match_on_all_members_and_report_their_revisions() {
 async fn compacted(cluster: &Cluster, member: usize) -> i64 {
     hash_kv(cluster, member, 0)
         .await
-        .map_or(-1, |answer| answer.compact_revision)
+        .map_or(-1, |response| response.compact_revision)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn periodic_auto_compaction_discards_old_revisions() {
     let cluster = Cluster::start_with(1, &["--auto-compaction-retention", "1s"]).await;
     let mut client = cluster.client(0);
-    let first = client.put("k", "old").await.expect("put");
-    let last = client.put("k", "new").await.expect("put");
+    let first = client.put("k", "old").await.unwrap();
+    let last = client.put("k", "new").await.unwrap();
     wait_for(PATIENCE, "the compaction", || async {
         (compacted(&cluster, 0).await == last).then_some(())
     })
     .await;
     let mut request = everything();
     request.revision = first;
-    let refused = client
-        .call(Request::Range(request))
-        .await
-        .expect_err("it is gone");
+    let refused = client.call(Request::Range(request)).await.unwrap_err();
     assert_eq!(
         refused.message(),
         "etcdserver: mvcc: required revision has been compacted"
     );
-    assert_eq!(client.get("k").await.expect("read").as_deref(), Some("new"));
+    assert_eq!(client.get("k").await.unwrap().as_deref(), Some("new"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -456,11 +444,7 @@ async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
     let cluster = Cluster::start_with(3, flags.as_flattened()).await;
     let mut last = 0;
     for number in 0..30 {
-        last = cluster
-            .client(1)
-            .put("k", &number.to_string())
-            .await
-            .expect("put");
+        last = cluster.client(1).put("k", &number.to_string()).await.unwrap();
     }
     for member in 0..3 {
         wait_for(PATIENCE, "the compaction", || async {
@@ -474,15 +458,11 @@ async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
 fn corrupt(cluster: &Cluster, member: usize, from: &[u8], to: &[u8]) {
     use pontoon::internals::{Batch, keys, open_engine};
     let state = cluster.members[member].data_dir().join("state");
-    let engine = std::fs::read_dir(state)
-        .expect("a state")
-        .next()
-        .expect("an engine")
-        .expect("readable");
-    let engine = open_engine(&engine.path(), 1 << 20).expect("it opens");
+    let engine = std::fs::read_dir(state).unwrap().next().unwrap().unwrap();
+    let engine = open_engine(&engine.path(), 1 << 20).unwrap();
     let mut batch = Batch::default();
     for pair in engine.scan(keys::blocks()) {
-        let (key, value) = pair.expect("readable");
+        let (key, value) = pair.unwrap();
         if let Some(at) = value.windows(from.len()).position(|window| window == from) {
             let mut changed = value.to_vec();
             changed[at..at + to.len()].copy_from_slice(to);
@@ -490,16 +470,16 @@ fn corrupt(cluster: &Cluster, member: usize, from: &[u8], to: &[u8]) {
         }
     }
     assert!(!batch.is_empty(), "the value is not in the files");
-    engine.commit(batch).expect("changed");
-    engine.flush().expect("on disk");
+    engine.commit(batch).unwrap();
+    engine.flush().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn diverged_member_raises_corrupt_alarm_and_blocks_requests() {
     let mut cluster = Cluster::start_with(3, &["--corrupt-check-time", "300ms"]).await;
-    cluster.client(0).put("k", "precious").await.expect("put");
-    let id = status(&cluster, 2).await.header.expect("a header").member_id;
-    cluster.client(2).get("k").await.expect("it has it");
+    cluster.client(0).put("k", "precious").await.unwrap();
+    let id = status(&cluster, 2).await.header.unwrap().member_id;
+    cluster.client(2).get("k").await.unwrap();
     assert!(cluster.terminate(2).await.success());
     assert_eq!(alarms(&cluster, 0).await, []);
     corrupt(&cluster, 2, b"precious", b"pernicio");
@@ -526,7 +506,7 @@ async fn diverged_member_raises_corrupt_alarm_and_blocks_requests() {
             }
         })
         .await;
-        let refused = client.put("k", "v").await.expect_err("refused");
+        let refused = client.put("k", "v").await.unwrap_err();
         assert_eq!(
             (refused.code(), refused.message()),
             (Code::DataLoss, "etcdserver: corrupt cluster")
@@ -540,15 +520,18 @@ async fn diverged_member_raises_corrupt_alarm_and_blocks_requests() {
     let mut process = spawn_logged(&mut command, &log);
     let ended = tokio::time::timeout(PATIENCE, await_exit(&mut process)).await;
     kill_and_reap(&mut process);
-    let said = std::fs::read_to_string(&log).expect("a log");
-    assert!(!ended.expect("it does not serve").success(), "{said}");
-    assert!(said.contains("differs from that of the majority"), "{said}");
+    let output = std::fs::read_to_string(&log).unwrap();
+    assert!(
+        !ended.expect("startup did not fail in time").success(),
+        "{output}"
+    );
+    assert!(output.contains("differs from that of the majority"), "{output}");
     // After a wipe it rejoins as a new member with a copy of the others' data, so the alarm can be cleared.
     cluster.wipe(2);
     disarm(&cluster, 0).await;
     cluster.restart(2).await;
     assert_eq!(
-        cluster.client(2).get("k").await.expect("read").as_deref(),
+        cluster.client(2).get("k").await.unwrap().as_deref(),
         Some("precious")
     );
 }

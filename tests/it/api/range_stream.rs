@@ -16,7 +16,7 @@ async fn chunks(
     let mut stream = client.range_stream(request.clone()).await?.into_inner();
     let mut chunks = Vec::new();
     while let Some(response) = stream.message().await? {
-        chunks.push(response.range_response.expect("a chunk"));
+        chunks.push(response.range_response.unwrap());
     }
     Ok(chunks)
 }
@@ -24,7 +24,7 @@ async fn chunks(
 /// Merges the chunks, and checks that only the last has a header, `more` and `count`.
 fn whole(chunks: Vec<RangeResponse>) -> RangeResponse {
     let mut chunks = chunks.into_iter().rev();
-    let mut whole = chunks.next().expect("at least one chunk");
+    let mut whole = chunks.next().unwrap();
     assert!(whole.header.is_some());
     for chunk in chunks {
         assert!(chunk.header.is_none() && !chunk.more && chunk.count == 0);
@@ -42,14 +42,14 @@ async fn streamed_range_equals_unary_range() {
         KvClient::new(channel(&cluster.members[0].client_url)).max_decoding_message_size(1 << 30);
     for number in 0..300 {
         let put = put_request(format!("{:03}", number % 250).as_bytes(), &[b'x'; 10_000]);
-        client.put(put).await.expect("a put");
+        client.put(put).await.unwrap();
     }
     let delete = DeleteRangeRequest {
         key: "100".into(),
         range_end: "110".into(),
         ..Default::default()
     };
-    client.delete_range(delete).await.expect("a delete");
+    client.delete_range(delete).await.unwrap();
     let with = |change: &dyn Fn(&mut RangeRequest)| {
         let mut request = everything();
         change(&mut request);
@@ -71,8 +71,8 @@ async fn streamed_range_equals_unary_range() {
         with(&|request| request.sort_order = SortOrder::Ascend as i32),
     ];
     for request in requests {
-        let expected = client.range(request.clone()).await.expect("a range").into_inner();
-        let chunks = chunks(&mut client, &request).await.expect("chunks");
+        let expected = client.range(request.clone()).await.unwrap().into_inner();
+        let chunks = chunks(&mut client, &request).await.unwrap();
         if expected.kvs.len() > 200 && !request.keys_only {
             assert!(chunks.len() >= 4, "{} chunks of 2.4 MB", chunks.len());
         }
@@ -87,27 +87,23 @@ async fn stream_reads_one_revision_and_rejects_unsupported_options() {
     let mut client = KvClient::new(channel(&cluster.members[0].client_url));
     for number in 0..200 {
         let put = put_request(format!("{number:03}").as_bytes(), &[b'x'; 50_000]);
-        client.put(put).await.expect("a put");
+        client.put(put).await.unwrap();
     }
-    let mut stream = client
-        .range_stream(everything())
-        .await
-        .expect("a stream")
-        .into_inner();
-    let first = stream.message().await.expect("a chunk").expect("a chunk");
+    let mut stream = client.range_stream(everything()).await.unwrap().into_inner();
+    let first = stream.message().await.unwrap().unwrap();
     let delete = DeleteRangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
         ..Default::default()
     };
-    client.delete_range(delete).await.expect("a delete");
-    let mut chunks = vec![first.range_response.expect("a chunk")];
-    while let Some(response) = stream.message().await.expect("a chunk") {
-        chunks.push(response.range_response.expect("a chunk"));
+    client.delete_range(delete).await.unwrap();
+    let mut chunks = vec![first.range_response.unwrap()];
+    while let Some(response) = stream.message().await.unwrap() {
+        chunks.push(response.range_response.unwrap());
     }
     let whole = whole(chunks);
     assert_eq!((whole.kvs.len(), whole.count), (200, 200));
-    assert_eq!(whole.header.expect("a header").revision, 201);
+    assert_eq!(whole.header.unwrap().revision, 201);
     type Change = fn(&mut RangeRequest);
     let refused: [(Change, Code); 6] = [
         (
@@ -130,6 +126,6 @@ async fn stream_reads_one_revision_and_rejects_unsupported_options() {
         let mut request = everything();
         change(&mut request);
         let answer = client.range_stream(request).await;
-        assert_eq!(answer.expect_err("refused").code(), code);
+        assert_eq!(answer.unwrap_err().code(), code);
     }
 }

@@ -18,12 +18,12 @@ use crate::support::rpc::{Client, Request, channel, op, put_request};
 use crate::support::watcher::{WatchStream, revision, watch, watch_all};
 
 /// Long enough to conclude that no response is coming.
-const SILENCE: Duration = Duration::from_millis(300);
+const QUIET: Duration = Duration::from_millis(300);
 
 async fn open(cluster: &Cluster, member: usize) -> WatchStream {
     WatchStream::open(&cluster.members[member].client_url)
         .await
-        .expect("a stream")
+        .unwrap()
 }
 
 async fn delete(client: &mut Client, key: &str) {
@@ -31,7 +31,7 @@ async fn delete(client: &mut Client, key: &str) {
         key: key.as_bytes().to_vec().into(),
         ..DeleteRangeRequest::default()
     };
-    client.call(Request::Delete(request)).await.expect("a delete");
+    client.call(Request::Delete(request)).await.unwrap();
 }
 
 async fn compact(client: &mut Client, revision: i64) {
@@ -39,10 +39,7 @@ async fn compact(client: &mut Client, revision: i64) {
         revision,
         physical: true,
     };
-    client
-        .call(Request::Compact(request))
-        .await
-        .expect("a compaction");
+    client.call(Request::Compact(request)).await.unwrap();
 }
 
 fn header_revision(response: &WatchResponse) -> i64 {
@@ -53,8 +50,8 @@ fn header_revision(response: &WatchResponse) -> i64 {
 async fn watch_starts_at_a_past_current_or_future_revision() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
-    client.put("a", "1").await.expect("a put");
-    client.put("a", "2").await.expect("a put");
+    client.put("a", "1").await.unwrap();
+    client.put("a", "2").await.unwrap();
     let mut stream = open(&cluster, 0).await;
     for (start, id) in [(2, 0), (0, 1), (5, 2)] {
         let answer = stream.create(watch("a", "", start)).await;
@@ -62,18 +59,18 @@ async fn watch_starts_at_a_past_current_or_future_revision() {
             (answer.watch_id, answer.canceled, header_revision(&answer)),
             (id, false, 3)
         );
-        let header = answer.header.expect("a header");
+        let header = answer.header.unwrap();
         assert!(header.cluster_id != 0 && header.member_id != 0 && header.raft_term != 0);
     }
-    client.put("a", "3").await.expect("a put");
-    client.put("b", "3").await.expect("a put");
-    client.put("a", "4").await.expect("a put");
-    let mut told = vec![Vec::new(); 3];
-    while told.iter().map(Vec::len).sum::<usize>() < 4 + 2 + 1 {
-        let response = stream.next().await.expect("a response");
-        told[response.watch_id as usize].extend(response.events.iter().map(revision));
+    client.put("a", "3").await.unwrap();
+    client.put("b", "3").await.unwrap();
+    client.put("a", "4").await.unwrap();
+    let mut received = vec![Vec::new(); 3];
+    while received.iter().map(Vec::len).sum::<usize>() < 4 + 2 + 1 {
+        let response = stream.next().await.unwrap();
+        received[response.watch_id as usize].extend(response.events.iter().map(revision));
     }
-    assert_eq!(told, [vec![2, 3, 4, 6], vec![4, 6], vec![6]]);
+    assert_eq!(received, [vec![2, 3, 4, 6], vec![4, 6], vec![6]]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,9 +90,9 @@ async fn events_of_one_revision_arrive_in_one_message() {
             success: (0..100).map(put).collect(),
             ..TxnRequest::default()
         };
-        client.call(Request::Txn(txn)).await.expect("a transaction");
+        client.call(Request::Txn(txn)).await.unwrap();
         if round % 3 == 0 {
-            client.put("0", "alone").await.expect("a put");
+            client.put("0", "alone").await.unwrap();
         }
     }
     let mut past = open(&cluster, 0).await;
@@ -104,7 +101,7 @@ async fn events_of_one_revision_arrive_in_one_message() {
         let mut last = 1;
         let mut messages = 0;
         while last < 41 {
-            let response = stream.next().await.expect("a response");
+            let response = stream.next().await.unwrap();
             let revisions: Vec<i64> = response.events.iter().map(revision).collect();
             assert!(
                 revisions.is_sorted() && revisions[0] > last,
@@ -117,7 +114,7 @@ async fn events_of_one_revision_arrive_in_one_message() {
                     of_one.len()
                 );
             }
-            last = *revisions.last().expect("events");
+            last = *revisions.last().unwrap();
             assert!(header_revision(&response) >= last);
             messages += 1;
         }
@@ -130,14 +127,14 @@ async fn compacted_start_revision_cancels_the_watch() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     for value in ["1", "2", "3"] {
-        client.put("a", value).await.expect("a put");
+        client.put("a", value).await.unwrap();
     }
     delete(&mut client, "a").await;
     compact(&mut client, 5).await;
     let mut stream = open(&cluster, 0).await;
     let answer = stream.create(watch("a", "", 2)).await;
     assert!(!answer.canceled && header_revision(&answer) == 5);
-    let end = stream.next().await.expect("a response");
+    let end = stream.next().await.unwrap();
     assert!(end.canceled && !end.created && end.cancel_reason.is_empty());
     assert_eq!(
         (end.watch_id, end.compact_revision, header_revision(&end)),
@@ -145,8 +142,8 @@ async fn compacted_start_revision_cancels_the_watch() {
     );
     // A watch from the compacted revision misses nothing, not even a delete that no read can see.
     stream.create(watch("a", "", 5)).await;
-    client.put("a", "4").await.expect("a put");
-    assert_eq!(stream.told(2).await, ["-a @5", "+a=4 @6"]);
+    client.put("a", "4").await.unwrap();
+    assert_eq!(stream.short_events(2).await, ["-a @5", "+a=4 @6"]);
 }
 
 /// This matches the newest etcd releases. Those before 3.6 treat a negative revision as the oldest one, or as
@@ -164,15 +161,15 @@ async fn negative_start_revision_is_rejected() {
         assert_eq!(answer.cancel_reason, why);
     };
     refused(-1).await;
-    let last = client.put("a", "1").await.expect("a put");
+    let last = client.put("a", "1").await.unwrap();
     compact(&mut client, last).await;
     refused(i64::MIN).await;
     let answer = stream.create(watch_all(last)).await;
     assert!(
         !answer.canceled && answer.watch_id == 0,
-        "a refusal takes no id: {answer:?}"
+        "a rejected watch must not consume an ID: {answer:?}"
     );
-    assert_eq!(stream.told(1).await, [format!("+a=1 @{last}")]);
+    assert_eq!(stream.short_events(1).await, [format!("+a=1 @{last}")]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,8 +180,8 @@ async fn watch_ids_are_client_chosen_or_sequential() {
         watch_id,
         ..watch("a", "", 0)
     };
-    for (asked, given) in [(1, 1), (0, 0), (0, 2), (-5, -5)] {
-        assert_eq!(stream.create(with_id(asked)).await.watch_id, given);
+    for (requested, assigned) in [(1, 1), (0, 0), (0, 2), (-5, -5)] {
+        assert_eq!(stream.create(with_id(requested)).await.watch_id, assigned);
     }
     let refused = stream.create(with_id(2)).await;
     assert!(refused.canceled && refused.watch_id == -1);
@@ -198,7 +195,7 @@ async fn watch_ids_are_client_chosen_or_sequential() {
     // Canceling an unknown ID gets no response. Canceling a known ID gets one and frees the ID.
     stream.cancel(77).await;
     stream.cancel(2).await;
-    let canceled = stream.next().await.expect("a response");
+    let canceled = stream.next().await.unwrap();
     assert_eq!((canceled.watch_id, canceled.canceled), (2, true));
     assert_eq!(
         (canceled.compact_revision, canceled.cancel_reason.as_str()),
@@ -222,12 +219,12 @@ async fn filters_and_prev_kv_apply_to_events() {
     let mut deletes = open(&cluster, 0).await;
     puts.create(filtered(FilterType::Nodelete)).await;
     deletes.create(filtered(FilterType::Noput)).await;
-    client.put("a", "1").await.expect("a put");
-    client.put("a", "2").await.expect("a put");
+    client.put("a", "1").await.unwrap();
+    client.put("a", "2").await.unwrap();
     delete(&mut client, "a").await;
-    client.put("a", "3").await.expect("a put");
-    assert_eq!(puts.told(3).await, ["+a=1 @2", "+a=2<1 @3", "+a=3 @5"]);
-    assert_eq!(deletes.told(1).await, ["-a<2 @4"]);
+    client.put("a", "3").await.unwrap();
+    assert_eq!(puts.short_events(3).await, ["+a=1 @2", "+a=2<1 @3", "+a=3 @5"]);
+    assert_eq!(deletes.short_events(1).await, ["-a<2 @4"]);
     // The delete has the key-value pair from before the transaction, and the put after it has none.
     let everything_after = DeleteRangeRequest {
         key: b"a".to_vec().into(),
@@ -241,9 +238,9 @@ async fn filters_and_prev_kv_apply_to_events() {
         ],
         ..TxnRequest::default()
     };
-    client.call(Request::Txn(txn)).await.expect("a transaction");
-    assert_eq!(deletes.told(1).await, ["-a<3 @6"]);
-    assert_eq!(puts.told(1).await, ["+a=4 @6"]);
+    client.call(Request::Txn(txn)).await.unwrap();
+    assert_eq!(deletes.short_events(1).await, ["-a<3 @6"]);
+    assert_eq!(puts.short_events(1).await, ["+a=4 @6"]);
     compact(&mut client, 5).await;
     let mut past = open(&cluster, 0).await;
     past.create(WatchCreateRequest {
@@ -251,7 +248,7 @@ async fn filters_and_prev_kv_apply_to_events() {
         ..watch("a", "", 5)
     })
     .await;
-    assert_eq!(past.told(3).await, ["+a=3 @5", "-a<3 @6", "+a=4 @6"]);
+    assert_eq!(past.short_events(3).await, ["+a=3 @5", "-a<3 @6", "+a=4 @6"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -260,16 +257,16 @@ async fn progress_is_reported_only_after_all_events_are_sent() {
     let mut client = cluster.client(0);
     let mut stream = open(&cluster, 0).await;
     stream.ask_progress().await;
-    assert_eq!(stream.next_within(SILENCE).await, None, "no watcher");
+    assert_eq!(stream.next_within(QUIET).await, None, "no watcher");
     stream.create(watch("a", "", 0)).await;
     for round in 0..50 {
-        let written = client.put("a", &round.to_string()).await.expect("a put");
+        let written = client.put("a", &round.to_string()).await.unwrap();
         let mut seen = 0;
         let mut claimed = 0;
         // The server may ignore a progress request, so keep sending them.
         while claimed < written {
             stream.ask_progress().await;
-            let response = stream.next().await.expect("a response");
+            let response = stream.next().await.unwrap();
             match response.watch_id {
                 -1 => {
                     claimed = header_revision(&response);
@@ -292,13 +289,20 @@ async fn progress_is_reported_only_after_all_events_are_sent() {
     idle.create(notify(0)).await;
     idle.create(watch("b", "", 0)).await;
     idle.create(notify(1000)).await;
-    let told = idle.next().await.expect("a response");
+    let received = idle.next().await.unwrap();
     assert_eq!(
-        (told.watch_id, told.events.len(), header_revision(&told)),
+        (
+            received.watch_id,
+            received.events.len(),
+            header_revision(&received)
+        ),
         (0, 0, 51)
     );
-    let next = idle.next().await.expect("a response");
-    assert_eq!(next.watch_id, 0, "the others did not ask, or wait for the future");
+    let next = idle.next().await.unwrap();
+    assert_eq!(
+        next.watch_id, 0,
+        "the other watchers lack progress_notify or start at a future revision"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -307,7 +311,7 @@ async fn large_revision_is_fragmented_on_request() {
     let mut client = cluster.client(0);
     for key in 0..100 {
         let value = "x".repeat(10_000);
-        client.put(&format!("{key:02}"), &value).await.expect("a put");
+        client.put(&format!("{key:02}"), &value).await.unwrap();
     }
     let all = DeleteRangeRequest {
         key: b"\0".to_vec().into(),
@@ -323,13 +327,13 @@ async fn large_revision_is_fragmented_on_request() {
     let mut cut = open(&cluster, 0).await;
     whole.create(create(false)).await;
     cut.create(create(true)).await;
-    client.call(Request::Delete(all)).await.expect("a delete");
-    let whole = whole.next().await.expect("a response");
+    client.call(Request::Delete(all)).await.unwrap();
+    let whole = whole.next().await.unwrap();
     assert_eq!((whole.events.len(), whole.fragment), (100, false));
     let mut events = Vec::new();
     let mut fragments = 0;
     loop {
-        let response = cut.next().await.expect("a response");
+        let response = cut.next().await.unwrap();
         assert!(prost::Message::encoded_len(&response) <= 20_000 + 512 * 1024 + 100);
         events.extend(response.events);
         fragments += 1;
@@ -349,42 +353,35 @@ async fn stream_survives_half_close_and_ends_on_shutdown() {
         .send(pontoon::pb::etcdserverpb::watch_request::RequestUnion::CreateRequest(watch("a", "", 0)))
         .await;
     stream.close_requests();
-    assert!(stream.next().await.expect("a response").created);
+    assert!(stream.next().await.unwrap().created);
     let mut client = cluster.client(0);
     for value in ["1", "2"] {
-        client.put("a", value).await.expect("a put");
-        assert_eq!(
-            stream.events(1).await[0].kv.as_ref().expect("a pair").value,
-            value
-        );
+        client.put("a", value).await.unwrap();
+        assert_eq!(stream.events(1).await[0].kv.as_ref().unwrap().value, value);
     }
     let start = std::time::Instant::now();
     let (status, end) = tokio::join!(cluster.terminate(0), stream.next());
     assert!(status.success());
-    assert_eq!(end.expect_err("the end").code(), Code::Unavailable);
+    assert_eq!(end.unwrap_err().code(), Code::Unavailable);
     assert!(
         start.elapsed() < Duration::from_secs(4),
-        "open streams are not drained, they are ended"
+        "shutdown must close open streams instead of waiting for them"
     );
 }
 
 /// Puts `count` key-value pairs concurrently through the given members, and returns the last revision.
-async fn write_much(cluster: &Cluster, members: &[usize], count: usize, value: &str) -> i64 {
+async fn put_many(cluster: &Cluster, members: &[usize], count: usize, value: &str) -> i64 {
     let clients: Vec<Client> = members.iter().map(|member| cluster.client(*member)).collect();
     let put = |number: usize| {
         let mut client = clients[number % clients.len()].clone();
         async move { client.put(&format!("k{}", number % 7), value).await }
     };
-    let answers: Vec<_> = futures::stream::iter(0..count)
+    let responses: Vec<_> = futures::stream::iter(0..count)
         .map(put)
         .buffer_unordered(500)
         .collect()
         .await;
-    answers
-        .into_iter()
-        .map(|answer| answer.expect("a put"))
-        .max()
-        .expect("some")
+    responses.into_iter().map(|answer| answer.unwrap()).max().unwrap()
 }
 
 /// Waits until a member acknowledges a write, for example after the leader was killed.
@@ -404,7 +401,7 @@ async fn every_member_sends_all_events_once_and_in_order() {
         stream.create(watch_all(2)).await;
         streams.push(stream);
     }
-    let last = write_much(&cluster, &[0, 1, 2], 600, "x").await;
+    let last = put_many(&cluster, &[0, 1, 2], 600, "x").await;
     assert_eq!(last, 601);
     let mut first = None;
     for mut stream in streams {
@@ -416,14 +413,14 @@ async fn every_member_sends_all_events_once_and_in_order() {
             &events,
             "members differ"
         );
-        assert_eq!(stream.next_within(SILENCE).await, None, "there is no more");
+        assert_eq!(stream.next_within(QUIET).await, None, "unexpected extra event");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_resumes_at_any_retained_revision_on_any_member() {
     let mut cluster = Cluster::start(3).await;
-    write_much(&cluster, &[0], 60, "x").await;
+    put_many(&cluster, &[0], 60, "x").await;
     compact(&mut cluster.client(0), 20).await;
     // Restart one member, so that its history is recovered from the log.
     cluster.terminate(2).await;
@@ -432,7 +429,7 @@ async fn watch_resumes_at_any_retained_revision_on_any_member() {
         for from in [20, 21, 35, 60, 61] {
             let mut stream = open(&cluster, member).await;
             stream.create(watch_all(from)).await;
-            let told: Vec<i64> = stream
+            let received: Vec<i64> = stream
                 .events(62 - from as usize)
                 .await
                 .iter()
@@ -441,22 +438,22 @@ async fn watch_resumes_at_any_retained_revision_on_any_member() {
             // Versions overwritten before the compacted revision are gone, but the events at that revision
             // remain.
             assert_eq!(
-                told,
+                received,
                 (from..=61).collect::<Vec<_>>(),
                 "member {member}, from {from}"
             );
         }
         let mut stream = open(&cluster, member).await;
         stream.create(watch_all(19)).await;
-        assert_eq!(stream.next().await.expect("a response").compact_revision, 20);
+        assert_eq!(stream.next().await.unwrap().compact_revision, 20);
     }
 }
 
 /// Asserts that a stream watching from the start receives every revision up to `last`.
-async fn is_told_everything(stream: &mut WatchStream, last: i64) {
+async fn assert_receives_all(stream: &mut WatchStream, last: i64) {
     let events = stream.events(last as usize - 1).await;
-    let told: Vec<i64> = events.iter().map(revision).collect();
-    assert_eq!(told, (2..=last).collect::<Vec<_>>());
+    let received: Vec<i64> = events.iter().map(revision).collect();
+    assert_eq!(received, (2..=last).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -468,30 +465,30 @@ async fn watch_survives_a_leader_kill_and_resumes_on_another_member() {
     let mut leaves = open(&cluster, leader).await;
     stays.create(watch_all(2)).await;
     leaves.create(watch_all(2)).await;
-    let before = write_much(&cluster, &[0, 1, 2], 50, "x").await;
-    let mut told: Vec<i64> = leaves.events(50).await.iter().map(revision).collect();
+    let before = put_many(&cluster, &[0, 1, 2], 50, "x").await;
+    let mut received: Vec<i64> = leaves.events(50).await.iter().map(revision).collect();
     cluster.kill(leader);
     assert!(leaves.next().await.is_err(), "the stream is broken");
     await_writable(&cluster, others[0]).await;
-    let last = write_much(&cluster, &others, 50, "y").await;
-    let next = told.last().expect("told") + 1;
+    let last = put_many(&cluster, &others, 50, "y").await;
+    let next = received.last().unwrap() + 1;
     assert_eq!(next, before + 1);
     let mut resumed = open(&cluster, others[1]).await;
     resumed.create(watch_all(next)).await;
-    told.extend(
+    received.extend(
         resumed
             .events((last - before) as usize)
             .await
             .iter()
             .map(revision),
     );
-    assert_eq!(told, (2..=last).collect::<Vec<_>>());
-    is_told_everything(&mut stays, last).await;
+    assert_eq!(received, (2..=last).collect::<Vec<_>>());
+    assert_receives_all(&mut stays, last).await;
     // The old leader restarts and sends the same events.
     cluster.restart(leader).await;
     let mut back = open(&cluster, leader).await;
     back.create(watch_all(2)).await;
-    is_told_everything(&mut back, last).await;
+    assert_receives_all(&mut back, last).await;
 }
 
 /// The number of entries that the log retains before a snapshot. A member that lags further receives the
@@ -502,34 +499,34 @@ const KEPT_ENTRIES: usize = 10_000;
 async fn watch_survives_a_snapshot_install() {
     let cluster = Cluster::start_with(3, &["--snapshot-count", "1000"]).await;
     let leader = cluster.leader().await;
-    let behind = (leader + 1) % 3;
-    let mut stream = open(&cluster, behind).await;
+    let lagging = (leader + 1) % 3;
+    let mut stream = open(&cluster, lagging).await;
     stream.create(watch_all(2)).await;
     // Block only incoming peer traffic. The client's stream stays open.
-    cluster.set_link(behind, Link::Cut);
-    let last = write_much(&cluster, &[leader], KEPT_ENTRIES + 3000, "x").await;
+    cluster.set_link(lagging, Link::Cut);
+    let last = put_many(&cluster, &[leader], KEPT_ENTRIES + 3000, "x").await;
     wait_for(
         PATIENCE,
-        "the log to be purged of what the one behind lacks",
+        "the leader to purge entries that the lagging member needs",
         || async {
             let log = std::fs::read_to_string(cluster.members[leader].log_file()).ok()?;
             log.contains("delayed a snapshot for").then_some(())
         },
     )
     .await;
-    cluster.set_link(behind, Link::Up);
-    is_told_everything(&mut stream, last).await;
+    cluster.set_link(lagging, Link::Up);
+    assert_receives_all(&mut stream, last).await;
     // Confirm that the member installed a snapshot, which is loaded into a new engine directory.
-    let state = cluster.members[behind].data_dir().join("state");
+    let state = cluster.members[lagging].data_dir().join("state");
     let engines: Vec<_> = std::fs::read_dir(state)
-        .expect("a directory")
+        .unwrap()
         .filter_map(|dir| dir.ok())
         .collect();
     assert!(engines.iter().all(|dir| dir.file_name() != "1"), "{engines:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_client_blocks_no_others_and_misses_nothing() {
+async fn slow_watcher_does_not_block_others_or_miss_events() {
     let cluster = Cluster::start(1).await;
     let mut slow = open(&cluster, 0).await;
     let mut quick = open(&cluster, 0).await;
@@ -538,14 +535,14 @@ async fn slow_client_blocks_no_others_and_misses_nothing() {
     let value = "x".repeat(100_000);
     // Far more than the connection and the send queue can buffer.
     for _ in 0..300 {
-        let written = cluster.client(0).put("a", &value).await.expect("a put");
+        let written = cluster.client(0).put("a", &value).await.unwrap();
         assert_eq!(
             quick.events(1).await.iter().map(revision).collect::<Vec<_>>(),
             [written]
         );
     }
-    let told: Vec<i64> = slow.events(300).await.iter().map(revision).collect();
-    assert_eq!(told, (2..=301).collect::<Vec<_>>());
+    let received: Vec<i64> = slow.events(300).await.iter().map(revision).collect();
+    assert_eq!(received, (2..=301).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -568,25 +565,25 @@ async fn ten_thousand_watchers_each_get_their_events() {
     }
     let mut client = cluster.client(0);
     for number in 0..3 {
-        client.put(&format!("all/{number}"), "x").await.expect("a put");
+        client.put(&format!("all/{number}"), "x").await.unwrap();
     }
     for number in 0..STREAMS {
         client
             .put(&format!("one/{number}/{}", 2 * number), "x")
             .await
-            .expect("a put");
+            .unwrap();
     }
     for (number, stream) in streams.iter_mut().enumerate() {
-        let mut told = vec![0; EACH];
-        while told.iter().sum::<usize>() < 3 * EACH / 2 + 1 {
-            let response = stream.next().await.expect("a response");
-            told[response.watch_id as usize] += response.events.len();
+        let mut received = vec![0; EACH];
+        while received.iter().sum::<usize>() < 3 * EACH / 2 + 1 {
+            let response = stream.next().await.unwrap();
+            received[response.watch_id as usize] += response.events.len();
         }
         let expected = |watcher: usize| match watcher % 2 {
             0 => usize::from(watcher == 2 * number),
             _ => 3,
         };
-        assert_eq!(told, (0..EACH).map(expected).collect::<Vec<_>>());
+        assert_eq!(received, (0..EACH).map(expected).collect::<Vec<_>>());
     }
 }
 
@@ -598,27 +595,26 @@ async fn require_leader_requests_fail_without_a_leader() {
     let others = [leader, (leader + 2) % 3];
     let endpoint = cluster.members[alone].client_url.clone();
     let require = || WatchStream::open_with(&endpoint, &[("hasleader", "true")]);
-    let mut patient = open(&cluster, alone).await;
-    let mut demanding = require().await.expect("there is a leader");
-    patient.create(watch_all(0)).await;
-    demanding.create(watch_all(0)).await;
+    let mut ordinary = open(&cluster, alone).await;
+    let mut requiring = require().await.unwrap();
+    ordinary.create(watch_all(0)).await;
+    requiring.create(watch_all(0)).await;
     cluster.kill(others[0]);
     cluster.kill(others[1]);
-    let end = demanding.next().await.expect_err("the end");
+    let end = requiring.next().await.unwrap_err();
     assert_eq!(
         (end.code(), end.message()),
         (Code::Unavailable, "etcdserver: no leader")
     );
-    let refused = require().await.err().expect("refused");
+    let refused = require().await.err().unwrap();
     assert_eq!(
         (refused.code(), refused.message()),
         (Code::Unavailable, "etcdserver: no leader")
     );
     let mut kv = KvClient::new(channel(&endpoint));
     let mut put = tonic::Request::new(put_request(b"a", b"1"));
-    put.metadata_mut()
-        .insert("hasleader", "true".parse().expect("ASCII"));
-    let refused = kv.put(put).await.expect_err("refused at once");
+    put.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    let refused = kv.put(put).await.unwrap_err();
     assert_eq!(
         (refused.code(), refused.message()),
         (Code::Unavailable, "etcdserver: no leader")
@@ -627,11 +623,11 @@ async fn require_leader_requests_fail_without_a_leader() {
         cluster.restart(other).await;
     }
     cluster.await_ready().await;
-    cluster.client(alone).put("a", "1").await.expect("a put");
+    cluster.client(alone).put("a", "1").await.unwrap();
     assert_eq!(
-        patient.told(1).await,
+        ordinary.short_events(1).await,
         ["+a=1 @2"],
-        "whoever did not ask for it stays"
+        "a stream without require-leader must survive"
     );
     let mut again = wait_for(PATIENCE, "a stream that requires a leader", || async {
         require().await.ok()

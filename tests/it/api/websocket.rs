@@ -17,33 +17,28 @@ struct Socket(WebSocketStream<TcpStream>);
 impl Socket {
     /// Opens a path with these headers.
     async fn open(url: &str, path: &str, headers: &[(&'static str, &str)]) -> Result<Socket, Error> {
-        let address = url.strip_prefix("http://").expect("a URL of ours");
+        let address = url.strip_prefix("http://").unwrap();
         let mut request = format!("ws://{address}{path}").into_client_request()?;
         for (name, value) in headers {
-            request
-                .headers_mut()
-                .insert(*name, value.parse().expect("a header"));
+            request.headers_mut().insert(*name, value.parse().unwrap());
         }
-        let stream = TcpStream::connect(address).await.expect("connected");
+        let stream = TcpStream::connect(address).await.unwrap();
         client_async(request, stream)
             .await
             .map(|(socket, _)| Socket(socket))
     }
 
     async fn send(&mut self, message: Value) {
-        self.0
-            .send(Message::text(message.to_string()))
-            .await
-            .expect("sent");
+        self.0.send(Message::text(message.to_string())).await.unwrap();
     }
 
     async fn next(&mut self) -> Value {
         let message = tokio::time::timeout(PATIENCE, self.0.next()).await;
         let message = message
-            .expect("an answer in time")
-            .expect("an answer")
-            .expect("a message");
-        serde_json::from_str(message.to_text().expect("text")).expect("JSON")
+            .expect("timed out waiting for a response")
+            .unwrap()
+            .unwrap();
+        serde_json::from_str(message.to_text().unwrap()).unwrap()
     }
 }
 
@@ -51,16 +46,16 @@ impl Socket {
 async fn watch_sends_events_until_the_socket_is_closed() {
     let cluster = Cluster::start(1).await;
     let url = &cluster.members[0].client_url;
-    let mut socket = Socket::open(url, "/v3/watch", &[]).await.expect("opened");
+    let mut socket = Socket::open(url, "/v3/watch", &[]).await.unwrap();
     socket.send(json!({"create_request": {"key": "Zm9v"}})).await;
     assert_eq!(socket.next().await["result"]["created"], true);
-    cluster.client(0).put("foo", "bar").await.expect("a put");
+    cluster.client(0).put("foo", "bar").await.unwrap();
     assert_eq!(socket.next().await["result"]["events"][0]["kv"]["value"], "YmFy");
     // A second watch on the same socket.
     socket.send(json!({"create_request": {"key": "YQ=="}})).await;
     assert_eq!(socket.next().await["result"]["watch_id"], "1");
 
-    socket.0.close(None).await.expect("closed");
+    socket.0.close(None).await.unwrap();
     wait_for(PATIENCE, "the watches to end", || async {
         let metrics = get(url, "/metrics").await.text();
         metrics
@@ -69,7 +64,7 @@ async fn watch_sends_events_until_the_socket_is_closed() {
     })
     .await;
 
-    let mut wrong = Socket::open(url, "/v3/watch", &[]).await.expect("opened");
+    let mut wrong = Socket::open(url, "/v3/watch", &[]).await.unwrap();
     wrong.send(json!({"create_request": {"key": 7}})).await;
     let refusal = wrong.next().await["error"]["message"].to_string();
     assert!(refusal.contains("create_request.key"), "{refusal}");
@@ -80,19 +75,20 @@ async fn websocket_accepts_a_token_and_rejects_foreign_origins() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4", "--cors", "http://known.example"]).await;
     let url = &cluster.members[0].client_url;
     enable_auth(url, "r").await;
-    let mut login = Socket::open(url, "/v3/auth/authenticate", &[])
-        .await
-        .expect("opened");
+    let mut login = Socket::open(url, "/v3/auth/authenticate", &[]).await.unwrap();
     login.send(json!({"name": "root", "password": "r"})).await;
-    let token = login.next().await["token"].as_str().expect("a token").to_string();
+    let token = login.next().await["token"].as_str().unwrap().to_string();
 
     let put = json!({"key": "Zm9v", "value": "YmFy"});
-    let mut nobody = Socket::open(url, "/v3/kv/put", &[]).await.expect("opened");
-    nobody.send(put.clone()).await;
-    assert_eq!(nobody.next().await["message"], "etcdserver: user name is empty");
+    let mut anonymous = Socket::open(url, "/v3/kv/put", &[]).await.unwrap();
+    anonymous.send(put.clone()).await;
+    assert_eq!(
+        anonymous.next().await["message"],
+        "etcdserver: user name is empty"
+    );
     let protocol = format!("Bearer, {token}");
     let token = [("sec-websocket-protocol", protocol.as_str())];
-    let mut root = Socket::open(url, "/v3/kv/put", &token).await.expect("opened");
+    let mut root = Socket::open(url, "/v3/kv/put", &token).await.unwrap();
     root.send(put).await;
     assert!(root.next().await["header"]["revision"].is_string());
 

@@ -9,6 +9,7 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::*;
+use rcgen::KeyPair;
 use serde_json::json;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
@@ -16,29 +17,42 @@ use tonic::{Code, Request, Status};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::process::wait_for;
+use crate::support::programs::require;
 use crate::support::rpc::channel;
 use crate::support::tls::Addresses;
 
 const BAD: (Code, &str) = (Code::Unauthenticated, "etcdserver: invalid auth token");
 const OLD: (Code, &str) = (Code::InvalidArgument, "etcdserver: revision of auth store is old");
 
-/// Key files, generated with openssl as etcd's documentation describes.
+/// A directory of key pairs, each in `NAME.pem` and `NAME.pub`, and an HMAC secret in `secret.pem`.
 struct Keys(PathBuf);
 
 impl Keys {
-    /// Returns `None` if openssl is not installed.
-    fn make(dir: &Path) -> Option<Keys> {
-        let openssl = |command: &str| {
-            let run = Command::new("openssl")
-                .args(command.split(' '))
-                .current_dir(dir)
-                .output();
-            run.is_ok_and(|output| output.status.success())
-        };
-        if !openssl("version") {
-            println!("skipped: no openssl on this machine");
-            return None;
+    fn generate(dir: &Path) -> Keys {
+        let generate = |algorithm| KeyPair::generate_for(algorithm).unwrap();
+        // ring cannot generate RSA keys, so this one is a fixture.
+        let rsa = include_str!("../../fixtures/certificates/version-1.key");
+        for (name, key) in [
+            ("rsa", KeyPair::from_pem(rsa).unwrap()),
+            ("ec", generate(&rcgen::PKCS_ECDSA_P256_SHA256)),
+            ("ec-other", generate(&rcgen::PKCS_ECDSA_P256_SHA256)),
+            ("ec384", generate(&rcgen::PKCS_ECDSA_P384_SHA384)),
+            ("ed", generate(&rcgen::PKCS_ED25519)),
+        ] {
+            std::fs::write(dir.join(format!("{name}.pem")), key.serialize_pem()).unwrap();
+            std::fs::write(dir.join(format!("{name}.pub")), key.public_key_pem()).unwrap();
         }
+        std::fs::write(dir.join("secret.pem"), "a secret").unwrap();
+        Keys(dir.to_path_buf())
+    }
+
+    /// Generates the keys with openssl, as etcd's documentation describes.
+    fn generate_with_openssl(dir: &Path) -> Keys {
+        let openssl = |args: &str| {
+            let mut command = Command::new(require("openssl"));
+            let output = command.args(args.split(' ')).current_dir(dir).output().unwrap();
+            assert!(output.status.success(), "openssl {args}: {output:?}");
+        };
         for command in [
             "genrsa -out rsa.pem 2048",
             "genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out ec.pem",
@@ -48,17 +62,17 @@ impl Keys {
             "ecparam -genkey -noout -name secp384r1 -out ec384-old.pem",
             "genpkey -algorithm ED25519 -out ed.pem",
         ] {
-            assert!(openssl(command), "openssl {command}");
+            openssl(command);
         }
         for key in ["rsa", "ec", "ec384", "ec-old", "ec384-old", "ed"] {
-            assert!(openssl(&format!("pkey -in {key}.pem -pubout -out {key}.pub")));
+            openssl(&format!("pkey -in {key}.pem -pubout -out {key}.pub"));
         }
-        std::fs::write(dir.join("secret.pem"), "a secret").expect("written");
-        Some(Keys(dir.to_path_buf()))
+        std::fs::write(dir.join("secret.pem"), "a secret").unwrap();
+        Keys(dir.to_path_buf())
     }
 
     fn read(&self, name: &str) -> Vec<u8> {
-        std::fs::read(self.0.join(name)).expect("made before")
+        std::fs::read(self.0.join(name)).unwrap()
     }
 
     /// Returns the `--auth-token` value for a signing method and key.
@@ -72,28 +86,28 @@ impl Keys {
     }
 }
 
-/// The auth revision after [`guard`]: it starts at 1, and each of the three changes adds one.
+/// The auth revision after [`enable_auth`]: it starts at 1, and each of the three changes adds one.
 const REVISION: u64 = 4;
 
-async fn guard(cluster: &Cluster) {
-    guard_at(auth(cluster, 0)).await;
+async fn enable_auth(cluster: &Cluster) {
+    enable_auth_at(auth(cluster, 0)).await;
 }
 
-async fn guard_at(mut client: AuthClient<Channel>) {
+async fn enable_auth_at(mut client: AuthClient<Channel>) {
     for name in ["root", "alice"] {
         let user = AuthUserAddRequest {
             name: name.to_string(),
             password: "p".to_string(),
             ..Default::default()
         };
-        client.user_add(user).await.expect("added");
+        client.user_add(user).await.unwrap();
     }
     let grant = AuthUserGrantRoleRequest {
         user: "root".to_string(),
         role: "root".to_string(),
     };
-    client.user_grant_role(grant).await.expect("granted");
-    client.auth_enable(AuthEnableRequest {}).await.expect("enabled");
+    client.user_grant_role(grant).await.unwrap();
+    client.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
 fn auth(cluster: &Cluster, member: usize) -> AuthClient<Channel> {
@@ -103,7 +117,7 @@ fn auth(cluster: &Cluster, member: usize) -> AuthClient<Channel> {
 fn with<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     let metadata = request.metadata_mut();
-    metadata.insert("token", token.parse().expect("a token is ASCII"));
+    metadata.insert("token", token.parse().unwrap());
     request
 }
 
@@ -129,59 +143,57 @@ async fn put(cluster: &Cluster, member: usize, token: &str) -> Result<(), Status
 }
 
 #[track_caller]
-fn refused(answer: Result<(), Status>, expected: (Code, &str)) {
-    let status = answer.expect_err("it must be refused");
+fn assert_rejected(answer: Result<(), Status>, expected: (Code, &str)) {
+    let status = answer.unwrap_err();
     assert_eq!((status.code(), status.message()), expected);
 }
 
-/// Returns a token in etcd's format that is signed with `key` and expires in `ends` seconds.
-fn forge(algorithm: Algorithm, key: &EncodingKey, revision: u64, ends: i64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
-    let exp = now.as_secs() as i64 + ends;
+/// Returns a token in etcd's format that is signed with `key` and expires in `ttl` seconds.
+fn forge(algorithm: Algorithm, key: &EncodingKey, revision: u64, ttl: i64) -> String {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    let exp = now.as_secs() as i64 + ttl;
     let claims = json!({"username": "root", "revision": revision, "exp": exp});
-    jsonwebtoken::encode(&Header::new(algorithm), &claims, key).expect("signed")
+    jsonwebtoken::encode(&Header::new(algorithm), &claims, key).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let Some(keys) = Keys::make(dir.path()) else {
-        return;
-    };
+    let dir = tempfile::tempdir().unwrap();
+    let keys = Keys::generate(dir.path());
     let flag = keys.flag("RS256", "rsa");
     let flags = ["--bcrypt-cost", "4", "--auth-token", flag.as_str()];
     let mut cluster = Cluster::start_with(3, &flags).await;
-    guard(&cluster).await;
-    let token = log_in(&cluster, 0, "root").await.expect("a token");
+    enable_auth(&cluster).await;
+    let token = log_in(&cluster, 0, "root").await.unwrap();
     for member in 0..3 {
-        put(&cluster, member, &token).await.expect("known everywhere");
+        put(&cluster, member, &token).await.unwrap();
     }
-    let ours = EncodingKey::from_rsa_pem(&keys.read("rsa.pem")).expect("a key");
+    let ours = EncodingKey::from_rsa_pem(&keys.read("rsa.pem")).unwrap();
     let good = forge(Algorithm::RS256, &ours, REVISION, 60);
-    put(&cluster, 1, &good).await.expect("that is how they are made");
-    let elsewhere = json!({"username": "root", "revision": REVISION, "aud": "pontoon"});
-    let elsewhere = jsonwebtoken::encode(&Header::new(Algorithm::RS256), &elsewhere, &ours);
-    put(&cluster, 1, &elsewhere.expect("signed"))
+    put(&cluster, 1, &good).await.unwrap();
+    let with_audience = json!({"username": "root", "revision": REVISION, "aud": "pontoon"});
+    let with_audience = jsonwebtoken::encode(&Header::new(Algorithm::RS256), &with_audience, &ours);
+    put(&cluster, 1, &with_audience.unwrap())
         .await
-        .expect("without an end, and for somebody");
-    forged_tokens_are_refused(&cluster, &keys, &token).await;
-    refused(
+        .expect("a token with an audience and no expiry is valid");
+    check_forged_tokens(&cluster, &keys, &token).await;
+    assert_rejected(
         put(&cluster, 1, &forge(Algorithm::RS256, &ours, REVISION, -1)).await,
         BAD,
     );
-    refused(
+    assert_rejected(
         put(&cluster, 1, &forge(Algorithm::RS256, &ours, REVISION - 1, 60)).await,
         OLD,
     );
     // Members store nothing about tokens, so tokens survive a restart.
     assert!(cluster.terminate(2).await.success());
     cluster.spawn(2);
-    wait_for(PATIENCE, "the member to know the token", || async {
+    wait_for(PATIENCE, "the member to accept the token", || async {
         put(&cluster, 2, &token).await.ok()
     })
     .await;
-    let alice = log_in(&cluster, 1, "alice").await.expect("a token");
-    refused(
+    let alice = log_in(&cluster, 1, "alice").await.unwrap();
+    assert_rejected(
         put(&cluster, 2, &alice).await,
         (Code::PermissionDenied, "etcdserver: permission denied"),
     );
@@ -189,36 +201,36 @@ async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
     let role = AuthRoleAddRequest {
         name: "role".to_string(),
     };
-    auth(&cluster, 1)
-        .role_add(with(&token, role))
-        .await
-        .expect("added");
+    auth(&cluster, 1).role_add(with(&token, role)).await.unwrap();
     for member in 0..3 {
         // A write is authorized at its position in the log, even if this member is lagging.
-        refused(put(&cluster, member, &token).await, OLD);
+        assert_rejected(put(&cluster, member, &token).await, OLD);
     }
-    let again = log_in(&cluster, 2, "root").await.expect("a token");
-    put(&cluster, 0, &again).await.expect("a new one is good");
+    let again = log_in(&cluster, 2, "root").await.unwrap();
+    put(&cluster, 0, &again).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn time_claims_are_checked_as_in_etcd() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let secret = dir.path().join("secret");
-    std::fs::write(&secret, "a secret").expect("written");
-    let flags = [
-        "--bcrypt-cost=4".to_string(),
-        format!("--auth-token=jwt,sign-method=HS256,priv-key={}", secret.display()),
-    ];
+async fn time_claims_are_validated() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = hmac_flags(dir.path());
     let cluster = Cluster::start_with(1, &[&flags[0], &flags[1]]).await;
     check_time_claims(&cluster.members[0].client_url, false).await;
-    let Some(binary) = Etcd::find() else {
-        return println!("skipped the comparison: no etcd on this machine");
-    };
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcd_validates_time_claims_the_same_way() {
+    let dir = tempfile::tempdir().unwrap();
     let mut addresses = Addresses::with_plain_peers();
     addresses.clients[0] = addresses.clients[0].replace("https", "http");
-    let _etcd = addresses.start_etcd(&binary, dir.path(), &flags);
+    let _etcd = addresses.start_etcd(&Etcd::binary(), dir.path(), &hmac_flags(dir.path()));
     check_time_claims(&addresses.clients[0], true).await;
+}
+
+fn hmac_flags(dir: &Path) -> [String; 2] {
+    let token = Keys::generate(dir).flag("HS256", "secret");
+    ["--bcrypt-cost=4".to_string(), format!("--auth-token={token}")]
 }
 
 async fn check_time_claims(url: &str, is_etcd: bool) {
@@ -227,8 +239,8 @@ async fn check_time_claims(url: &str, is_etcd: bool) {
         client.clone().user_list(AuthUserListRequest {}).await.ok()
     })
     .await;
-    guard_at(client.clone()).await;
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+    enable_auth_at(client.clone()).await;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let past = now.as_secs() - 10;
     let future = now.as_secs() + 3600;
     for (name, value, is_valid) in [
@@ -253,7 +265,7 @@ async fn check_time_claims(url: &str, is_etcd: bool) {
         let mut claims = json!({"username": "root", "revision": REVISION});
         claims[name] = value;
         let key = EncodingKey::from_secret(b"a secret");
-        let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key).expect("signed");
+        let token = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &key).unwrap();
         let response = client
             .clone()
             .user_list(with(&token, AuthUserListRequest {}))
@@ -264,13 +276,13 @@ async fn check_time_claims(url: &str, is_etcd: bool) {
 
 /// Tries tokens that are signed with another key, unsigned, signed with the public key as an HMAC secret, or
 /// modified after signing.
-async fn forged_tokens_are_refused(cluster: &Cluster, keys: &Keys, token: &str) {
-    let other = EncodingKey::from_ed_pem(&keys.read("ed.pem")).expect("a key");
+async fn check_forged_tokens(cluster: &Cluster, keys: &Keys, token: &str) {
+    let other = EncodingKey::from_ed_pem(&keys.read("ed.pem")).unwrap();
     let public = EncodingKey::from_secret(&keys.read("rsa.pub"));
-    let (head, rest) = token.split_once('.').expect("three parts");
-    let (claims, signature) = rest.split_once('.').expect("three parts");
-    let alice = log_in(cluster, 0, "alice").await.expect("a token");
-    let alices = alice.split('.').nth(1).expect("three parts");
+    let (head, rest) = token.split_once('.').unwrap();
+    let (claims, signature) = rest.split_once('.').unwrap();
+    let alice = log_in(cluster, 0, "alice").await.unwrap();
+    let alices = alice.split('.').nth(1).unwrap();
     // {"alg":"none"}
     let unsigned = format!("eyJhbGciOiJub25lIn0.{claims}.");
     for forged in [
@@ -282,30 +294,39 @@ async fn forged_tokens_are_refused(cluster: &Cluster, keys: &Keys, token: &str) 
         "abcdefghijklmnop.1".to_string(),
         ".".to_string(),
     ] {
-        refused(put(cluster, 1, &forged).await, BAD);
+        assert_rejected(put(cluster, 1, &forged).await, BAD);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_signing_method_verifies_its_own_tokens() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let Some(keys) = Keys::make(dir.path()) else {
-        return;
-    };
+    let dir = tempfile::tempdir().unwrap();
+    check_signing_methods(&Keys::generate(dir.path()), &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs openssl"]
+async fn every_signing_method_accepts_openssl_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    let sec1 = [("ES256", "ec-old"), ("ES384", "ec384-old")];
+    check_signing_methods(&Keys::generate_with_openssl(dir.path()), &sec1).await;
+}
+
+/// Checks the `extra` pairs of signing method and key, and then the standard ones.
+async fn check_signing_methods(keys: &Keys, extra: &[(&str, &str)]) {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    guard(&cluster).await;
+    enable_auth(&cluster).await;
     let mut earlier: Option<String> = None;
-    for (method, key) in [
+    let standard = [
         ("HS256", "secret"),
         ("HS512", "secret"),
         ("RS256", "rsa"),
         ("PS384", "rsa"),
         ("ES256", "ec"),
-        ("ES256", "ec-old"),
         ("ES384", "ec384"),
-        ("ES384", "ec384-old"),
         ("EdDSA", "ed"),
-    ] {
+    ];
+    for (method, key) in extra.iter().chain(&standard) {
         assert!(cluster.terminate(0).await.success());
         // The public key is derived from the private key.
         let public = format!("pub-key={}/{key}.pub,", keys.0.display());
@@ -318,13 +339,13 @@ async fn every_signing_method_verifies_its_own_tokens() {
         .await;
         put(&cluster, 0, &token)
             .await
-            .unwrap_or_else(|refused| panic!("{what}: {refused}"));
+            .unwrap_or_else(|status| panic!("{what}: {status}"));
         if let Some(earlier) = earlier.replace(token) {
-            refused(put(&cluster, 0, &earlier).await, BAD);
+            assert_rejected(put(&cluster, 0, &earlier).await, BAD);
         }
     }
     // With only the public key, a member verifies tokens but can't issue them.
-    let token = earlier.expect("the last one");
+    let token = earlier.unwrap();
     assert!(cluster.terminate(0).await.success());
     let public = format!("jwt,sign-method=EdDSA,pub-key={}/ed.pub", keys.0.display());
     cluster.set_flags(&["--auth-token", &public]);
@@ -334,11 +355,11 @@ async fn every_signing_method_verifies_its_own_tokens() {
     })
     .await;
     assert!(log_in(&cluster, 0, "root").await.is_err());
-    tokens_end(&mut cluster, &keys).await;
+    check_expiry(&mut cluster, keys).await;
 }
 
 /// Uses a token with a one-second TTL until it expires.
-async fn tokens_end(cluster: &mut Cluster, keys: &Keys) {
+async fn check_expiry(cluster: &mut Cluster, keys: &Keys) {
     assert!(cluster.terminate(0).await.success());
     let flag = keys.flag("EdDSA", "ed").replace("ttl=1h", "ttl=1s");
     cluster.set_flags(&["--auth-token", &flag]);
@@ -348,7 +369,7 @@ async fn tokens_end(cluster: &mut Cluster, keys: &Keys) {
         log_in(cluster, 0, "root").await.ok()
     })
     .await;
-    let status = wait_for(PATIENCE, "the token's end", || async {
+    let status = wait_for(PATIENCE, "the token to expire", || async {
         put(cluster, 0, &token).await.err()
     })
     .await;
@@ -358,17 +379,15 @@ async fn tokens_end(cluster: &mut Cluster, keys: &Keys) {
 #[tokio::test]
 async fn invalid_keys_and_options_fail_startup() {
     use crate::support::cluster::BINARY;
-    let dir = tempfile::tempdir().expect("a directory");
-    std::fs::write(dir.path().join("noise.pem"), "no key").expect("written");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("noise.pem"), "no key").unwrap();
     let noise = dir.path().join("noise.pem").display().to_string();
-    let mut useless = Vec::new();
-    if let Some(keys) = Keys::make(dir.path()) {
-        let two = keys.flag("ES256", "ec").replace("ec.pub", "ec-old.pub");
-        useless.push((two, "priv-key and pub-key do not match"));
-        useless.push((keys.flag("ES256", "ec384"), "priv-key is not a valid ES256 key"));
-        useless.push((keys.flag("RS256", "ed"), "priv-key is not a valid RS256 key"));
-    }
-    useless.extend([
+    let keys = Keys::generate(dir.path());
+    let mismatched = keys.flag("ES256", "ec").replace("ec.pub", "ec-other.pub");
+    let cases = [
+        (mismatched, "priv-key and pub-key do not match"),
+        (keys.flag("ES256", "ec384"), "priv-key is not a valid ES256 key"),
+        (keys.flag("RS256", "ed"), "priv-key is not a valid RS256 key"),
         (
             "jwt,sign-method=RS999,priv-key=k".to_string(),
             "sign-method=\"RS999\" is not supported",
@@ -385,8 +404,8 @@ async fn invalid_keys_and_options_fail_startup() {
         ("jwt,what=x".to_string(), "unknown option \"what=x\""),
         ("jwt".to_string(), "--auth-token"),
         ("kerberos".to_string(), "--auth-token"),
-    ]);
-    for (options, words) in useless {
+    ];
+    for (options, words) in cases {
         let output = Command::new(BINARY)
             .args(["serve", "--listen-client-urls", "http://127.0.0.1:0"])
             .args([
@@ -399,10 +418,10 @@ async fn invalid_keys_and_options_fail_startup() {
             .arg(dir.path().join("data"))
             .env_clear()
             .output()
-            .expect("ran");
-        let said = String::from_utf8_lossy(&output.stderr);
-        let said = format!("{said}{}", String::from_utf8_lossy(&output.stdout));
-        assert!(!output.status.success(), "{options} was accepted: {said}");
-        assert!(said.contains(words), "{options}: {words:?} is not in {said}");
+            .unwrap();
+        let text = String::from_utf8_lossy(&output.stderr);
+        let text = format!("{text}{}", String::from_utf8_lossy(&output.stdout));
+        assert!(!output.status.success(), "{options} was accepted: {text}");
+        assert!(text.contains(words), "{options}: {words:?} is not in {text}");
     }
 }

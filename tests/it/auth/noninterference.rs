@@ -61,7 +61,7 @@ fn client(cluster: &Cluster, login: Option<&str>) -> Client {
         login: login.map(|name| (name.to_string(), "p".to_string())),
         ..Options::default()
     };
-    Client::with(&[cluster.members[0].client_url.clone()], options).expect("an address")
+    Client::with(&[cluster.members[0].client_url.clone()], options).unwrap()
 }
 
 /// Starts a cluster with the hidden data and the user alice, who can read and write `a…` and `b…`.
@@ -77,14 +77,14 @@ async fn start(run: usize) -> Cluster {
             password: password.to_string(),
             ..Default::default()
         };
-        setup.user_add(user).await.expect("added");
+        setup.user_add(user).await.unwrap();
         let role = AuthRoleAddRequest { name: name.clone() };
-        setup.role_add(role).await.expect("added");
+        setup.role_add(role).await.unwrap();
         let grant = AuthUserGrantRoleRequest {
             user: name.clone(),
             role: name.clone(),
         };
-        setup.user_grant_role(grant).await.expect("granted");
+        setup.user_grant_role(grant).await.unwrap();
     }
     let perm = Permission {
         perm_type: Type::Readwrite as i32,
@@ -95,22 +95,22 @@ async fn start(run: usize) -> Cluster {
         name: "alice".to_string(),
         perm: Some(perm),
     };
-    setup.role_grant_permission(grant).await.expect("granted");
+    setup.role_grant_permission(grant).await.unwrap();
     for (at, name) in names.iter().enumerate() {
         let id = 1000 * (run as i64 + 1) + at as i64;
         setup
             .lease_grant(LeaseGrantRequest { ttl: 1000, id })
             .await
-            .expect("granted");
+            .unwrap();
         let put = PutRequest {
             key: name.clone().into(),
             value: name.clone().into(),
             lease: id,
             ..PutRequest::default()
         };
-        setup.put(put).await.expect("put");
+        setup.put(put).await.unwrap();
     }
-    setup.auth_enable(AuthEnableRequest {}).await.expect("enabled");
+    setup.auth_enable(AuthEnableRequest {}).await.unwrap();
     cluster
 }
 
@@ -145,7 +145,7 @@ impl Generator {
 
     fn value(&mut self, field: &FieldDescriptor, depth: usize) -> Value {
         let number = match field.name() {
-            "ID" | "lease" => *LEASES.choose(&mut self.rng).expect("some"),
+            "ID" | "lease" => *LEASES.choose(&mut self.rng).unwrap(),
             "TTL" => 1000,
             _ => self.rng.random_range(0..8),
         };
@@ -153,7 +153,7 @@ impl Generator {
             Kind::Message(inner) => Value::Message(self.message(&inner, depth + 1)),
             Kind::Enum(kind) => {
                 let numbers: Vec<i32> = kind.values().map(|value| value.number()).collect();
-                Value::EnumNumber(*numbers.choose(&mut self.rng).expect("some"))
+                Value::EnumNumber(*numbers.choose(&mut self.rng).unwrap())
             }
             Kind::Bool => Value::Bool(self.rng.random()),
             Kind::Bytes => Value::Bytes(self.name().into()),
@@ -167,7 +167,7 @@ impl Generator {
     }
 
     fn name(&mut self) -> String {
-        self.names.choose(&mut self.rng).expect("some").clone()
+        self.names.choose(&mut self.rng).unwrap().clone()
     }
 }
 
@@ -220,25 +220,23 @@ async fn answer(
     token: Option<&str>,
 ) -> String {
     let mut grpc = tonic::client::Grpc::new(channel(url));
-    grpc.ready().await.expect("connected");
+    grpc.ready().await.unwrap();
     let mut request = Request::new(message);
     if let Some(token) = token {
-        request
-            .metadata_mut()
-            .insert("token", token.parse().expect("ASCII"));
+        request.metadata_mut().insert("token", token.parse().unwrap());
     }
-    let path = pontoon::pb::path(method).parse().expect("a path");
+    let path = pontoon::pb::path(method).parse().unwrap();
     let first = async {
-        let answers = grpc
+        let responses = grpc
             .server_streaming(request, path, Dynamic(method.output()))
             .await?;
-        answers.into_inner().message().await
+        responses.into_inner().message().await
     };
     let first = tokio::time::timeout(PATIENCE, first).await;
-    match first.unwrap_or_else(|_| panic!("{} does not answer", method.full_name())) {
+    match first.unwrap_or_else(|_| panic!("{} timed out", method.full_name())) {
         Ok(None) => "nothing".to_string(),
         Ok(Some(message)) => {
-            let mut json = serde_json::to_value(&message).expect("JSON");
+            let mut json = serde_json::to_value(&message).unwrap();
             remove_varying(&mut json);
             json.to_string()
         }
@@ -278,7 +276,7 @@ async fn transcript(run: usize, seed: u64, requests: u64) -> Vec<String> {
     let cluster = start(run).await;
     let url = &cluster.members[0].client_url;
     let alice = client(&cluster, Some("alice"));
-    let token = alice.token_to_lend().await.expect("logged in").expect("a token");
+    let token = alice.token_to_lend().await.unwrap().unwrap();
     let methods: Vec<MethodDescriptor> = REFLECTION
         .services()
         .filter(|service| PACKAGES.contains(&service.package_name()))
@@ -298,20 +296,20 @@ async fn transcript(run: usize, seed: u64, requests: u64) -> Vec<String> {
         let method = &methods[at as usize % methods.len()];
         let mut message = generator.message(&method.input(), 0);
         avoid_waiting(method, &mut message, &mut generator);
-        let (who, token) = match generator.rng.random_range(0..8) {
-            0 => ("nobody", None),
+        let (caller, token) = match generator.rng.random_range(0..8) {
+            0 => ("anonymous", None),
             1 => ("a forger", Some("abcdefghijklmnop.1")),
             _ => ("alice", Some(&token[..])),
         };
-        let request = serde_json::to_string(&message).expect("JSON");
-        let answer = answer(url, method, message, token).await;
-        transcript.push(format!("{who}: {} {request}: {answer}", method.full_name()));
+        let request = serde_json::to_string(&message).unwrap();
+        let response = answer(url, method, message, token).await;
+        transcript.push(format!("{caller}: {} {request}: {response}", method.full_name()));
     }
-    no_page_names_them(url, &token, &hidden(run)).await;
+    check_pages_omit_hidden_names(url, &token, &hidden(run)).await;
     transcript
 }
 
-async fn no_page_names_them(url: &str, token: &str, hidden: &[String]) {
+async fn check_pages_omit_hidden_names(url: &str, token: &str, hidden: &[String]) {
     for path in [
         "/",
         "/metrics",
@@ -323,9 +321,9 @@ async fn no_page_names_them(url: &str, token: &str, hidden: &[String]) {
         "/kv/?prefix",
     ] {
         for headers in [&[][..], &[("Authorization", token)]] {
-            let answer = ask(url, "GET", path, headers, b"").await.text();
-            let named = hidden.iter().find(|name| answer.contains(&name[..]));
-            assert_eq!(named, None, "{path}: {answer}");
+            let response = ask(url, "GET", path, headers, b"").await.text();
+            let named = hidden.iter().find(|name| response.contains(&name[..]));
+            assert_eq!(named, None, "{path}: {response}");
         }
     }
 }
@@ -344,6 +342,6 @@ async fn hidden_data_does_not_affect_responses() {
         .filter(|line| line.starts_with("alice") && line.contains("\"revision\""));
     assert!(
         served.count() as u64 > requests / 20,
-        "hardly anything was answered: {first:#?}"
+        "too few requests succeeded: {first:#?}"
     );
 }

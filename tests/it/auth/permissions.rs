@@ -1,5 +1,5 @@
 //! Authorization of each call, tested through the JSON gateway, which forwards tokens to the gRPC services.
-//! The same calls are sent to a real etcd if one is installed.
+//! A second test sends the same calls to a real etcd.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const OK: &str = "ok";
 const DENIED: &str = "7 etcdserver: permission denied";
 /// The form of `DENIED` that etcd returns for some methods.
 const DENIED_BARE: &str = "2 auth: permission denied";
-const NOBODY: &str = "3 etcdserver: user name is empty";
+const NO_USER: &str = "3 etcdserver: user name is empty";
 const FORGED: &str = "16 etcdserver: invalid auth token";
 const NO_ROLE: &str = "9 etcdserver: role name not found";
 
@@ -26,24 +26,24 @@ fn bytes(text: &str) -> String {
 }
 
 /// A server and the tokens of its users.
-struct Site {
+struct Server {
     url: String,
     tokens: BTreeMap<&'static str, String>,
 }
 
-impl Site {
-    fn new(url: &str) -> Site {
-        Site {
+impl Server {
+    fn new(url: &str) -> Server {
+        Server {
             url: url.to_string(),
             tokens: BTreeMap::new(),
         }
     }
 
     /// Returns the response, or the error's code and text.
-    async fn call(&self, who: &str, path: &str, body: &Value) -> Result<Value, String> {
+    async fn call(&self, user: &str, path: &str, body: &Value) -> Result<Value, String> {
         let token = self
             .tokens
-            .get(who)
+            .get(user)
             .map(|token| ("Authorization", token.as_str()));
         let headers: Vec<_> = token.into_iter().collect();
         let path = format!("/v3/{path}");
@@ -64,9 +64,9 @@ impl Site {
         }
     }
 
-    async fn must(&self, who: &str, path: &str, body: Value) -> Value {
-        let answer = self.call(who, path, &body).await;
-        answer.unwrap_or_else(|refused| panic!("{who}: {path} {body}: {refused}"))
+    async fn must(&self, user: &str, path: &str, body: Value) -> Value {
+        let answer = self.call(user, path, &body).await;
+        answer.unwrap_or_else(|refused| panic!("{user}: {path} {body}: {refused}"))
     }
 
     async fn log_in(&mut self, name: &'static str, password: &str) -> Result<(), String> {
@@ -77,7 +77,7 @@ impl Site {
     }
 
     /// Adds root and alice, gives alice one role for each permission type, and enables authentication.
-    async fn guard(&mut self) {
+    async fn enable_auth(&mut self) {
         for name in ["root", "alice"] {
             self.must("", "auth/user/add", json!({"name": name, "password": "p"}))
                 .await;
@@ -99,7 +99,7 @@ impl Site {
             .await;
         self.must("", "auth/enable", json!({})).await;
         for name in ["root", "alice"] {
-            self.log_in(name, "p").await.expect("a token");
+            self.log_in(name, "p").await.unwrap();
         }
         self.tokens.insert("forger", "abcdefghijklmnop.1".to_string());
     }
@@ -143,17 +143,23 @@ enum Etcd34 {
 use Etcd34::{Agrees, Differs};
 
 /// User, path, request body, expected result, and whether etcd agrees.
-type Line = (&'static str, &'static str, Value, &'static str, Etcd34);
+type Case = (&'static str, &'static str, Value, &'static str, Etcd34);
 
 /// Revoking a lease deletes its keys, and listing a lease's keys reveals them, so both need key permissions.
-fn about_leases() -> Vec<Line> {
+fn lease_cases() -> Vec<Case> {
     let put = |key: &str, lease: i64| json!({"key": bytes(key), "lease": lease});
     let txn = |op: Value| json!({"failure": [{"request_put": op}]});
     let id = |lease: i64| json!({"ID": lease});
     let keys = |lease: i64| json!({"ID": lease, "keys": true});
     vec![
         ("alice", "lease/grant", json!({"ID": 9, "TTL": 1000}), OK, Agrees),
-        ("", "lease/grant", json!({"ID": 10, "TTL": 1000}), NOBODY, Differs),
+        (
+            "",
+            "lease/grant",
+            json!({"ID": 10, "TTL": 1000}),
+            NO_USER,
+            Differs,
+        ),
         ("alice", "kv/put", put("b1", OWN), OK, Agrees),
         ("alice", "kv/put", put("b1", 9), OK, Agrees),
         ("alice", "kv/put", put("b1", FOREIGN), DENIED, Agrees),
@@ -166,7 +172,7 @@ fn about_leases() -> Vec<Line> {
         ("alice", "lease/keepalive", id(WRITABLE), OK, Agrees),
         ("alice", "lease/keepalive", id(FOREIGN), DENIED, Differs),
         ("alice", "lease/keepalive", id(MIXED), DENIED, Differs),
-        ("", "lease/keepalive", id(OWN), NOBODY, Differs),
+        ("", "lease/keepalive", id(OWN), NO_USER, Differs),
         ("alice", "lease/timetolive", id(FOREIGN), OK, Agrees),
         ("alice", "lease/timetolive", keys(OWN), OK, Agrees),
         ("alice", "lease/timetolive", keys(READABLE), OK, Agrees),
@@ -183,30 +189,30 @@ fn about_leases() -> Vec<Line> {
 }
 
 /// `prev_kv` requires read permission.
-fn about_previous_pairs() -> Vec<Line> {
+fn prev_kv_cases() -> Vec<Case> {
     let put = |key: &str| json!({"key": bytes(key)});
-    let told = |key: &str| json!({"key": bytes(key), "prev_kv": true});
+    let with_prev_kv = |key: &str| json!({"key": bytes(key), "prev_kv": true});
     let nested = |kind: &str, op: Value| json!({"success": [{"request_txn": {"failure": [{kind: op}]}}]});
     vec![
         ("alice", "kv/put", put("w"), OK, Agrees),
-        ("alice", "kv/put", told("w"), DENIED, Agrees),
-        ("alice", "kv/put", told("a"), OK, Agrees),
+        ("alice", "kv/put", with_prev_kv("w"), DENIED, Agrees),
+        ("alice", "kv/put", with_prev_kv("a"), OK, Agrees),
         ("alice", "kv/put", put("r"), DENIED, Agrees),
-        ("alice", "kv/deleterange", told("w"), DENIED, Agrees),
+        ("alice", "kv/deleterange", with_prev_kv("w"), DENIED, Agrees),
         ("alice", "kv/deleterange", put("r"), DENIED, Agrees),
         ("alice", "kv/range", put("w"), DENIED, Agrees),
         ("alice", "kv/range", put("r"), OK, Agrees),
         (
             "alice",
             "kv/txn",
-            nested("request_put", told("w")),
+            nested("request_put", with_prev_kv("w")),
             DENIED,
             Differs,
         ),
         (
             "alice",
             "kv/txn",
-            nested("request_delete_range", told("w")),
+            nested("request_delete_range", with_prev_kv("w")),
             DENIED,
             Differs,
         ),
@@ -216,7 +222,7 @@ fn about_previous_pairs() -> Vec<Line> {
 }
 
 /// Users may get their own user and roles. The root role can be granted before it is created, but not read.
-fn about_oneself() -> Vec<Line> {
+fn own_user_cases() -> Vec<Case> {
     let user = |name: &str| json!({"name": name});
     let role = |name: &str| json!({"role": name});
     vec![
@@ -243,7 +249,7 @@ fn about_oneself() -> Vec<Line> {
 }
 
 /// Calls that only root may make, and calls that any authenticated user may make.
-fn about_root() -> Vec<Line> {
+fn root_cases() -> Vec<Case> {
     let nothing = || json!({});
     let member = || json!({"ID": "1", "peerURLs": ["http://127.0.0.1:1"]});
     let alarm = |action: &str| json!({"action": action, "memberID": "1", "alarm": "NOSPACE"});
@@ -254,7 +260,7 @@ fn about_root() -> Vec<Line> {
         ("alice", "maintenance/status", nothing(), OK, Differs),
         ("alice", "maintenance/alarm", alarm("GET"), OK, Agrees),
         ("alice", "cluster/member/list", nothing(), OK, Agrees),
-        ("", "cluster/member/list", nothing(), NOBODY, Differs),
+        ("", "cluster/member/list", nothing(), NO_USER, Differs),
         ("forger", "cluster/member/list", nothing(), FORGED, Differs),
         ("alice", "kv/compaction", json!({"revision": 1}), DENIED, Differs),
         ("alice", "maintenance/alarm", alarm("ACTIVATE"), DENIED, Differs),
@@ -299,9 +305,9 @@ fn about_root() -> Vec<Line> {
 }
 
 /// The Lock and Election services act with the caller's permissions, and lose the status codes of errors.
-fn about_recipes() -> Vec<Line> {
+fn lock_and_election_cases() -> Vec<Case> {
     const DENIED: &str = "2 etcdserver: permission denied";
-    const NOBODY: &str = "2 etcdserver: user name is empty";
+    const NO_USER: &str = "2 etcdserver: user name is empty";
     const FORGED: &str = "2 etcdserver: invalid auth token";
     let lock = |name: &str| json!({"name": bytes(name), "lease": 9});
     let unlock = |key: &str| json!({"key": bytes(key)});
@@ -310,7 +316,7 @@ fn about_recipes() -> Vec<Line> {
     vec![
         ("alice", "lock/lock", lock("a"), OK, Agrees),
         ("alice", "lock/lock", lock("z"), DENIED, Agrees),
-        ("", "lock/lock", lock("a"), NOBODY, Agrees),
+        ("", "lock/lock", lock("a"), NO_USER, Agrees),
         ("forger", "lock/lock", lock("a"), FORGED, Agrees),
         ("alice", "lock/unlock", unlock("z"), DENIED, Agrees),
         ("alice", "lock/unlock", unlock("a/9"), OK, Agrees),
@@ -323,59 +329,66 @@ fn about_recipes() -> Vec<Line> {
     ]
 }
 
-fn script() -> Vec<Line> {
+fn script() -> Vec<Case> {
     [
-        about_leases(),
-        about_previous_pairs(),
-        about_oneself(),
-        about_root(),
-        about_recipes(),
+        lease_cases(),
+        prev_kv_cases(),
+        own_user_cases(),
+        root_cases(),
+        lock_and_election_cases(),
     ]
     .concat()
 }
 
 /// Runs the script and returns the results that differ from the expected ones.
-async fn surprises(site: &Site, compare: impl Fn(Etcd34) -> bool) -> Vec<String> {
-    let mut surprises = Vec::new();
-    for (who, path, body, expected, etcd) in script() {
+async fn mismatches(server: &Server, compare: impl Fn(Etcd34) -> bool) -> Vec<String> {
+    let mut mismatches = Vec::new();
+    for (user, path, body, expected, etcd) in script() {
         if !compare(etcd) {
             continue;
         }
-        let answer = site.call(who, path, &body).await;
-        let said = answer.map_or_else(|refused| refused, |_| OK.to_string());
-        if said != expected {
-            surprises.push(format!("{who:?}: {path} {body}: {said:?}, not {expected:?}"));
+        let answer = server.call(user, path, &body).await;
+        let outcome = answer.map_or_else(|refused| refused, |_| OK.to_string());
+        if outcome != expected {
+            mismatches.push(format!("{user:?}: {path} {body}: {outcome:?}, not {expected:?}"));
         }
     }
-    surprises
+    mismatches
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_call_enforces_its_permissions() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    let mut ours = Site::new(&cluster.members[0].client_url);
-    ours.guard().await;
+    let mut ours = Server::new(&cluster.members[0].client_url);
+    ours.enable_auth().await;
     ours.attach().await;
     ttl_is_reported_without_access_to_the_keys(&ours).await;
-    let wrong = surprises(&ours, |_| true).await;
+    let wrong = mismatches(&ours, |_| true).await;
     assert!(wrong.is_empty(), "{wrong:#?}");
-    passwords_are_hashed_here(&mut ours).await;
-    a_token_that_is_not_used_runs_out(&mut cluster).await;
+    check_server_hashes_passwords(&mut ours).await;
+    check_idle_token_expires(&mut cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcd_enforces_the_same_permissions() {
     for binary in Etcd::find_all() {
         let etcd = Etcd::start(&binary).await;
-        let mut theirs = Site::new(&etcd.endpoint);
-        theirs.guard().await;
+        let mut theirs = Server::new(&etcd.endpoint);
+        theirs.enable_auth().await;
         theirs.attach().await;
         ttl_is_reported_without_access_to_the_keys(&theirs).await;
-        let wrong = surprises(&theirs, |etcd| etcd == Agrees).await;
+        let wrong = mismatches(&theirs, |etcd| etcd == Agrees).await;
         assert!(wrong.is_empty(), "etcd {}: {wrong:#?}", etcd.version);
-        passwords_are_hashed_here(&mut theirs).await;
+        check_server_hashes_passwords(&mut theirs).await;
     }
 }
 
-async fn ttl_is_reported_without_access_to_the_keys(site: &Site) {
+async fn ttl_is_reported_without_access_to_the_keys(server: &Server) {
     for lease in [FOREIGN, MIXED] {
-        let response = site.must("alice", "lease/timetolive", json!({"ID": lease})).await;
+        let response = server
+            .must("alice", "lease/timetolive", json!({"ID": lease}))
+            .await;
         assert_eq!(response["grantedTTL"], "1000", "{response}");
         assert!(
             text(&response["TTL"]).parse::<i64>().is_ok_and(|ttl| ttl > 0),
@@ -385,38 +398,36 @@ async fn ttl_is_reported_without_access_to_the_keys(site: &Site) {
 }
 
 /// A client-supplied hash is ignored and the server hashes the password. The field is only for the Raft log.
-async fn passwords_are_hashed_here(site: &mut Site) {
+async fn check_server_hashes_passwords(server: &mut Server) {
     let with_hash =
         |password: &str| json!({"name": "bob", "password": password, "hashedPassword": "Zm9vYmFy"});
-    site.must("root", "auth/user/add", with_hash("first")).await;
-    site.log_in("bob", "first")
-        .await
-        .expect("the password as it was given");
-    site.must("root", "auth/user/changepw", with_hash("second")).await;
-    site.log_in("bob", "second")
-        .await
-        .expect("the password as it was given");
-    assert!(site.log_in("bob", "first").await.is_err(), "the old password");
+    server.must("root", "auth/user/add", with_hash("first")).await;
+    server.log_in("bob", "first").await.unwrap();
+    server
+        .must("root", "auth/user/changepw", with_hash("second"))
+        .await;
+    server.log_in("bob", "second").await.unwrap();
+    assert!(server.log_in("bob", "first").await.is_err(), "the old password");
 }
 
 /// Waits longer and longer between calls until the idle token expires.
-async fn a_token_that_is_not_used_runs_out(cluster: &mut Cluster) {
+async fn check_idle_token_expires(cluster: &mut Cluster) {
     assert!(cluster.terminate(0).await.success());
     cluster.set_flags(&["--bcrypt-cost", "4", "--auth-token-ttl", "1"]);
     cluster.spawn(0);
-    let mut site = Site::new(&cluster.members[0].client_url);
-    wait_for(PATIENCE, "the member to ask who asks", || async {
+    let mut server = Server::new(&cluster.members[0].client_url);
+    wait_for(PATIENCE, "the member to require authentication", || async {
         let refused = cluster.client(0).get("a").await.err()?;
         (refused.code() == Code::InvalidArgument).then_some(())
     })
     .await;
     let mut pause = Duration::from_millis(500);
     let refused = loop {
-        site.log_in("alice", "p").await.expect("a token");
+        server.log_in("alice", "p").await.unwrap();
         tokio::time::sleep(pause).await;
         let body = json!({"key": bytes("a")});
-        match site.call("alice", "kv/range", &body).await {
-            Ok(_) => assert!(pause < PATIENCE, "it never runs out"),
+        match server.call("alice", "kv/range", &body).await {
+            Ok(_) => assert!(pause < PATIENCE, "the token never expires"),
             Err(refused) => break refused,
         }
         pause *= 2;

@@ -21,6 +21,7 @@ use tonic::{Code, Request, Status};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::process::wait_for;
+use crate::support::programs::require;
 use crate::support::rpc::{channel, op};
 use crate::support::watcher::{WatchStream, watch, watch_all};
 
@@ -28,9 +29,7 @@ use crate::support::watcher::{WatchStream, watch, watch_all};
 fn with<T>(token: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
-        request
-            .metadata_mut()
-            .insert("token", token.parse().expect("a token is ASCII"));
+        request.metadata_mut().insert("token", token.parse().unwrap());
     }
     request
 }
@@ -85,17 +84,17 @@ async fn user_add(
 
 /// Adds the users root and alice, lets alice read and write [a, c), and enables authentication. Returns both
 /// users' tokens.
-async fn guard(cluster: &Cluster) -> (String, String) {
+async fn enable_auth(cluster: &Cluster) -> (String, String) {
     let mut client = auth(cluster, 0);
     for (name, password) in [("root", "r"), ("alice", "a")] {
-        user_add(&mut client, None, name, password).await.expect("added");
+        user_add(&mut client, None, name, password).await.unwrap();
     }
     client
         .role_add(AuthRoleAddRequest {
             name: "writer".to_string(),
         })
         .await
-        .expect("added");
+        .unwrap();
     let perm = Permission {
         perm_type: Type::Readwrite as i32,
         key: "a".into(),
@@ -107,32 +106,32 @@ async fn guard(cluster: &Cluster) -> (String, String) {
             perm: Some(perm),
         })
         .await
-        .expect("granted");
+        .unwrap();
     for (user, role) in [("root", "root"), ("alice", "writer")] {
         let grant = AuthUserGrantRoleRequest {
             user: user.to_string(),
             role: role.to_string(),
         };
-        client.user_grant_role(grant).await.expect("granted");
+        client.user_grant_role(grant).await.unwrap();
     }
-    client.auth_enable(AuthEnableRequest {}).await.expect("enabled");
-    let root = log_in(cluster, 0, "root", "r").await.expect("logged in");
-    let alice = log_in(cluster, 0, "alice", "a").await.expect("logged in");
+    client.auth_enable(AuthEnableRequest {}).await.unwrap();
+    let root = log_in(cluster, 0, "root", "r").await.unwrap();
+    let alice = log_in(cluster, 0, "alice", "a").await.unwrap();
     (root, alice)
 }
 
 /// Revokes alice's role.
-async fn take_role(cluster: &Cluster, root: &str) {
+async fn revoke_role(cluster: &Cluster, root: &str) {
     let revoke = AuthUserRevokeRoleRequest {
         name: "alice".to_string(),
         role: "writer".to_string(),
     };
     let revoked = auth(cluster, 0).user_revoke_role(with(Some(root), revoke)).await;
-    revoked.expect("revoked");
+    revoked.unwrap();
 }
 
-fn refused(answer: Result<(), Status>, code: Code, text: &str) {
-    let status = answer.expect_err("it must be refused");
+fn assert_rejected(answer: Result<(), Status>, code: Code, text: &str) {
+    let status = answer.unwrap_err();
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
@@ -143,40 +142,38 @@ const BAD_TOKEN: &str = "etcdserver: invalid auth token";
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permissions_are_enforced_on_every_member() {
     let mut cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
-    let (root, alice) = guard(&cluster).await;
+    let (root, alice) = enable_auth(&cluster).await;
     for member in 0..3 {
         // The token was just issued by another member, and must be valid without any waiting.
-        put(&cluster, member, Some(&alice), "b").await.expect("allowed");
-        get(&cluster, member, Some(&alice), "b").await.expect("allowed");
-        put(&cluster, member, Some(&root), "x")
-            .await
-            .expect("root may do everything");
-        refused(
+        put(&cluster, member, Some(&alice), "b").await.unwrap();
+        get(&cluster, member, Some(&alice), "b").await.unwrap();
+        put(&cluster, member, Some(&root), "x").await.unwrap();
+        assert_rejected(
             put(&cluster, member, None, "b").await,
             Code::InvalidArgument,
             EMPTY,
         );
-        refused(
+        assert_rejected(
             get(&cluster, member, None, "b").await,
             Code::InvalidArgument,
             EMPTY,
         );
-        refused(
+        assert_rejected(
             put(&cluster, member, Some(&alice), "x").await,
             Code::PermissionDenied,
             DENIED,
         );
-        refused(
+        assert_rejected(
             get(&cluster, member, Some(&alice), "x").await,
             Code::PermissionDenied,
             DENIED,
         );
-        refused(
+        assert_rejected(
             get(&cluster, member, Some("no such token"), "b").await,
             Code::Unauthenticated,
             BAD_TOKEN,
         );
-        refused(
+        assert_rejected(
             get(&cluster, member, Some("madeup.1"), "b").await,
             Code::Unauthenticated,
             BAD_TOKEN,
@@ -185,14 +182,14 @@ async fn permissions_are_enforced_on_every_member() {
     let wrong = "etcdserver: authentication failed, invalid user ID or password";
     for (name, password) in [("alice", "wrong"), ("nobody", "a"), ("alice", "")] {
         let answer = log_in(&cluster, 1, name, password).await.map(drop);
-        refused(answer, Code::InvalidArgument, wrong);
+        assert_rejected(answer, Code::InvalidArgument, wrong);
     }
-    refused(
+    assert_rejected(
         user_add(&mut auth(&cluster, 1), Some(&alice), "mallory", "m").await,
         Code::PermissionDenied,
         DENIED,
     );
-    a_transaction_is_refused_for_what_its_other_branch_would_do(&cluster, &alice).await;
+    check_txn_authorizes_both_branches(&cluster, &alice).await;
     // Users survive a restart but tokens don't, so log in again.
     for member in 0..3 {
         cluster.terminate(member).await;
@@ -204,11 +201,11 @@ async fn permissions_are_enforced_on_every_member() {
         log_in(&cluster, 2, "alice", "a").await.ok()
     })
     .await;
-    put(&cluster, 0, Some(&again), "b").await.expect("allowed");
-    refused(put(&cluster, 0, None, "b").await, Code::InvalidArgument, EMPTY);
+    put(&cluster, 0, Some(&again), "b").await.unwrap();
+    assert_rejected(put(&cluster, 0, None, "b").await, Code::InvalidArgument, EMPTY);
 }
 
-async fn a_transaction_is_refused_for_what_its_other_branch_would_do(cluster: &Cluster, alice: &str) {
+async fn check_txn_authorizes_both_branches(cluster: &Cluster, alice: &str) {
     let put = |key: &'static str| {
         op(Op::RequestPut(PutRequest {
             key: key.into(),
@@ -221,18 +218,15 @@ async fn a_transaction_is_refused_for_what_its_other_branch_would_do(cluster: &C
         failure,
     };
     let mut client = kv(cluster, 1);
-    client
-        .txn(with(Some(alice), txn(vec![put("b")])))
-        .await
-        .expect("allowed");
+    client.txn(with(Some(alice), txn(vec![put("b")]))).await.unwrap();
     let answer = client.txn(with(Some(alice), txn(vec![put("x")]))).await;
-    refused(answer.map(drop), Code::PermissionDenied, DENIED);
+    assert_rejected(answer.map(drop), Code::PermissionDenied, DENIED);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn password_change_and_user_deletion_invalidate_tokens() {
     let cluster = Cluster::start_with(3, &["--bcrypt-cost", "4"]).await;
-    let (root, alice) = guard(&cluster).await;
+    let (root, alice) = enable_auth(&cluster).await;
     let mut client = auth(&cluster, 1);
     let change = AuthUserChangePasswordRequest {
         name: "alice".to_string(),
@@ -242,58 +236,53 @@ async fn password_change_and_user_deletion_invalidate_tokens() {
     client
         .user_change_password(with(Some(&root), change))
         .await
-        .expect("changed");
+        .unwrap();
     // Reads are linearizable, so every member already sees the change.
     for member in 0..3 {
         let answer = get(&cluster, member, Some(&alice), "b").await;
-        refused(answer, Code::Unauthenticated, BAD_TOKEN);
+        assert_rejected(answer, Code::Unauthenticated, BAD_TOKEN);
     }
     assert!(
         log_in(&cluster, 0, "alice", "a").await.is_err(),
         "the old password"
     );
-    let alice = log_in(&cluster, 0, "alice", "b").await.expect("the new password");
-    get(&cluster, 2, Some(&alice), "b").await.expect("allowed");
+    let alice = log_in(&cluster, 0, "alice", "b").await.unwrap();
+    get(&cluster, 2, Some(&alice), "b").await.unwrap();
     let delete = AuthUserDeleteRequest {
         name: "alice".to_string(),
     };
-    client
-        .user_delete(with(Some(&root), delete))
-        .await
-        .expect("deleted");
+    client.user_delete(with(Some(&root), delete)).await.unwrap();
     for member in 0..3 {
         let answer = get(&cluster, member, Some(&alice), "b").await;
-        refused(answer, Code::Unauthenticated, BAD_TOKEN);
+        assert_rejected(answer, Code::Unauthenticated, BAD_TOKEN);
     }
     // A new user with the same name does not inherit the old tokens.
-    user_add(&mut client, Some(&root), "alice", "c")
-        .await
-        .expect("added");
+    user_add(&mut client, Some(&root), "alice", "c").await.unwrap();
     let answer = get(&cluster, 0, Some(&alice), "b").await;
-    refused(answer, Code::Unauthenticated, BAD_TOKEN);
+    assert_rejected(answer, Code::Unauthenticated, BAD_TOKEN);
     client
         .auth_disable(with(Some(&root), AuthDisableRequest {}))
         .await
-        .expect("disabled");
+        .unwrap();
     get(&cluster, 2, None, "b")
         .await
-        .expect("nobody is asked any more");
+        .expect("authentication is disabled");
     get(&cluster, 2, Some("whatever"), "b")
         .await
-        .expect("nor are tokens");
+        .expect("tokens are ignored while authentication is disabled");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_requires_read_permission_and_ends_when_revoked() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
-    let mut unknown = WatchStream::open(endpoint).await.expect("a stream");
+    let mut unknown = WatchStream::open(endpoint).await.unwrap();
     assert!(
         !unknown.create(watch("b", "", 0)).await.canceled,
-        "nobody is asked yet"
+        "authentication is still disabled"
     );
-    let (root, alice) = guard(&cluster).await;
-    let end = unknown.next().await.expect("a response");
+    let (root, alice) = enable_auth(&cluster).await;
+    let end = unknown.next().await.unwrap();
     assert!(end.canceled && end.cancel_reason.ends_with(EMPTY), "{end:?}");
     for (token, key, range_end, reason) in [
         (
@@ -335,9 +324,7 @@ async fn watch_requires_read_permission_and_ends_when_revoked() {
     ] {
         let metadata = [("token", token)];
         let metadata = if token.is_empty() { &[][..] } else { &metadata[..] };
-        let mut stream = WatchStream::open_with(endpoint, metadata)
-            .await
-            .expect("a stream");
+        let mut stream = WatchStream::open_with(endpoint, metadata).await.unwrap();
         let answer = stream.create(watch(key, range_end, 0)).await;
         assert!(
             answer.created && answer.canceled && answer.watch_id == -1,
@@ -347,29 +334,29 @@ async fn watch_requires_read_permission_and_ends_when_revoked() {
     }
     let mut alices = WatchStream::open_with(endpoint, &[("token", &alice)])
         .await
-        .expect("a stream");
+        .unwrap();
     let mut roots = WatchStream::open_with(endpoint, &[("token", &root)])
         .await
-        .expect("a stream");
+        .unwrap();
     assert!(!alices.create(watch("a", "c", 0)).await.canceled);
     assert!(!roots.create(watch_all(0)).await.canceled);
-    put(&cluster, 0, Some(&alice), "b").await.expect("put");
+    put(&cluster, 0, Some(&alice), "b").await.unwrap();
     // Receive the event first: undelivered events are dropped once the permission is revoked.
-    assert_eq!(alices.told(1).await, ["+b=value @2"]);
-    take_role(&cluster, &root).await;
-    put(&cluster, 0, Some(&root), "b").await.expect("put");
-    let end = alices.next().await.expect("a response");
+    assert_eq!(alices.short_events(1).await, ["+b=value @2"]);
+    revoke_role(&cluster, &root).await;
+    put(&cluster, 0, Some(&root), "b").await.unwrap();
+    let end = alices.next().await.unwrap();
     assert!(
         end.canceled && end.events.is_empty() && end.cancel_reason.ends_with(DENIED),
         "{end:?}"
     );
-    assert_eq!(roots.told(2).await, ["+b=value @2", "+b=value @3"]);
+    assert_eq!(roots.short_events(2).await, ["+b=value @2", "+b=value @3"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn election_observe_ends_when_permission_is_revoked() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    let (root, alice) = guard(&cluster).await;
+    let (root, alice) = enable_auth(&cluster).await;
     let mut election = ElectionClient::new(channel(&cluster.members[0].client_url));
     let campaign = CampaignRequest {
         name: "a".into(),
@@ -377,29 +364,26 @@ async fn election_observe_ends_when_permission_is_revoked() {
         value: "one".into(),
     };
     let elected = election.campaign(with(Some(&root), campaign)).await;
-    let leader: Option<LeaderKey> = elected.expect("elected").into_inner().leader;
+    let leader: Option<LeaderKey> = elected.unwrap().into_inner().leader;
     let observe = LeaderRequest { name: "a".into() };
     let observed = election.observe(with(Some(&alice), observe)).await;
-    let mut observed = observed.expect("a stream").into_inner();
-    let first = observed.message().await.expect("allowed").expect("a leader");
-    assert_eq!(first.kv.expect("a pair").value, "one");
-    take_role(&cluster, &root).await;
+    let mut observed = observed.unwrap().into_inner();
+    let first = observed.message().await.unwrap().unwrap();
+    assert_eq!(first.kv.unwrap().value, "one");
+    revoke_role(&cluster, &root).await;
     let proclaim = ProclaimRequest {
         leader,
         value: "two".into(),
     };
-    election
-        .proclaim(with(Some(&root), proclaim))
-        .await
-        .expect("proclaimed");
+    election.proclaim(with(Some(&root), proclaim)).await.unwrap();
     let end = tokio::time::timeout(PATIENCE, observed.message()).await;
-    refused(end.expect("in time").map(drop), Code::Unknown, DENIED);
+    assert_rejected(end.unwrap().map(drop), Code::Unknown, DENIED);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_tokens_do_not_block_other_requests() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    let (root, _) = guard(&cluster).await;
+    let (root, _) = enable_auth(&cluster).await;
     let reads = || TxnRequest {
         success: vec![op(Op::RequestRange(RangeRequest {
             key: "b".into(),
@@ -418,15 +402,12 @@ async fn unknown_tokens_do_not_block_other_requests() {
         })
         .collect();
     for _ in 0..10 {
-        kv(&cluster, 0)
-            .txn(with(Some(&root), reads()))
-            .await
-            .expect("allowed");
+        kv(&cluster, 0).txn(with(Some(&root), reads())).await.unwrap();
     }
     assert!(waiting.iter().all(|waiting| !waiting.is_finished()));
     for waiting in waiting {
-        let answer = waiting.await.expect("no panic");
-        refused(answer.map(drop), Code::Unauthenticated, BAD_TOKEN);
+        let answer = waiting.await.unwrap();
+        assert_rejected(answer.map(drop), Code::Unauthenticated, BAD_TOKEN);
     }
 }
 
@@ -434,7 +415,7 @@ async fn unknown_tokens_do_not_block_other_requests() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_expiry_is_transparent_to_clients() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
-    guard(&cluster).await;
+    enable_auth(&cluster).await;
     let endpoints: Vec<String> = cluster
         .members
         .iter()
@@ -445,7 +426,7 @@ async fn token_expiry_is_transparent_to_clients() {
             login: Some(("alice".to_string(), "a".to_string())),
             ..Options::default()
         };
-        Client::with(&endpoints, options).expect("addresses")
+        Client::with(&endpoints, options).unwrap()
     };
     let owner = alice();
     let waiter = alice();
@@ -454,31 +435,31 @@ async fn token_expiry_is_transparent_to_clients() {
         name: "a".into(),
         lease: 0,
     };
-    let owned = owner.lock(lock()).await.expect("the lock");
+    let owned = owner.lock(lock()).await.unwrap();
     let leader = LeaderRequest { name: "b".into() };
-    let mut observed = watcher.observe(leader).await.expect("a stream");
+    let mut observed = watcher.observe(leader).await.unwrap();
     let waiting = tokio::spawn(async move { waiter.lock(lock()).await });
     // Longer than the TTL of an idle token.
     tokio::time::sleep(Duration::from_millis(2500)).await;
-    let mut watch = watcher.watch(watch("a9", "", 0)).await.expect("a new token");
+    let mut watch = watcher.watch(watch("a9", "", 0)).await.unwrap();
     let put = PutRequest {
         key: "a9".into(),
         ..PutRequest::default()
     };
-    owner.put(put).await.expect("a new token");
-    assert_eq!(watch.next().await.expect("an event").events.len(), 1);
+    owner.put(put).await.unwrap();
+    assert_eq!(watch.next().await.unwrap().events.len(), 1);
     let key = owned.key;
-    owner.unlock(UnlockRequest { key }).await.expect("unlocked");
-    let waited = tokio::time::timeout(PATIENCE, waiting).await.expect("in time");
-    waited.expect("no panic").expect("the lock");
+    owner.unlock(UnlockRequest { key }).await.unwrap();
+    let waited = tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    waited.unwrap().unwrap();
     let campaign = CampaignRequest {
         name: "b".into(),
         lease: 0,
         value: "alice".into(),
     };
-    owner.campaign(campaign).await.expect("leads");
-    let leader = observed.message().await.expect("no error").expect("a leader");
-    assert_eq!(leader.kv.expect("a pair").value, "alice");
+    owner.campaign(campaign).await.unwrap();
+    let leader = observed.message().await.unwrap().unwrap();
+    assert_eq!(leader.kv.unwrap().value, "alice");
 }
 
 /// Some pauses are longer than the token TTL and some shorter. `PONTOON_TOKEN_SECONDS` sets the duration
@@ -486,7 +467,7 @@ async fn token_expiry_is_transparent_to_clients() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_succeed_while_tokens_expire() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
-    guard(&cluster).await;
+    enable_auth(&cluster).await;
     let urls = cluster.members.iter().map(|member| member.client_url.clone());
     let urls: Vec<String> = urls.collect();
     let end = Instant::now() + Duration::from_secs(from_env("PONTOON_TOKEN_SECONDS", 10));
@@ -495,10 +476,10 @@ async fn calls_succeed_while_tokens_expire() {
             login: Some(("alice".to_string(), "a".to_string())),
             ..Options::default()
         };
-        let client = Client::with(&urls, options).expect("addresses");
+        let client = Client::with(&urls, options).unwrap();
         let mut rng = StdRng::seed_from_u64(number);
         async move {
-            let mut watcher = client.watch(watch("a", "b", 0)).await.expect("a watch");
+            let mut watcher = client.watch(watch("a", "b", 0)).await.unwrap();
             let mut calls = 0;
             while Instant::now() < end {
                 tokio::time::sleep(Duration::from_millis(rng.random_range(0..2500))).await;
@@ -506,18 +487,13 @@ async fn calls_succeed_while_tokens_expire() {
                     key: format!("a{number}").into(),
                     ..PutRequest::default()
                 };
-                client.put(put).await.expect("a token when it is needed");
+                client.put(put).await.unwrap();
                 let granted = client.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).await;
-                let id = granted.expect("a token when it is needed").id;
-                client.lease_keep_alive_once(id).await.expect("kept alive");
-                client
-                    .lease_revoke(LeaseRevokeRequest { id })
-                    .await
-                    .expect("revoked");
-                let seen = tokio::time::timeout(PATIENCE, watcher.next())
-                    .await
-                    .expect("an event");
-                assert!(!seen.expect("no error").events.is_empty());
+                let id = granted.unwrap().id;
+                client.lease_keep_alive_once(id).await.unwrap();
+                client.lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
+                let seen = tokio::time::timeout(PATIENCE, watcher.next()).await.unwrap();
+                assert!(!seen.unwrap().events.is_empty());
                 calls += 4;
             }
             calls
@@ -526,7 +502,7 @@ async fn calls_succeed_while_tokens_expire() {
     let running: Vec<_> = (0..4).map(|number| tokio::spawn(caller(number))).collect();
     let mut calls = 0;
     for caller in running {
-        calls += caller.await.expect("no error");
+        calls += caller.await.unwrap();
     }
     println!("{calls} calls");
 }
@@ -535,7 +511,7 @@ async fn calls_succeed_while_tokens_expire() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn password_change_fails_a_waiting_lock_call() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    let (root, alice) = guard(&cluster).await;
+    let (root, alice) = enable_auth(&cluster).await;
     let endpoint = &cluster.members[0].client_url;
     let lock = |token: &str| {
         let request = LockRequest {
@@ -546,7 +522,7 @@ async fn password_change_fails_a_waiting_lock_call() {
         let mut client = LockClient::new(channel(endpoint));
         async move { client.lock(request).await }
     };
-    let held = lock(&root).await.expect("the lock").into_inner();
+    let held = lock(&root).await.unwrap().into_inner();
     let waiting = tokio::spawn(lock(&alice));
     wait_for(PATIENCE, "alice to wait", || async {
         let keys = RangeRequest {
@@ -566,37 +542,35 @@ async fn password_change_fails_a_waiting_lock_call() {
     let changed = auth(&cluster, 0)
         .user_change_password(with(Some(&root), change))
         .await;
-    changed.expect("changed");
+    changed.unwrap();
     let unlock = UnlockRequest { key: held.key };
     let mut client = LockClient::new(channel(endpoint));
-    client.unlock(with(Some(&root), unlock)).await.expect("unlocked");
-    let end = tokio::time::timeout(PATIENCE, waiting).await.expect("in time");
-    refused(end.expect("no panic").map(drop), Code::Unknown, BAD_TOKEN);
+    client.unlock(with(Some(&root), unlock)).await.unwrap();
+    let end = tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    assert_rejected(end.unwrap().map(drop), Code::Unknown, BAD_TOKEN);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_password_never_authenticates() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
-    let (root, _) = guard(&cluster).await;
+    let (root, _) = enable_auth(&cluster).await;
     let change = AuthUserChangePasswordRequest {
         name: "alice".to_string(),
         ..Default::default()
     };
     let mut client = auth(&cluster, 0);
     let changed = client.user_change_password(with(Some(&root), change)).await;
-    changed.expect("changed");
-    user_add(&mut client, Some(&root), "bob", "")
-        .await
-        .expect("added");
+    changed.unwrap();
+    user_add(&mut client, Some(&root), "bob", "").await.unwrap();
     // bcrypt would truncate a longer password, so its prefix would be enough to log in.
     let long = user_add(&mut client, Some(&root), "carol", &"x".repeat(73)).await;
-    refused(
+    assert_rejected(
         long,
         Code::InvalidArgument,
         "bcrypt: password length exceeds 72 bytes",
     );
     let long = user_add(&mut client, Some(&root), &"x".repeat(32_769), "x").await;
-    refused(
+    assert_rejected(
         long,
         Code::InvalidArgument,
         "pontoon: the name is longer than 32768 bytes",
@@ -604,28 +578,29 @@ async fn empty_password_never_authenticates() {
     for name in ["alice", "bob"] {
         for password in ["", "a"] {
             let refused = log_in(&cluster, 0, name, password).await;
-            assert_eq!(refused.expect_err("no token").code(), Code::InvalidArgument);
+            assert_eq!(refused.unwrap_err().code(), Code::InvalidArgument);
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs script"]
 async fn control_characters_are_escaped_on_a_terminal() {
     const NAME: &str = "a\x1b]0;title\x07\u{9b}";
     let cluster = Cluster::start(1).await;
     let command = format!("{BINARY} --endpoints={}", cluster.members[0].client_url);
     let run = |program: &str, flag: &str, arguments: &str| {
-        let mut shell = std::process::Command::new(program);
+        let mut shell = std::process::Command::new(require(program));
         let output = shell
             .args([flag, &format!("{command} {arguments}"), "/dev/null"])
             .output()
-            .ok()?;
+            .unwrap();
         assert!(output.status.success(), "{arguments}: {output:?}");
-        Some(String::from_utf8_lossy(&output.stdout).into_owned())
+        String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    let piped = |arguments: &str| run("sh", "-c", arguments).expect("a shell");
+    let piped = |arguments: &str| run("sh", "-c", arguments);
     let lease = piped("lease grant 1000");
-    let lease = lease.split(' ').nth(1).expect("an ID");
+    let lease = lease.split(' ').nth(1).unwrap();
     for arguments in [
         "user add alice --no-password".to_string(),
         format!("role add '{NAME}'"),
@@ -643,9 +618,7 @@ async fn control_characters_are_escaped_on_a_terminal() {
         format!("lease timetolive {lease} --keys"),
     ] {
         assert!(piped(&arguments).contains(NAME), "{arguments}");
-        let Some(shown) = run("script", "-qec", &arguments) else {
-            return println!("skipped: no script(1) on this machine");
-        };
+        let shown = run("script", "-qec", &arguments);
         assert!(
             shown.contains(r"a\x1b]0;title\x07\u{9b}"),
             "{arguments}: {shown:?}"
@@ -655,6 +628,6 @@ async fn control_characters_are_escaped_on_a_terminal() {
             "{arguments}: {shown:?}"
         );
     }
-    let data = run("script", "-qec", "get a --prefix").expect("it ran before");
+    let data = run("script", "-qec", "get a --prefix");
     assert!(data.contains(NAME), "{data:?}");
 }

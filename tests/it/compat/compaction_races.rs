@@ -40,15 +40,15 @@ struct History(Vec<(String, Option<String>)>);
 impl History {
     fn random(seed: u64, writes: u64) -> History {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut there = BTreeSet::new();
+        let mut existing = BTreeSet::new();
         let write = |n| {
             let key = format!("k{}", rng.random_range(0..8));
             // Deleting a missing key does not create a revision.
-            if there.contains(&key) && rng.random_bool(0.3) {
-                there.remove(&key);
+            if existing.contains(&key) && rng.random_bool(0.3) {
+                existing.remove(&key);
                 return (key, None);
             }
-            there.insert(key.clone());
+            existing.insert(key.clone());
             (key, Some(format!("{n}")))
         };
         History((0..writes).map(write).collect())
@@ -95,11 +95,11 @@ impl History {
 
 /// Bounds on a server's state during the race. A call must see everything that was acknowledged before it
 /// began, and can't see anything that has not been requested yet.
-struct Known {
+struct Bounds {
     written: AtomicI64,
-    asked_to_write: AtomicI64,
+    write_requested: AtomicI64,
     compacted: AtomicI64,
-    asked_to_compact: AtomicI64,
+    compaction_requested: AtomicI64,
     is_over: AtomicBool,
 }
 
@@ -108,29 +108,29 @@ struct Side {
     name: String,
     endpoints: Vec<String>,
     history: Arc<History>,
-    known: Arc<Known>,
+    bounds: Arc<Bounds>,
     /// etcd may omit a delete at the compacted revision from a watch that starts there.
-    forgets: bool,
+    omits_deletes: bool,
 }
 
 /// Counts of a side's responses during the race, by kind.
 type Tally = BTreeMap<&'static str, usize>;
 
 impl Side {
-    fn new(name: &str, endpoints: Vec<String>, history: &Arc<History>, forgets: bool) -> Arc<Side> {
-        let known = Known {
+    fn new(name: &str, endpoints: Vec<String>, history: &Arc<History>, omits_deletes: bool) -> Arc<Side> {
+        let bounds = Bounds {
             written: AtomicI64::new(EMPTY),
-            asked_to_write: AtomicI64::new(EMPTY),
+            write_requested: AtomicI64::new(EMPTY),
             compacted: AtomicI64::new(0),
-            asked_to_compact: AtomicI64::new(0),
+            compaction_requested: AtomicI64::new(0),
             is_over: AtomicBool::new(false),
         };
         Arc::new(Side {
             name: name.to_string(),
             endpoints,
             history: history.clone(),
-            known: Arc::new(known),
-            forgets,
+            bounds: Arc::new(bounds),
+            omits_deletes,
         })
     }
 
@@ -145,21 +145,23 @@ impl Side {
     async fn write(&self) {
         let mut client = self.client(0);
         for revision in EMPTY + 1..=self.history.last() {
-            self.known.asked_to_write.store(revision, SeqCst);
-            let answer = client
-                .call(self.history.request(revision))
-                .await
-                .expect("written");
-            assert_eq!(answer.revision(), revision, "{}: somebody else writes", self.name);
-            self.known.written.store(revision, SeqCst);
+            self.bounds.write_requested.store(revision, SeqCst);
+            let answer = client.call(self.history.request(revision)).await.unwrap();
+            assert_eq!(
+                answer.revision(),
+                revision,
+                "{}: unexpected concurrent write",
+                self.name
+            );
+            self.bounds.written.store(revision, SeqCst);
         }
-        self.known.is_over.store(true, SeqCst);
+        self.bounds.is_over.store(true, SeqCst);
     }
 
     /// Picks a revision, usually near the compacted or the latest revision.
-    fn somewhere(&self, rng: &mut StdRng) -> i64 {
-        let compacted = self.known.compacted.load(SeqCst);
-        let written = self.known.written.load(SeqCst);
+    fn pick_revision(&self, rng: &mut StdRng) -> i64 {
+        let compacted = self.bounds.compacted.load(SeqCst);
+        let written = self.bounds.written.load(SeqCst);
         let near = match rng.random_range(0..5) {
             0 | 1 => compacted,
             2 => written,
@@ -172,25 +174,29 @@ impl Side {
         let mut client = self.client(number);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut tally = Tally::new();
-        while !self.known.is_over.load(SeqCst) {
-            let revision = self.somewhere(&mut rng).min(self.history.last() - UNTOUCHED);
+        while !self.bounds.is_over.load(SeqCst) {
+            let revision = self.pick_revision(&mut rng).min(self.history.last() - UNTOUCHED);
             let request = CompactionRequest {
                 revision,
                 physical: rng.random_bool(0.2),
             };
-            let compacted = self.known.compacted.load(SeqCst);
-            let written = self.known.written.load(SeqCst);
-            self.known.asked_to_compact.fetch_max(revision, SeqCst);
+            let compacted = self.bounds.compacted.load(SeqCst);
+            let written = self.bounds.written.load(SeqCst);
+            self.bounds.compaction_requested.fetch_max(revision, SeqCst);
             let answer = client.ask(Request::Compact(request)).await;
             let what = || format!("{}: compaction at {revision}: {answer:?}", self.name);
             let kind = kind(&answer);
             match kind {
                 "done" => {
                     assert!(revision > compacted, "{}, after one at {compacted}", what());
-                    assert!(revision <= self.known.asked_to_write.load(SeqCst), "{}", what());
-                    self.known.compacted.fetch_max(revision, SeqCst);
+                    assert!(revision <= self.bounds.write_requested.load(SeqCst), "{}", what());
+                    self.bounds.compacted.fetch_max(revision, SeqCst);
                 }
-                "compacted" => assert!(revision <= self.known.asked_to_compact.load(SeqCst), "{}", what()),
+                "compacted" => assert!(
+                    revision <= self.bounds.compaction_requested.load(SeqCst),
+                    "{}",
+                    what()
+                ),
                 "future" => assert!(revision > written, "{}, but {written} was written", what()),
                 _ => panic!("{}", what()),
             }
@@ -203,16 +209,16 @@ impl Side {
         let mut client = self.client(number);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut tally = Tally::new();
-        while !self.known.is_over.load(SeqCst) {
-            let revision = self.somewhere(&mut rng);
+        while !self.bounds.is_over.load(SeqCst) {
+            let revision = self.pick_revision(&mut rng);
             let serializable = rng.random_bool(0.3);
             let request = RangeRequest {
                 revision,
                 serializable,
                 ..everything()
             };
-            let compacted = self.known.compacted.load(SeqCst);
-            let written = self.known.written.load(SeqCst);
+            let compacted = self.bounds.compacted.load(SeqCst);
+            let written = self.bounds.written.load(SeqCst);
             let answer = client.ask(Request::Range(request)).await;
             let what = || format!("{}: range at {revision}: {answer:?}", self.name);
             let kind = kind(&answer);
@@ -224,10 +230,14 @@ impl Side {
                         "{}, compacted at {compacted}",
                         what()
                     );
-                    assert!(revision <= self.known.asked_to_write.load(SeqCst), "{}", what());
+                    assert!(revision <= self.bounds.write_requested.load(SeqCst), "{}", what());
                     assert_eq!(pairs(&answer), self.history.at(revision), "{}", what());
                 }
-                "compacted" => assert!(revision < self.known.asked_to_compact.load(SeqCst), "{}", what()),
+                "compacted" => assert!(
+                    revision < self.bounds.compaction_requested.load(SeqCst),
+                    "{}",
+                    what()
+                ),
                 "future" => assert!(
                     serializable || revision > written,
                     "{}, but {written} was written",
@@ -246,15 +256,13 @@ impl Side {
         let mut tally = Tally::new();
         let endpoint = self.endpoint(number);
         let first = watch_all(0);
-        let mut stream = WatchStream::open_and_create(endpoint, first)
-            .await
-            .expect("a stream");
-        let idle = stream.next().await.expect("created").watch_id;
+        let mut stream = WatchStream::open_and_create(endpoint, first).await.unwrap();
+        let idle = stream.next().await.unwrap().watch_id;
         stream.cancel(idle).await;
-        while !self.known.is_over.load(SeqCst) {
+        while !self.bounds.is_over.load(SeqCst) {
             // A watch on a future revision fires once that revision is written, so never start beyond the
             // last write.
-            let start = self.somewhere(&mut rng).min(self.history.last() - UNTOUCHED);
+            let start = self.pick_revision(&mut rng).min(self.history.last() - UNTOUCHED);
             let some = rng.random_range(1..40);
             let id = stream.create(watch_all(start)).await.watch_id;
             let end = self.follow(&mut stream, id, start, some).await;
@@ -268,7 +276,7 @@ impl Side {
         let mut next = start;
         let until = (start + some).min(self.history.last());
         while next < until {
-            let response = stream.next().await.expect("the stream goes on");
+            let response = stream.next().await.unwrap();
             if response.watch_id != id {
                 // A late response for an earlier watch.
                 continue;
@@ -277,7 +285,10 @@ impl Side {
                 let compacted = response.compact_revision;
                 let what = format!("{}: a watch from {start}, at {next}: {response:?}", self.name);
                 assert!(next < compacted, "{what}");
-                assert!(compacted <= self.known.asked_to_compact.load(SeqCst), "{what}");
+                assert!(
+                    compacted <= self.bounds.compaction_requested.load(SeqCst),
+                    "{what}"
+                );
                 return "compacted";
             }
             next = self.check_events(&response, start, next);
@@ -295,13 +306,16 @@ impl Side {
             next.max(EMPTY + 1)
         };
         for event in &response.events {
-            if self.forgets && next == start && revision(event) == start + 1 && self.history.is_delete(start)
+            if self.omits_deletes
+                && next == start
+                && revision(event) == start + 1
+                && self.history.is_delete(start)
             {
                 next += 1;
             }
-            let told = short(event);
+            let actual = short(event);
             assert_eq!(
-                told,
+                actual,
                 self.history.event(next),
                 "{}: a watch from {start}",
                 self.name
@@ -334,7 +348,7 @@ impl Side {
         self.write().await;
         let mut all = BTreeMap::<(&str, &str), usize>::new();
         for task in tasks {
-            let (what, tally) = task.await.expect("every answer was allowed");
+            let (what, tally) = task.await.unwrap();
             for (kind, count) in tally {
                 *all.entry((what, kind)).or_default() += count;
             }
@@ -359,13 +373,13 @@ impl Side {
     /// Returns a member's responses after the race: reads at every revision, and watches from a few.
     async fn answers(&self, number: usize, compacted: i64) -> Vec<String> {
         let mut client = self.client(number);
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for revision in 1..=self.history.last() + 1 {
             let request = RangeRequest {
                 revision,
                 ..everything()
             };
-            answers.push(format!(
+            responses.push(format!(
                 "{revision}: {:?}",
                 client.ask(Request::Range(request)).await
             ));
@@ -376,26 +390,26 @@ impl Side {
                 physical: false,
             };
             let answer = client.ask(Request::Compact(request)).await;
-            answers.push(format!("compaction at {revision}: {answer:?}"));
+            responses.push(format!("compaction at {revision}: {answer:?}"));
         }
         for start in [1, compacted - 1, compacted, compacted + 1, self.history.last()] {
-            answers.push(format!(
+            responses.push(format!(
                 "watch from {start}: {:?}",
-                self.told_from(number, start).await
+                self.watch_from(number, start).await
             ));
         }
-        answers
+        responses
     }
 
     /// Returns all events of a watch, and the compacted revision if the watch was canceled.
-    async fn told_from(&self, number: usize, start: i64) -> (Vec<String>, i64) {
+    async fn watch_from(&self, number: usize, start: i64) -> (Vec<String>, i64) {
         let first = watch_all(start);
         let mut stream = WatchStream::open_and_create(self.endpoint(number), first)
             .await
-            .expect("a stream");
+            .unwrap();
         let mut events: Vec<Event> = Vec::new();
         loop {
-            let response = stream.next().await.expect("the stream goes on");
+            let response = stream.next().await.unwrap();
             events.extend(response.events);
             let has_all = events
                 .last()
@@ -418,12 +432,12 @@ fn kind(answer: &Result<Response, Refusal>) -> &'static str {
 }
 
 fn text(bytes: &[u8]) -> &str {
-    std::str::from_utf8(bytes).expect("text")
+    std::str::from_utf8(bytes).unwrap()
 }
 
 fn pairs(answer: &Result<Response, Refusal>) -> BTreeMap<&str, &str> {
     let Ok(Response::Range(range)) = answer else {
-        panic!("it is a range's answer: {answer:?}");
+        panic!("expected a range response: {answer:?}");
     };
     let pairs = range.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value)));
     pairs.collect()
@@ -431,12 +445,23 @@ fn pairs(answer: &Result<Response, Refusal>) -> BTreeMap<&str, &str> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_racing_with_compaction_get_valid_responses() {
+    check_races(&[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn responses_after_racing_compactions_match_etcd() {
+    check_races(&Etcd::one_of_each_version().await).await;
+}
+
+/// Runs the race on three members and then on each of `etcds`, and compares the final responses.
+async fn check_races(etcds: &[Etcd]) {
     let seed = from_env("PONTOON_SEED", 1);
     let history = Arc::new(History::random(seed, from_env("PONTOON_RACES", WRITES)));
     // Compact at a put, because etcd drops deletes at the compacted revision once it has cleaned up.
     let compacted = (history.last() - UNTOUCHED + 1..history.last())
         .find(|revision| !history.is_delete(*revision))
-        .expect("not all are deletes");
+        .unwrap();
     let cluster = Cluster::start(3).await;
     let endpoints = cluster.members.iter().map(|member| member.client_url.clone());
     let ours = Side::new("three members", endpoints.collect(), &history, false);
@@ -445,10 +470,7 @@ async fn requests_racing_with_compaction_get_valid_responses() {
         revision: compacted,
         physical: true,
     };
-    ours.client(0)
-        .call(Request::Compact(compact))
-        .await
-        .expect("compacted");
+    ours.client(0).call(Request::Compact(compact)).await.unwrap();
     let first = ours.answers(0, compacted).await;
     for member in 1..3 {
         assert_eq!(
@@ -457,18 +479,14 @@ async fn requests_racing_with_compaction_get_valid_responses() {
             "member {member}, seed {seed}"
         );
     }
-    for etcd in Etcd::one_of_each_version().await {
+    for etcd in etcds {
         let name = format!("etcd {}", etcd.version);
         let theirs = Side::new(&name, vec![etcd.endpoint.clone()], &history, true);
         theirs.race(seed).await;
-        theirs
-            .client(0)
-            .call(Request::Compact(compact))
-            .await
-            .expect("compacted");
-        let answers = theirs.answers(0, compacted).await;
-        for (ours, theirs) in first.iter().zip(&answers) {
-            assert_eq!(ours, theirs, "ours (left) and those of {name}, seed {seed}");
+        theirs.client(0).call(Request::Compact(compact)).await.unwrap();
+        let responses = theirs.answers(0, compacted).await;
+        for (ours, theirs) in first.iter().zip(&responses) {
+            assert_eq!(ours, theirs, "Pontoon (left) and {name}, seed {seed}");
         }
     }
 }

@@ -35,7 +35,7 @@ impl Machine {
         let machine = machine().await;
         let dir = memory_dir();
         for name in ["etcd", "etcdctl"] {
-            symlink(BINARY, dir.path().join(name)).expect("a link");
+            symlink(BINARY, dir.path().join(name)).unwrap();
         }
         Machine {
             dir,
@@ -84,7 +84,7 @@ impl Machine {
             signal(&child, "TERM");
             let ended = tokio::time::timeout(PATIENCE, await_exit(&mut child)).await;
             kill_and_reap(&mut child);
-            ended.expect("it ends when told to");
+            ended.expect("the member did not exit after SIGTERM");
         }
     }
 
@@ -110,10 +110,10 @@ impl Machine {
     fn etcdctl(&self, args: &[&str]) -> Output {
         let mut command = Command::new(self.path("etcdctl"));
         command.args(args).current_dir(self.dir.path());
-        tokio::task::block_in_place(|| command.output()).expect("it runs")
+        tokio::task::block_in_place(|| command.output()).unwrap()
     }
 
-    fn says(&self, args: &[&str]) -> String {
+    fn stdout(&self, args: &[&str]) -> String {
         let output = self.etcdctl(args);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{args:?}: {errors}");
@@ -135,9 +135,9 @@ impl Drop for Machine {
 async fn systemd_is_notified_of_readiness_and_shutdown() {
     let mut machine = Machine::new(1).await;
     let socket = machine.path("notify");
-    let systemd = UnixDatagram::bind(&socket).expect("a socket");
-    systemd.set_read_timeout(Some(PATIENCE)).expect("set");
-    let heard = |word: &str| {
+    let systemd = UnixDatagram::bind(&socket).unwrap();
+    systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+    let await_message = |word: &str| {
         let mut all = String::new();
         while !all.contains(word) {
             let mut message = [0; 4096];
@@ -154,18 +154,18 @@ async fn systemd_is_notified_of_readiness_and_shutdown() {
         .env("NOTIFY_SOCKET", &socket)
         .env("WATCHDOG_USEC", "400000");
     machine.start(&mut command);
-    tokio::task::block_in_place(|| heard("READY=1"));
+    tokio::task::block_in_place(|| await_message("READY=1"));
     // After `READY=1`, a write succeeds immediately, with no election still to wait for.
     Client::new(&machine.client_url(0))
         .put("k", "v")
         .await
-        .expect("it serves");
+        .expect("the member must serve after READY=1");
     tokio::task::block_in_place(|| {
-        heard("WATCHDOG=1");
-        heard("WATCHDOG=1");
+        await_message("WATCHDOG=1");
+        await_message("WATCHDOG=1");
     });
     signal(&machine.running[0], "TERM");
-    tokio::task::block_in_place(|| heard("STOPPING=1"));
+    tokio::task::block_in_place(|| await_message("STOPPING=1"));
 }
 
 /// kubeadm users restore with only `--data-dir`, then start with their usual flags.
@@ -178,9 +178,9 @@ async fn kubernetes_restore_procedure_works() {
     machine.start(&mut command);
     machine.put("backed up").await;
     let endpoint = machine.client_url(0);
-    machine.says(&["snapshot", "save", "backup.db", "--endpoints", &endpoint]);
+    machine.stdout(&["snapshot", "save", "backup.db", "--endpoints", &endpoint]);
     machine.stop().await;
-    machine.says(&["snapshot", "restore", "backup.db", "--data-dir", "new"]);
+    machine.stdout(&["snapshot", "restore", "backup.db", "--data-dir", "new"]);
     for _ in 0..2 {
         let mut command = machine.etcd(0, &[&flags[..], &["--data-dir=new"]].concat());
         machine.start(&mut command);
@@ -198,7 +198,7 @@ async fn etcd_disaster_recovery_procedure_works() {
     machine.start(&mut command);
     machine.put("backed up").await;
     let endpoint = machine.client_url(0);
-    machine.says(&["snapshot", "save", "backup.db", "--endpoints", &endpoint]);
+    machine.stdout(&["snapshot", "save", "backup.db", "--endpoints", &endpoint]);
     machine.stop().await;
     let all: Vec<String> = (0..3)
         .map(|at| format!("m{}={}", at + 1, machine.peer_url(at)))
@@ -221,7 +221,7 @@ async fn etcd_disaster_recovery_procedure_works() {
             "--initial-cluster-token",
             "etcd-cluster-1",
         ];
-        machine.says(&[&restore[..], &cluster, &["--initial-advertise-peer-urls", &own]].concat());
+        machine.stdout(&[&restore[..], &cluster, &["--initial-advertise-peer-urls", &own]].concat());
         let mut command = machine.etcd(member, &["--name", &name, "--data-dir", &name]);
         machine.start(&mut command);
     }
@@ -245,7 +245,7 @@ async fn etcdctl_endpoint_forms_and_abbreviations_are_accepted() {
         format!(" 127.0.0.1:{port} ,, "),
     ] {
         assert_eq!(
-            machine.says(&["get", "k", "--print-value-only", "--endpoints", &endpoints]),
+            machine.stdout(&["get", "k", "--print-value-only", "--endpoints", &endpoints]),
             "v",
             "{endpoints}"
         );
@@ -270,23 +270,23 @@ async fn etcdctl_endpoint_forms_and_abbreviations_are_accepted() {
     assert_ne!(post(&url, "/v3/kv/put", &body(12_000_000)).await.status, 200);
     let own = format!("127.0.0.1:{port}");
     // Subcommands can be abbreviated, and a range can be streamed.
-    for verb in [
+    for subcommand in [
         &["member", "list", "--consistency=s"][..],
         &["mem", "l", "--max-recv-bytes=1"],
     ] {
-        let said = machine.says(&[verb, &["--endpoints", &own]].concat());
-        assert!(said.contains(", started, m1, "), "{said}");
+        let output = machine.stdout(&[subcommand, &["--endpoints", &own]].concat());
+        assert!(output.contains(", started, m1, "), "{output}");
     }
     for format in ["simple", "json"] {
         let get = |more: &[&str]| {
-            machine.says(&[&["get", "", "--prefix", "-w", format, "--endpoints", &own], more].concat())
+            machine.stdout(&[&["get", "", "--prefix", "-w", format, "--endpoints", &own], more].concat())
         };
         assert_eq!(get(&["--stream"]), get(&[]));
     }
-    assert!(machine.says(&["options"]).contains("--endpoints"));
-    assert!(machine.says(&["completion", "bash"]).contains("_etcdctl"));
-    let said = machine.says(&["downgrade", "validate", "3.4", "--endpoints", &own]);
-    assert_eq!(said, "Downgrade validate success, cluster version 3.5.0");
+    assert!(machine.stdout(&["options"]).contains("--endpoints"));
+    assert!(machine.stdout(&["completion", "bash"]).contains("_etcdctl"));
+    let output = machine.stdout(&["downgrade", "validate", "3.4", "--endpoints", &own]);
+    assert_eq!(output, "Downgrade validate success, cluster version 3.5.0");
     for wrong in ["3.6", "three"] {
         assert!(
             !machine
@@ -297,7 +297,7 @@ async fn etcdctl_endpoint_forms_and_abbreviations_are_accepted() {
     }
     let version =
         tokio::task::block_in_place(|| Command::new(machine.path("etcd")).arg("--version").output());
-    let version = String::from_utf8_lossy(&version.expect("it runs").stdout).into_owned();
+    let version = String::from_utf8_lossy(&version.unwrap().stdout).into_owned();
     assert!(version.contains("etcd Version: 3."), "{version}");
 }
 
@@ -327,7 +327,7 @@ async fn client_and_peer_urls_accept_unix_sockets() {
     .await;
     for endpoint in ["unix://clients.sock:1", "unix:clients.sock:1"] {
         assert_eq!(
-            machine.says(&["get", "k", "--print-value-only", "--endpoints", endpoint]),
+            machine.stdout(&["get", "k", "--print-value-only", "--endpoints", endpoint]),
             "v"
         );
     }
@@ -357,12 +357,10 @@ async fn wal_dir_and_log_outputs_are_honored() {
     machine.start(&mut command);
     assert_eq!(machine.value(0).await, "second");
     machine.stop().await;
-    let segments = std::fs::read_dir(machine.path("fast/wal"))
-        .expect("a directory")
-        .count();
+    let segments = std::fs::read_dir(machine.path("fast/wal")).unwrap().count();
     assert!(segments > 0, "the log is in its own directory");
-    let lines = std::fs::read_to_string(machine.path("logs/m1.log")).expect("written");
-    let last: serde_json::Value = serde_json::from_str(lines.lines().last().expect("a line")).expect("JSON");
+    let lines = std::fs::read_to_string(machine.path("logs/m1.log")).unwrap();
+    let last: serde_json::Value = serde_json::from_str(lines.lines().last().unwrap()).unwrap();
     assert_eq!(
         (last["level"].as_str(), last["msg"].as_str()),
         (Some("info"), Some("stopped"))
@@ -371,11 +369,11 @@ async fn wal_dir_and_log_outputs_are_honored() {
     let mut command = machine.etcd(0, &["--name=m1", "--data-dir=m1", "--wal-dir=elsewhere"]);
     machine.start(&mut command);
     let ended = tokio::time::timeout(PATIENCE, await_exit(&mut machine.running[0])).await;
-    assert!(!ended.expect("it ends").success());
-    let said = tail(&machine.log());
+    assert!(!ended.unwrap().success());
+    let output = tail(&machine.log());
     assert!(
-        said.contains("this member's log is in") && said.contains("mv "),
-        "{said}"
+        output.contains("this member's log is in") && output.contains("mv "),
+        "{output}"
     );
 }
 
@@ -387,7 +385,7 @@ async fn compressed_requests_get_compressed_responses() {
     machine.start(&mut command);
     machine.put(&"v".repeat(100_000)).await;
     let channel = Endpoint::from_shared(machine.client_url(0))
-        .expect("a URL")
+        .unwrap()
         .connect_lazy();
     let plain = || KvClient::new(channel.clone()).accept_compressed(CompressionEncoding::Gzip);
     let range = || RangeRequest {
@@ -398,12 +396,12 @@ async fn compressed_requests_get_compressed_responses() {
         (plain(), None),
         (plain().send_compressed(CompressionEncoding::Gzip), Some("gzip")),
     ] {
-        let answer = client.range(range()).await.expect("answered");
-        let found = answer
+        let response = client.range(range()).await.unwrap();
+        let found = response
             .metadata()
             .get("grpc-encoding")
-            .map(|value| value.to_str().expect("text").to_string());
+            .map(|value| value.to_str().unwrap().to_string());
         assert_eq!(found.as_deref(), encoding);
-        assert_eq!(answer.into_inner().kvs[0].value.len(), 100_000);
+        assert_eq!(response.into_inner().kvs[0].value.len(), 100_000);
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::support::cluster::{BINARY, Cluster};
 use crate::support::etcd::Etcd;
 use crate::support::process::{kill_and_reap, signal};
+use crate::support::programs::require;
 
 /// Sections of `scripts/etcdctl-tour.sh`.
 const TOUR: &[&str] = &[
@@ -29,7 +30,7 @@ const TOUR: &[&str] = &[
 ];
 
 /// Timeout for one line of output.
-const PATIENCE: Duration = Duration::from_secs(30);
+const LINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// One command per line, with its stdin after `<`. For a command marked `!`, etcdctl prints its help, so only
 /// the exit code is compared. `''` is an empty argument. `$lease` and `$member` are the most recently created
@@ -246,40 +247,40 @@ impl Ctl<'_> {
         } else {
             Stdio::null()
         });
-        let mut child = command.spawn().expect("it runs");
+        let mut child = command.spawn().unwrap();
         if let (Some(mut stdin), Some(input)) = (child.stdin.take(), input) {
             // The command may exit before it has read all of its input.
             let _ = stdin.write_all(input.as_bytes());
         }
-        let output = child.wait_with_output().expect("it ends");
+        let output = child.wait_with_output().unwrap();
         (
             String::from_utf8_lossy(&output.stdout).into_owned(),
             output.status.code(),
         )
     }
 
-    fn says(&self, line: &str) -> String {
+    fn stdout(&self, line: &str) -> String {
         self.outcome(&words(line), None).0
     }
 
     /// Deletes the keys of an earlier run and returns the base revision for this run.
     fn begin(&self) -> i64 {
-        self.says("del '' --prefix");
+        self.stdout("del '' --prefix");
         self.revision()
     }
 
     fn revision(&self) -> i64 {
-        let said = self.says("get x -w json");
-        let rest = said.split("\"revision\":").nth(1).expect("a revision");
+        let printed = self.stdout("get x -w json");
+        let rest = printed.split("\"revision\":").nth(1).unwrap();
         let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
-        digits.parse().expect("a number")
+        digits.parse().unwrap()
     }
 
     /// Runs the script and returns each command with its result.
-    fn play(&self) -> Vec<(String, String)> {
+    fn run_script(&self) -> Vec<(String, String)> {
         let base = self.begin();
         let mut known = BTreeMap::new();
-        let mut played = Vec::new();
+        let mut results = Vec::new();
         for line in SCRIPT.lines().filter(|line| !line.is_empty()) {
             known.insert("$now", self.revision().to_string());
             let (command, input) = match line.rsplit_once(" < ") {
@@ -296,46 +297,46 @@ impl Ctl<'_> {
                     word.clone_from(value);
                 }
             }
-            let (said, code) = self.outcome(&given, input.as_deref());
-            learn(&said, &mut known);
+            let (printed, code) = self.outcome(&given, input.as_deref());
+            record_ids(&printed, &mut known);
             let all_numbers = command.starts_with("endpoint");
-            let said = normalised(&said, base, all_numbers);
+            let printed = normalized(&printed, base, all_numbers);
             // Members are listed by ID, and IDs are random.
-            let said = if command.starts_with("member") {
-                sorted(&said)
+            let printed = if command.starts_with("member") {
+                sorted(&printed)
             } else {
-                said
+                printed
             };
-            let said = if only_code { String::new() } else { said };
-            played.push((line.to_string(), format!("{said}exit {code:?}")));
+            let printed = if only_code { String::new() } else { printed };
+            results.push((line.to_string(), format!("{printed}exit {code:?}")));
         }
-        played
+        results
     }
 
     /// Runs an interactive command. Each step writes one line and reads the given number of lines.
-    fn converse(&self, command: &str, steps: &[(&str, usize)], base: i64) -> String {
+    fn interact(&self, command: &str, steps: &[(&str, usize)], base: i64) -> String {
         let (mut child, lines) = self.start(command);
-        let mut said = String::new();
+        let mut printed = String::new();
         for (input, count) in steps {
             if let (false, Some(stdin)) = (input.is_empty(), &mut child.stdin) {
-                writeln!(stdin, "{input}").expect("it reads");
+                writeln!(stdin, "{input}").unwrap();
             }
             for _ in 0..*count {
-                match lines.recv_timeout(PATIENCE) {
-                    Ok(line) => said.push_str(&format!("{line}\n")),
-                    Err(_) => said.push_str("nothing more\n"),
+                match lines.recv_timeout(LINE_TIMEOUT) {
+                    Ok(line) => printed.push_str(&format!("{line}\n")),
+                    Err(_) => printed.push_str("nothing more\n"),
                 }
             }
         }
         kill_and_reap(&mut child);
-        normalised(&said, base, false)
+        normalized(&printed, base, false)
     }
 
     /// Starts a command and streams its output lines.
     fn start(&self, command: &str) -> (Child, Receiver<String>) {
         let mut command = self.command(&words(command));
-        let mut child = command.stdin(Stdio::piped()).spawn().expect("it runs");
-        let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+        let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
@@ -349,29 +350,29 @@ impl Ctl<'_> {
 
     /// Runs a lock or election command. Returns its first lines, the keys that it created, and the result of
     /// interrupting it.
-    fn hold(&self, command: &str, lines_of_it: usize, name: &str) -> String {
+    fn hold(&self, command: &str, line_count: usize, name: &str) -> String {
         let (mut child, lines) = self.start(command);
-        let mut said = String::new();
-        for _ in 0..lines_of_it {
-            let line = lines.recv_timeout(PATIENCE).expect("it is held");
-            said.push_str(&format!("{line}\n"));
+        let mut printed = String::new();
+        for _ in 0..line_count {
+            let line = lines.recv_timeout(LINE_TIMEOUT).unwrap();
+            printed.push_str(&format!("{line}\n"));
         }
-        said += &self.says(&format!("get {name} --prefix"));
+        printed += &self.stdout(&format!("get {name} --prefix"));
         signal(&child, "INT");
-        let status = child.wait().expect("it ends");
-        said += &format!("exit {:?}\n", status.code());
-        said += &self.says(&format!("get {name} --prefix"));
-        normalised(&said, 0, false)
+        let status = child.wait().unwrap();
+        printed += &format!("exit {:?}\n", status.code());
+        printed += &self.stdout(&format!("get {name} --prefix"));
+        normalized(&printed, 0, false)
     }
 
     /// Runs the watch, lock and election commands.
-    fn play_streams(&self) -> Vec<(String, String)> {
+    fn run_streams(&self) -> Vec<(String, String)> {
         let base = self.begin();
         let from = base + 1;
         for line in ["put w/a 1", "put w/a 2", "del w/a", "put w/b \"x\""] {
-            self.says(line);
+            self.stdout(line);
         }
-        let mut played = Vec::new();
+        let mut results = Vec::new();
         let watches = [
             ("watch w/ --prefix --rev FROM".to_string(), 12),
             ("watch w/ --prefix --rev FROM --prev-kv".to_string(), 16),
@@ -385,8 +386,8 @@ impl Ctl<'_> {
         ];
         for (command, lines) in watches {
             let command = command.replace("FROM", &from.to_string());
-            let said = self.converse(&command, &[("", lines)], base);
-            played.push((command.replace(&from.to_string(), "FROM"), said));
+            let printed = self.interact(&command, &[("", lines)], base);
+            results.push((command.replace(&from.to_string(), "FROM"), printed));
         }
         let watch = format!("watch w/a --rev {from}");
         let exec = format!("watch w/b --rev {from} -- echo event");
@@ -396,16 +397,16 @@ impl Ctl<'_> {
             (exec.as_str(), 4),
             ("progress", 2),
         ];
-        played.push(("watch -i".to_string(), self.converse("watch -i", &steps, base)));
-        self.says(&format!("compaction {}", from + 1));
-        let (said, code) = self.outcome(&words(&format!("watch w/a --rev {from}")), None);
-        played.push(("watch, compacted".to_string(), format!("{said}exit {code:?}")));
+        results.push(("watch -i".to_string(), self.interact("watch -i", &steps, base)));
+        self.stdout(&format!("compaction {}", from + 1));
+        let (printed, code) = self.outcome(&words(&format!("watch w/a --rev {from}")), None);
+        results.push(("watch, compacted".to_string(), format!("{printed}exit {code:?}")));
 
-        played.push(("lock".to_string(), self.hold("lock l", 1, "l")));
-        let (said, code) = self.outcome(&words("lock l -- echo held"), None);
-        played.push(("lock, command".to_string(), format!("{said}exit {code:?}")));
-        played.push(("elect".to_string(), self.hold("elect e me", 2, "e")));
-        played
+        results.push(("lock".to_string(), self.hold("lock l", 1, "l")));
+        let (printed, code) = self.outcome(&words("lock l -- echo held"), None);
+        results.push(("lock, command".to_string(), format!("{printed}exit {code:?}")));
+        results.push(("elect".to_string(), self.hold("elect e me", 2, "e")));
+        results
     }
 }
 
@@ -414,21 +415,21 @@ fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = line.trim();
     while !rest.is_empty() {
-        let (word, behind) = match rest.strip_prefix('"').and_then(|quoted| quoted.split_once('"')) {
-            Some((word, behind)) => (word, behind),
+        let (word, remainder) = match rest.strip_prefix('"').and_then(|quoted| quoted.split_once('"')) {
+            Some((word, remainder)) => (word, remainder),
             None => rest.split_once(' ').unwrap_or((rest, "")),
         };
         words.push(match word {
             "''" => String::new(),
             word => word.to_string(),
         });
-        rest = behind.trim_start();
+        rest = remainder.trim_start();
     }
     words
 }
 
-fn sorted(said: &str) -> String {
-    let mut parts: Vec<&str> = said.split(['\n', ',', '{', '}', '"', '[', ']']).collect();
+fn sorted(printed: &str) -> String {
+    let mut parts: Vec<&str> = printed.split(['\n', ',', '{', '}', '"', '[', ']']).collect();
     parts.sort_unstable();
     parts.join("\n")
 }
@@ -438,8 +439,8 @@ fn unescaped(text: &str) -> String {
 }
 
 /// Records the IDs that later commands need.
-fn learn(said: &str, known: &mut BTreeMap<&'static str, String>) {
-    let words: Vec<&str> = said.split_whitespace().collect();
+fn record_ids(printed: &str, known: &mut BTreeMap<&'static str, String>) {
+    let words: Vec<&str> = printed.split_whitespace().collect();
     match words.as_slice() {
         ["lease", id, "granted", ..] => known.insert("$lease", id.to_string()),
         ["Member", id, "added", ..] => known.insert("$member", id.to_string()),
@@ -449,9 +450,9 @@ fn learn(said: &str, known: &mut BTreeMap<&'static str, String>) {
 
 /// Removes differences between runs: revisions become relative to `base`, and IDs, times and sizes are
 /// replaced.
-fn normalised(said: &str, base: i64, all_numbers: bool) -> String {
+fn normalized(printed: &str, base: i64, all_numbers: bool) -> String {
     // Debian's build of etcdctl 3.4 uses different names for oneof fields.
-    let mut text = said
+    let mut text = printed
         .replace("\"ResponsePut\"", "\"response_put\"")
         .replace("\"ResponseRange\"", "\"response_range\"")
         .replace("\"ResponseDeleteRange\"", "\"response_delete_range\"");
@@ -466,8 +467,8 @@ fn normalised(said: &str, base: i64, all_numbers: bool) -> String {
     let mut rest = text.as_str();
     while let Some(first) = rest.chars().next() {
         let end = rest.find(|c| is_word(c) != is_word(first)).unwrap_or(rest.len());
-        let (token, behind) = rest.split_at(end);
-        rest = behind;
+        let (token, remainder) = rest.split_at(end);
+        rest = remainder;
         if !is_word(first) {
             out.push_str(token);
             continue;
@@ -500,24 +501,13 @@ fn normalised(said: &str, base: i64, all_numbers: bool) -> String {
     out.replace("Member  ID", "Member ID")
 }
 
-fn etcdctl_is_here() -> bool {
-    let found = Command::new("etcdctl")
-        .arg("version")
-        .env("ETCDCTL_API", "3")
-        .output();
-    if found.is_err() {
-        println!("skipped: no etcdctl on this machine");
-    }
-    found.is_ok()
-}
-
 fn compare(endpoint: &str) {
-    let play = |program: &str| {
+    let run_script = |program: &str| {
         let ctl = Ctl { program, endpoint };
-        [ctl.play(), ctl.play_streams()].concat()
+        [ctl.run_script(), ctl.run_streams()].concat()
     };
-    let theirs = play("etcdctl");
-    let ours = play(BINARY);
+    let theirs = run_script(require("etcdctl").to_str().unwrap());
+    let ours = run_script(BINARY);
     assert_eq!(theirs.len(), ours.len());
     let differ = theirs
         .iter()
@@ -536,34 +526,31 @@ fn compare(endpoint: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd and etcdctl"]
 async fn cli_matches_etcdctl_against_etcd() {
-    let Some(binary) = Etcd::find().filter(|_| etcdctl_is_here()) else {
-        println!("skipped: no etcd on this machine");
-        return;
-    };
-    let etcd = Etcd::start(&binary).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
     compare(&etcd.endpoint);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcdctl"]
 async fn cli_matches_etcdctl_against_pontoon() {
-    if !etcdctl_is_here() {
-        return;
-    }
     let cluster = Cluster::start(1).await;
     compare(&cluster.members[0].client_url);
 }
 
 /// Runs the tour script and returns its output.
 fn tour(endpoint: &str) -> String {
+    require("etcdctl");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/etcdctl-tour.sh");
-    let output = Command::new(script)
+    let output = Command::new(require("bash"))
+        .arg(script)
         .arg(endpoint)
         .args(TOUR)
         .env_remove("ETCDCTL_ENDPOINTS")
         .stdin(Stdio::null())
         .output()
-        .expect("bash runs");
+        .unwrap();
     // Normalize the member names of etcd and Pontoon.
     String::from_utf8_lossy(&output.stdout)
         .replace("reference", "NAME")
@@ -571,20 +558,17 @@ fn tour(endpoint: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd, etcdctl and bash"]
 async fn etcdctl_tour_output_matches_etcd() {
-    let Some(binary) = Etcd::find().filter(|_| etcdctl_is_here()) else {
-        println!("skipped: no etcd on this machine");
-        return;
-    };
     let cluster = Cluster::start(1).await;
-    let etcd = Etcd::start(&binary).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
     let theirs = tour(&etcd.endpoint);
     let ours = tour(&cluster.members[0].client_url);
     assert!(theirs.lines().count() > 300, "{theirs}");
     for (at, (theirs_line, ours_line)) in theirs.lines().zip(ours.lines()).enumerate() {
         assert_eq!(
             theirs_line, ours_line,
-            "line {at} differs: etcd's, ours;\n--- all of etcd's\n{theirs}\n--- all of ours\n{ours}"
+            "line {at} differs: etcd (left) and Pontoon\n--- etcd\n{theirs}\n--- Pontoon\n{ours}"
         );
     }
     assert_eq!(theirs.lines().count(), ours.lines().count());

@@ -1,7 +1,7 @@
 //! Sends the same random requests to several stores and compares the responses field by field.
 //!
-//! The stores are a Pontoon member, a real etcd and the sequential model. Pontoon is always compared with the
-//! model, and with etcd if it is installed. Comparing the model with etcd is what lets other tests rely on
+//! The stores are a Pontoon member, a real etcd and the sequential model. One test compares Pontoon with the
+//! model, and another compares all three. Comparing the model with etcd is what lets other tests rely on
 //! the model. The cluster ID, member ID and term are ignored. `PONTOON_SEED` and `PONTOON_REQUESTS` override
 //! the seed and the number of requests. A mismatch prints the seed, the request and the responses.
 //!
@@ -26,11 +26,15 @@ const REQUESTS: u64 = 20_000;
 
 /// Returns the reason to skip a request, if there is one.
 ///
-/// | excluded | reason |
-/// |---|---|
-/// | a txn with a delete up to `\0` and a put with `ignore_value` or `ignore_lease` | etcd treats the `\0` literally when it checks for duplicate keys and applies the delete. The put then panics on every member, and again at each restart. Pontoon returns "key not found" |
-/// | invalid sort targets and orders | etcd 3.5.1 crashes on an invalid target. Later versions and Pontoon return "invalid sort option". The generator produces none |
-/// | messages above the transport's limit | The error text comes from the gRPC library. The generator produces none |
+/// A transaction with a delete up to `\0` and a put with `ignore_value` or `ignore_lease` is skipped. etcd
+/// treats the `\0` literally when it checks for duplicate keys, and applies the delete. The put then panics
+/// on every member, and again at each restart. Pontoon returns "key not found".
+///
+/// The generator never produces two other kinds of request:
+///
+/// - Invalid sort targets and orders. etcd 3.5.1 crashes on an invalid target, while later versions and
+///   Pontoon return "invalid sort option".
+/// - Messages above the transport's limit, whose error text comes from the gRPC library.
 pub fn excluded(request: &Request) -> Option<&'static str> {
     let Request::Txn(txn) = request else { return None };
     let mut found = (false, false);
@@ -43,11 +47,11 @@ pub fn excluded(request: &Request) -> Option<&'static str> {
 }
 
 /// Visits every operation in both branches, including nested transactions.
-fn visit(txn: &TxnRequest, see: &mut dyn FnMut(&Op)) {
+fn visit(txn: &TxnRequest, visitor: &mut dyn FnMut(&Op)) {
     for RequestOp { request } in txn.success.iter().chain(&txn.failure) {
         match request {
-            Some(Op::RequestTxn(nested)) => visit(nested, see),
-            Some(plain) => see(plain),
+            Some(Op::RequestTxn(nested)) => visit(nested, visitor),
+            Some(plain) => visitor(plain),
             None => {}
         }
     }
@@ -73,7 +77,7 @@ impl Store {
 struct Coverage(BTreeMap<(&'static str, String), usize>);
 
 /// Outcomes that a run must cover to be meaningful. Each is "ok" or the text of an error.
-const MUST_MEET: [(&str, &str); 30] = [
+const REQUIRED_OUTCOMES: [(&str, &str); 30] = [
     ("range", "ok"),
     ("range", "etcdserver: key is not provided"),
     ("range", "etcdserver: mvcc: required revision has been compacted"),
@@ -122,7 +126,7 @@ const MUST_MEET: [(&str, &str); 30] = [
 ];
 
 impl Coverage {
-    fn count(&mut self, request: &Request, answer: &Answer) {
+    fn count(&mut self, request: &Request, response: &Answer) {
         let kind = match request {
             Request::Range(_) => "range",
             Request::Put(_) => "put",
@@ -131,7 +135,7 @@ impl Coverage {
             Request::Txn(_) => "txn",
             Request::Compact(_) => "compact",
         };
-        let outcome = answer
+        let outcome = response
             .as_ref()
             .map_or_else(|refusal| refusal.text.clone(), |_| "ok".to_string());
         *self.0.entry((kind, outcome)).or_default() += 1;
@@ -142,11 +146,11 @@ impl Coverage {
         for ((kind, outcome), count) in &self.0 {
             println!("{count:>8}  {kind}: {outcome}");
         }
-        for (kind, outcome) in MUST_MEET {
-            let met = self.0.contains_key(&(kind, outcome.to_string()));
+        for (kind, outcome) in REQUIRED_OUTCOMES {
+            let occurred = self.0.contains_key(&(kind, outcome.to_string()));
             assert!(
-                met,
-                "no {kind} was answered {outcome:?}: the requests are not varied enough"
+                occurred,
+                "no {kind} had the outcome {outcome:?}: the requests are not varied enough"
             );
         }
     }
@@ -169,47 +173,48 @@ async fn compare(mut stores: Vec<(String, Store)>) {
         if excluded(&request).is_some() {
             continue;
         }
-        let answers = join_all(stores.iter_mut().map(|(_, store)| store.answer(&request))).await;
-        let answers: Vec<Answer> = answers
+        let responses = join_all(stores.iter_mut().map(|(_, store)| store.answer(&request))).await;
+        let responses: Vec<Answer> = responses
             .into_iter()
-            .map(|answer| settle(&request, answer))
+            .map(|response| settle(&request, response))
             .collect();
-        if answers.iter().any(|answer| *answer != answers[0]) {
-            let said = |((name, _), answer): (&(String, Store), &Answer)| format!("{name}: {answer:?}\n");
-            let all: String = stores.iter().zip(&answers).map(said).collect();
+        if responses.iter().any(|response| *response != responses[0]) {
+            let describe =
+                |((name, _), response): (&(String, Store), &Answer)| format!("{name}: {response:?}\n");
+            let all: String = stores.iter().zip(&responses).map(describe).collect();
             panic!("seed {seed}, request {sent}: {request:?}\n{all}");
         }
         let _ = guide.answer(&request);
-        coverage.count(&request, &answers[0]);
+        coverage.count(&request, &responses[0]);
         sent += 1;
     }
     let names: Vec<&str> = stores.iter().map(|(name, _)| name.as_str()).collect();
     println!(
-        "{} gave the same answers to {sent} requests (seed {seed})",
+        "{} returned the same responses to {sent} requests (seed {seed})",
         names.join(" and ")
     );
     coverage.check();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kv_responses_match_the_model_and_etcd() {
+async fn kv_responses_match_the_model() {
     let cluster = Cluster::start(1).await;
-    let mut stores = vec![
+    compare(vec![
         ("the model".to_string(), Store::Model(Box::default())),
-        ("a member".to_string(), Store::Server(cluster.client(0))),
-    ];
-    // Keep the handle until the end, because dropping it stops etcd.
-    let etcd = start_etcd().await;
-    if let Some(etcd) = &etcd {
-        stores.push((format!("etcd {}", etcd.version), Store::Server(etcd.client())));
-    }
-    compare(stores).await;
+        ("Pontoon".to_string(), Store::Server(cluster.client(0))),
+    ])
+    .await;
 }
 
-async fn start_etcd() -> Option<Etcd> {
-    let Some(binary) = Etcd::find() else {
-        println!("no etcd on this machine: compared with the model alone");
-        return None;
-    };
-    Some(Etcd::start(&binary).await)
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn kv_responses_match_the_model_and_etcd() {
+    let cluster = Cluster::start(1).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
+    compare(vec![
+        ("the model".to_string(), Store::Model(Box::default())),
+        ("Pontoon".to_string(), Store::Server(cluster.client(0))),
+        (format!("etcd {}", etcd.version), Store::Server(etcd.client())),
+    ])
+    .await;
 }

@@ -77,21 +77,21 @@ async fn send(endpoint: &str, requests: &[Request]) {
 
 /// Grants and revokes leases with several keys, one key and none. Also grants a duplicate and revokes a
 /// missing lease.
-async fn end_leases(endpoint: &str) {
+async fn revoke_leases(endpoint: &str) {
     let mut leases = Leases::new(endpoint);
     let mut client = Client::new(endpoint);
     for (id, keys) in [(91, 3), (92, 1), (93, 0)] {
-        leases.grant(id, 600).await.expect("granted");
-        leases.grant(id, 600).await.expect_err("there is one");
+        leases.grant(id, 600).await.unwrap();
+        leases.grant(id, 600).await.unwrap_err();
         for key in 0..keys {
             let mut put = put_request(format!("of {id}, {key}").as_bytes(), b"value");
             put.lease = id;
-            client.call(Request::Put(put)).await.expect("put");
+            client.call(Request::Put(put)).await.unwrap();
         }
     }
     for id in [91, 92, 93] {
-        leases.revoke(id).await.expect("revoked");
-        leases.revoke(id).await.expect_err("there is none");
+        leases.revoke(id).await.unwrap();
+        leases.revoke(id).await.unwrap_err();
     }
 }
 
@@ -100,7 +100,7 @@ async fn run(endpoint: &str, seed: u64) -> [Counts; 3] {
     let start = counts(endpoint).await;
     send(endpoint, &requests(seed, true)).await;
     let written = counts(endpoint).await;
-    end_leases(endpoint).await;
+    revoke_leases(endpoint).await;
     let ended = counts(endpoint).await;
     send(endpoint, &requests(seed, false)).await;
     let read = counts(endpoint).await;
@@ -112,7 +112,7 @@ async fn run(endpoint: &str, seed: u64) -> [Counts; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn counters_match_etcd_for_the_same_calls() {
+async fn every_member_counts_the_operations_that_it_applies() {
     let seed = from_env("PONTOON_SEED", 1);
     let cluster = Cluster::start(3).await;
     let endpoints: Vec<&str> = cluster
@@ -151,11 +151,19 @@ async fn counters_match_etcd_for_the_same_calls() {
             assert_eq!(now[name], applied(name), "{name} at {endpoint}, seed {seed}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn counters_match_etcd_for_the_same_calls() {
+    let seed = from_env("PONTOON_SEED", 1);
+    let cluster = Cluster::start(3).await;
+    let parts = run(&cluster.members[0].client_url, seed).await;
     for etcd in Etcd::one_of_each_version().await {
         let theirs = run(&etcd.endpoint, seed).await;
         assert_eq!(
             parts, theirs,
-            "ours (left) and those of etcd {}, seed {seed}",
+            "Pontoon (left) and etcd {}, seed {seed}",
             etcd.version
         );
     }

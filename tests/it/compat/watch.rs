@@ -30,18 +30,18 @@ use crate::support::watcher::{WatchStream, watch_all};
 const REQUESTS: u64 = 1500;
 
 /// etcd syncs lagging watchers every 100 ms.
-const SILENCE: Duration = Duration::from_millis(500);
+const QUIET: Duration = Duration::from_millis(500);
 
 /// A server, one watch stream to it, and what each watcher has received.
 struct Side {
     client: Client,
     stream: WatchStream,
-    told: BTreeMap<i64, Told>,
+    received: BTreeMap<i64, Received>,
     created: Vec<Created>,
 }
 
 #[derive(Debug, Default, PartialEq)]
-struct Told {
+struct Received {
     events: Vec<Event>,
     ends: Vec<End>,
 }
@@ -64,14 +64,12 @@ struct Created {
 
 impl Side {
     async fn new(endpoint: &str, first: WatchCreateRequest) -> Side {
-        let mut stream = WatchStream::open_and_create(endpoint, first)
-            .await
-            .expect("a stream");
-        assert!(stream.next().await.expect("a response").created);
+        let mut stream = WatchStream::open_and_create(endpoint, first).await.unwrap();
+        assert!(stream.next().await.unwrap().created);
         Side {
             client: Client::new(endpoint),
             stream,
-            told: BTreeMap::new(),
+            received: BTreeMap::new(),
             created: Vec::new(),
         }
     }
@@ -91,7 +89,7 @@ impl Side {
     async fn cancel(&mut self, id: i64) {
         self.stream.cancel(id).await;
         while self.is_open(id) {
-            let response = self.stream.next().await.expect("the stream goes on");
+            let response = self.stream.next().await.unwrap();
             self.take(response);
         }
     }
@@ -99,7 +97,7 @@ impl Side {
     fn is_open(&self, id: i64) -> bool {
         let is_begin = |created: &&Created| created.watch_id == id && !created.canceled;
         let begins = self.created.iter().filter(is_begin).count();
-        begins > self.told.get(&id).map_or(0, |told| told.ends.len())
+        begins > self.received.get(&id).map_or(0, |received| received.ends.len())
     }
 
     /// Records a watcher's response. Ignores progress notifications, which belong to the stream.
@@ -107,11 +105,11 @@ impl Side {
         if response.watch_id == -1 {
             return;
         }
-        let told = self.told.entry(response.watch_id).or_default();
-        told.events.extend(response.events);
+        let received = self.received.entry(response.watch_id).or_default();
+        received.events.extend(response.events);
         if response.canceled {
-            told.ends.push(End {
-                after: told.events.len(),
+            received.ends.push(End {
+                after: received.events.len(),
                 compacted: response.compact_revision > 0,
                 reason: response.cancel_reason,
             });
@@ -121,15 +119,15 @@ impl Side {
     /// Waits until the stream reports progress up to `last` and then goes quiet. Early etcd versions report
     /// progress too soon.
     async fn finish(&mut self, last: i64) {
-        let mut asked = 0;
+        let mut attempts = 0;
         loop {
-            asked += 1;
+            attempts += 1;
             assert!(
-                asked < 200,
-                "the stream never said that it was at revision {last}"
+                attempts < 200,
+                "the stream never reported progress up to revision {last}"
             );
             self.stream.ask_progress().await;
-            while let Some(response) = self.stream.next_within(SILENCE).await {
+            while let Some(response) = self.stream.next_within(QUIET).await {
                 if response.watch_id != -1 {
                     self.take(response);
                 } else if response.header.map_or(0, |header| header.revision) >= last {
@@ -140,7 +138,7 @@ impl Side {
     }
 
     async fn drain(&mut self) {
-        while let Some(response) = self.stream.next_within(SILENCE).await {
+        while let Some(response) = self.stream.next_within(QUIET).await {
             self.take(response);
         }
     }
@@ -178,13 +176,10 @@ fn random_watch(rng: &mut StdRng, keys: &[bytes::Bytes], near: Near) -> WatchCre
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn watch_events_match_etcd() {
-    let Some(binary) = Etcd::find() else {
-        println!("no etcd on this machine: nothing to compare with");
-        return;
-    };
     let cluster = Cluster::start(1).await;
-    let etcd = Etcd::start(&binary).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
     // This watcher is never canceled and receives every event.
     let all = WatchCreateRequest {
         watch_id: 1000,
@@ -243,35 +238,39 @@ async fn watch_events_match_etcd() {
             theirs.finish(near.revision).await;
         }
         for side in [&mut ours, &mut theirs] {
-            side.client
-                .call(request.clone())
-                .await
-                .expect("the model accepts it");
+            side.client.call(request.clone()).await.unwrap();
         }
         sent += 1;
     }
     ours.finish(guide.revision()).await;
     theirs.finish(guide.revision()).await;
     assert_eq!(ours.created, theirs.created, "seed {seed}");
-    let events: usize = ours.told.values().map(|told| told.events.len()).sum();
-    for (id, told) in &theirs.told {
+    let events: usize = ours.received.values().map(|received| received.events.len()).sum();
+    for (id, received) in &theirs.received {
         let ours = ours
-            .told
+            .received
             .get(id)
-            .unwrap_or_else(|| panic!("seed {seed}: watcher {id} was told nothing"));
-        assert_eq!(ours.ends, told.ends, "seed {seed}, watcher {id}");
-        for (place, (ours, theirs)) in ours.events.iter().zip(&told.events).enumerate() {
+            .unwrap_or_else(|| panic!("seed {seed}: watcher {id} received nothing"));
+        assert_eq!(ours.ends, received.ends, "seed {seed}, watcher {id}");
+        for (place, (ours, theirs)) in ours.events.iter().zip(&received.events).enumerate() {
             assert_eq!(ours, theirs, "seed {seed}, watcher {id}, event {place}");
         }
-        assert_eq!(ours.events.len(), told.events.len(), "seed {seed}, watcher {id}");
+        assert_eq!(
+            ours.events.len(),
+            received.events.len(),
+            "seed {seed}, watcher {id}"
+        );
     }
-    assert_eq!(ours.told.len(), theirs.told.len(), "seed {seed}");
+    assert_eq!(ours.received.len(), theirs.received.len(), "seed {seed}");
     println!(
-        "a member and etcd {} told {} watchers the same {events} events of {sent} requests (seed {seed})",
+        "Pontoon and etcd {} sent {} watchers the same {events} events of {sent} requests (seed {seed})",
         etcd.version,
         ours.created.len()
     );
-    assert!(events > 1000, "{events} events are too few to mean anything");
+    assert!(
+        events > 1000,
+        "{events} events are too few for a meaningful comparison"
+    );
 }
 
 /// Selects all writes and an occasional compaction.

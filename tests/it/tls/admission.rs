@@ -16,8 +16,8 @@ fn start(addresses: &Addresses, dir: &Path, files: &Files, more: &[String]) -> R
     addresses.start(0, dir, &flags)
 }
 
-async fn kept_out(url: &str, files: &Files) {
-    wait_for(PATIENCE, &format!("{url} to keep out {files:?}"), || async {
+async fn await_rejected(url: &str, files: &Files) {
+    wait_for(PATIENCE, &format!("{url} to reject {files:?}"), || async {
         (!is_let_in(url, files.clone()).await).then_some(())
     })
     .await;
@@ -26,46 +26,46 @@ async fn kept_out(url: &str, files: &Files) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_certificate_is_rejected() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
-    let of_clients = dir.path().join("clients.crl");
-    let of_peers = dir.path().join("peers.crl");
+    let client_crl = dir.path().join("clients.crl");
+    let peer_crl = dir.path().join("peers.crl");
     // etcd users have CRLs in both PEM and DER format.
-    let revoke_client = |names: &[&str]| std::fs::write(&of_clients, ours.revoke(names).pem().expect("PEM"));
-    let revoke_peer = |names: &[&str]| std::fs::write(&of_peers, ours.revoke(names).der());
+    let revoke_client = |names: &[&str]| std::fs::write(&client_crl, ours.revoke(names).pem().unwrap());
+    let revoke_peer = |names: &[&str]| std::fs::write(&peer_crl, ours.revoke(names).der());
     revoke_client(&["lost"])
         .and_then(|()| revoke_peer(&["lost"]))
-        .expect("written");
+        .unwrap();
     let lists = [
-        format!("--client-crl-file={}", of_clients.display()),
-        format!("--peer-crl-file={}", of_peers.display()),
+        format!("--client-crl-file={}", client_crl.display()),
+        format!("--peer-crl-file={}", peer_crl.display()),
     ];
     let addresses = Addresses::choose(1);
     let _running = start(&addresses, dir.path(), &ours.sign("member"), &lists);
 
-    let sound = ours.sign("sound");
+    let valid = ours.sign("sound");
     let lost = ours.sign("lost");
     let stolen = ours.sign("stolen");
     for url in [&addresses.clients[0], &addresses.peers[0]] {
-        let_in(url, sound.clone()).await;
+        let_in(url, valid.clone()).await;
         let_in(url, stolen.clone()).await;
-        kept_out(url, &lost).await;
+        await_rejected(url, &lost).await;
     }
     // A revocation takes effect on the next connection, without a restart.
-    revoke_client(&["lost", "stolen"]).expect("written");
-    kept_out(&addresses.clients[0], &stolen).await;
+    revoke_client(&["lost", "stolen"]).unwrap();
+    await_rejected(&addresses.clients[0], &stolen).await;
     let_in(&addresses.peers[0], stolen.clone()).await;
-    revoke_peer(&["lost", "stolen"]).expect("written");
+    revoke_peer(&["lost", "stolen"]).unwrap();
     for url in [&addresses.clients[0], &addresses.peers[0]] {
-        kept_out(url, &stolen).await;
-        let_in(url, sound.clone()).await;
+        await_rejected(url, &stolen).await;
+        let_in(url, valid.clone()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revocation_fails_closed() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let member = ours.sign("member");
     let alice = ours.sign("alice");
@@ -73,9 +73,9 @@ async fn revocation_fails_closed() {
     let list = dir.path().join("clients.crl");
     // Every version has the same modification time, as after `cp -p`.
     let replace = |content: &[u8]| {
-        std::fs::write(&list, content).expect("written");
-        let file = std::fs::File::open(&list).expect("it exists");
-        file.set_modified(std::time::UNIX_EPOCH).expect("set");
+        std::fs::write(&list, content).unwrap();
+        let file = std::fs::File::open(&list).unwrap();
+        file.set_modified(std::time::UNIX_EPOCH).unwrap();
     };
     replace(ours.revoke(&[]).der());
     let addresses = Addresses::choose(1);
@@ -91,7 +91,7 @@ async fn revocation_fails_closed() {
     replace(b"not a list");
     assert!(!is_let_in(url, alice.clone()).await);
     // A partly rotated server certificate does not delay loading the new CRL.
-    std::fs::write(&member.key, "").expect("written");
+    std::fs::write(&member.key, "").unwrap();
     replace(ours.revoke(&["alice"]).der());
     let_in(url, bob).await;
     assert!(!is_let_in(url, alice).await);
@@ -104,17 +104,17 @@ async fn revocation_fails_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn later_crls_apply_to_their_own_ca_only() {
+async fn each_crl_in_a_file_applies_only_to_its_own_ca() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let first = Authority::new(dir.path(), "first");
     let second = Authority::new(dir.path(), "second");
     let ca = dir.path().join("both.pem");
     let list = dir.path().join("both.crl");
-    let cas = [first.ca(), second.ca()].map(|file| std::fs::read(file).expect("a CA"));
-    std::fs::write(&ca, cas.concat()).expect("written");
-    let lists = [first.revoke(&[]), second.revoke(&["alice"])].map(|list| list.pem().expect("PEM"));
-    std::fs::write(&list, lists.concat()).expect("written");
+    let cas = [first.ca(), second.ca()].map(|file| std::fs::read(file).unwrap());
+    std::fs::write(&ca, cas.concat()).unwrap();
+    let lists = [first.revoke(&[]), second.revoke(&["alice"])].map(|list| list.pem().unwrap());
+    std::fs::write(&list, lists.concat()).unwrap();
     let trusting_both = |files| Files {
         ca: ca.clone(),
         ..files
@@ -135,12 +135,12 @@ async fn later_crls_apply_to_their_own_ca_only() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_crl_fails_startup() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let addresses = Addresses::choose(1);
     for text in ["", "nothing"] {
         let list = dir.path().join("a.crl");
-        std::fs::write(&list, text).expect("written");
+        std::fs::write(&list, text).unwrap();
         for flag in ["--client-crl-file", "--peer-crl-file"] {
             let more = [format!("{flag}={}", list.display())];
             let log = refusal(start(&addresses, dir.path(), &ours.sign("member"), &more)).await;
@@ -155,7 +155,7 @@ async fn invalid_crl_fails_startup() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_address_must_match_its_certificate() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let member = ours.sign("member");
     let elsewhere = ours.sign_for("elsewhere", &["127.0.0.2"]);
@@ -176,9 +176,9 @@ async fn peer_address_must_match_its_certificate() {
         ("others", &["127.0.0.2", "::2"][..]),
         ("unknown", &["nowhere.invalid"]),
     ] {
-        kept_out(peer, &ours.sign_for(name, hosts)).await;
+        await_rejected(peer, &ours.sign_for(name, hosts)).await;
     }
-    kept_out(peer, &elsewhere).await;
+    await_rejected(peer, &elsewhere).await;
     // Client addresses are not checked.
     let_in(client, elsewhere.clone()).await;
     drop(running);
@@ -195,7 +195,7 @@ async fn peer_address_must_match_its_certificate() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn allowed_cn_and_hostname_restrict_certificates() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let member = ours.sign_for("member", &["127.0.0.1", "member.invalid"]);
     let client = ours.sign_for("client", &["127.0.0.1", "client.invalid"]);
@@ -219,7 +219,7 @@ async fn allowed_cn_and_hostname_restrict_certificates() {
     ] {
         let addresses = Addresses::choose(3);
         let dir = dir.path().join(at.to_string());
-        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::create_dir(&dir).unwrap();
         let mut flags = [flags_of("", &member), flags_of("peer-", &member)].concat();
         flags.extend([flag, "--client-cert-allowed-hostname=client.invalid"].map(String::from));
         let running: Vec<Running> = (0..3).map(|at| addresses.start(at, &dir, &flags)).collect();
@@ -227,23 +227,23 @@ async fn allowed_cn_and_hostname_restrict_certificates() {
         // certificate.
         for url in &addresses.clients {
             let_in(url, client.clone()).await;
-            kept_out(url, &member).await;
+            await_rejected(url, &member).await;
         }
         for url in &addresses.peers {
             let_in(url, member.clone()).await;
-            kept_out(url, &client).await;
+            await_rejected(url, &client).await;
         }
         drop(running);
         // The connecting side checks the name too. This member presents the client's certificate.
         let addresses = Addresses::choose(1);
         let dir = dir.join("strangers");
-        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::create_dir(&dir).unwrap();
         let _running = start(&addresses, &dir, &client, &[]);
         let_in(&addresses.peers[0], member.clone()).await;
-        let picky = Options {
+        let strict = Options {
             admission: rule,
             ..member.clone().into()
         };
-        assert!(!is_let_in(&addresses.peers[0], picky).await, "{flag}");
+        assert!(!is_let_in(&addresses.peers[0], strict).await, "{flag}");
     }
 }

@@ -40,7 +40,7 @@ fn files(name: &str, ca: &str) -> Files {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_that_go_accepts_are_accepted() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let mut addresses = Addresses::choose(1);
     let encrypted = addresses.clients[0].clone();
     // One port serves both TLS and plaintext.
@@ -52,24 +52,21 @@ async fn certificates_that_go_accepts_are_accepted() {
     let member = addresses.start(0, dir.path(), &flags);
 
     let_in(&encrypted, files("version-1", "own-authority.pem")).await;
-    let plain = pontoon::tls::channel(
-        &tonic::transport::Endpoint::from_shared(plain).expect("a URL"),
-        None,
-    );
-    put(&plain).await.expect("without TLS on the same port");
+    let plain = pontoon::tls::channel(&tonic::transport::Endpoint::from_shared(plain).unwrap(), None);
+    put(&plain).await.unwrap();
 
     // Other clients are rejected, and the log gives the reason.
     let theirs = Authority::new(dir.path(), "theirs");
-    let stranger = Files {
+    let untrusted = Files {
         ca: fixture("own-authority.pem"),
         ..theirs.sign("alice")
     };
-    assert!(!is_let_in(&encrypted, stranger).await);
-    let nobody = Files {
+    assert!(!is_let_in(&encrypted, untrusted).await);
+    let anonymous = Files {
         ca: fixture("own-authority.pem"),
         ..Files::default()
     };
-    assert!(put(&connect(&encrypted, nobody)).await.is_err());
+    assert!(put(&connect(&encrypted, anonymous)).await.is_err());
     for reason in ["not signed by a trusted CA", "presented no certificate"] {
         wait_for(PATIENCE, reason, || async {
             tail(&member.1).contains(reason).then_some(())
@@ -83,12 +80,12 @@ async fn certificates_that_go_accepts_are_accepted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn trusted_leaf_cannot_sign_for_peers_or_servers() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ca = Authority::new(dir.path(), "ca");
     let alice = Authority::with_constraints(dir.path(), "alice", IsCa::ExplicitNoCa);
     let both = dir.path().join("both.pem");
-    let certificates = [ca.ca(), alice.ca()].map(|file| std::fs::read(file).expect("a certificate"));
-    std::fs::write(&both, certificates.concat()).expect("written");
+    let certificates = [ca.ca(), alice.ca()].map(|file| std::fs::read(file).unwrap());
+    std::fs::write(&both, certificates.concat()).unwrap();
     let [genuine, forged] = [&ca, &alice].map(|issuer| Files {
         ca: both.clone(),
         ..issuer.sign("member")
@@ -107,16 +104,14 @@ async fn trusted_leaf_cannot_sign_for_peers_or_servers() {
             .then_some(())
     })
     .await;
-    let refused = put(&connect(&addresses.clients[0], genuine))
-        .await
-        .expect_err("refused");
+    let refused = put(&connect(&addresses.clients[0], genuine)).await.unwrap_err();
     assert!(refused.message().ends_with(reason), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_trusts_system_cas_without_cacert() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let company = Authority::new(dir.path(), "company");
     let other = Authority::new(dir.path(), "other");
     let server = company.sign("server");
@@ -140,7 +135,7 @@ async fn client_trusts_system_cas_without_cacert() {
             "--endpoints",
             url,
         ]);
-        let output = command.args(flags).output().expect("it runs");
+        let output = command.args(flags).output().unwrap();
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     };
     assert_eq!(put(url, "SSL_CERT_FILE", &company.ca(), &[]), "OK\n");
@@ -163,29 +158,29 @@ async fn client_trusts_system_cas_without_cacert() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_certificate_is_verified_on_every_connection() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let files = Authority::new(dir.path(), "ca").sign("member");
     let addresses = Addresses::with_plain_peers();
     let _member = addresses.start(0, dir.path(), &flags_of("", &files));
     let_in(&addresses.clients[0], files.clone()).await;
-    let certificate = |path| CertificateDer::from_pem_file(path).expect("a certificate");
+    let certificate = |path| CertificateDer::from_pem_file(path).unwrap();
     for version in [&version::TLS12, &version::TLS13] {
         let mut roots = RootCertStore::empty();
-        roots.add(certificate(&files.ca)).expect("a CA");
-        let key = PrivateKeyDer::from_pem_file(&files.key).expect("a key");
+        roots.add(certificate(&files.ca)).unwrap();
+        let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
         let config = ClientConfig::builder_with_protocol_versions(&[version])
             .with_root_certificates(roots)
             .with_client_auth_cert(vec![certificate(&files.cert)], key);
-        let config = Arc::new(config.expect("a valid key"));
+        let config = Arc::new(config.unwrap());
         for _ in 0..2 {
-            let host = "127.0.0.1".try_into().expect("an address");
-            let connection = ClientConnection::new(config.clone(), host).expect("a connection");
+            let host = "127.0.0.1".try_into().unwrap();
+            let connection = ClientConnection::new(config.clone(), host).unwrap();
             let socket = std::net::TcpStream::connect(addresses.clients[0].trim_start_matches("https://"));
-            let mut stream = StreamOwned::new(connection, socket.expect("connected"));
+            let mut stream = StreamOwned::new(connection, socket.unwrap());
             stream
                 .write_all(b"GET /version HTTP/1.1\r\nhost: localhost\r\n\r\n")
-                .expect("sent");
-            stream.read_exact(&mut [0]).expect("a response");
+                .unwrap();
+            stream.read_exact(&mut [0]).unwrap();
             assert_ne!(
                 stream.conn.handshake_kind(),
                 Some(HandshakeKind::Resumed),

@@ -24,7 +24,7 @@ async fn lock(channel: &Channel) -> Result<(), Status> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutual_tls_accepts_only_certificates_from_the_trusted_ca() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let theirs = Authority::new(dir.path(), "theirs");
     let server = ours.sign("server");
@@ -52,40 +52,40 @@ async fn mutual_tls_accepts_only_certificates_from_the_trusted_ca() {
         ca: ours.ca(),
         ..Files::default()
     };
-    let stranger = Files {
+    let untrusted = Files {
         ca: ours.ca(),
         ..theirs.sign("root")
     };
-    for files in [only_the_ca, stranger] {
+    for files in [only_the_ca, untrusted] {
         let channel = connect(&addresses.clients[1], files);
         assert!(put(&channel).await.is_err(), "it must be refused");
     }
     let plain = addresses.clients[1].replace("https", "http");
-    let endpoint = Endpoint::from_shared(plain).expect("a URL");
+    let endpoint = Endpoint::from_shared(plain).unwrap();
     assert!(put(&tls::channel(&endpoint, None)).await.is_err());
     // A client rejects a server whose certificate is from an untrusted CA.
     let distrustful = connect(&addresses.clients[1], theirs.sign("root"));
     assert!(put(&distrustful).await.is_err());
 
-    common_names_are_users(&addresses, &ours, &root).await;
-    a_renewed_certificate_is_used_at_once(&addresses, &ours, &theirs).await;
+    check_common_name_is_the_user(&addresses, &ours, &root).await;
+    check_certificate_reload(&addresses, &ours, &theirs).await;
 }
 
 /// Adds root without a password, and enables authentication.
-async fn guard(root: &Channel) -> AuthClient<Channel> {
+async fn enable_auth(root: &Channel) -> AuthClient<Channel> {
     let mut auth = AuthClient::new(root.clone());
     let user = AuthUserAddRequest {
         name: "root".to_string(),
         options: Some(pontoon::pb::authpb::UserAddOptions { no_password: true }),
         ..Default::default()
     };
-    auth.user_add(user).await.expect("added");
+    auth.user_add(user).await.unwrap();
     let grant = AuthUserGrantRoleRequest {
         user: "root".to_string(),
         role: "root".to_string(),
     };
-    auth.user_grant_role(grant).await.expect("granted");
-    auth.auth_enable(AuthEnableRequest {}).await.expect("enabled");
+    auth.user_grant_role(grant).await.unwrap();
+    auth.auth_enable(AuthEnableRequest {}).await.unwrap();
     auth
 }
 
@@ -93,7 +93,7 @@ async fn guard(root: &Channel) -> AuthClient<Channel> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn common_name_is_not_a_user_without_client_cert_auth() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let server = ours.sign("server");
     let flags = [
@@ -107,31 +107,28 @@ async fn common_name_is_not_a_user_without_client_cert_auth() {
     let _running = addresses.start(0, dir.path(), &flags);
     let root = connect(&addresses.clients[0], ours.sign("root"));
     wait_for(PATIENCE, "a put through TLS", || async { put(&root).await.ok() }).await;
-    guard(&root).await;
-    let refused = put(&root).await.expect_err("nobody has logged in");
+    enable_auth(&root).await;
+    let refused = put(&root).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: user name is empty");
 }
 
 /// With authentication enabled, a request without a token runs as the certificate's common name.
-async fn common_names_are_users(addresses: &Addresses, ours: &Authority, root: &Channel) {
-    let mut auth = guard(root).await;
-    put(root).await.expect("root by its certificate");
-    lock(root).await.expect("and in what is done in its name");
+async fn check_common_name_is_the_user(addresses: &Addresses, ours: &Authority, root: &Channel) {
+    let mut auth = enable_auth(root).await;
+    put(root).await.unwrap();
+    lock(root).await.unwrap();
     let other = ours.sign("somebody");
     let other = connect(&addresses.clients[2], other);
-    assert_eq!(
-        put(&other).await.expect_err("refused").code(),
-        Code::PermissionDenied
-    );
+    assert_eq!(put(&other).await.unwrap_err().code(), Code::PermissionDenied);
     assert!(lock(&other).await.is_err());
-    auth.auth_disable(AuthDisableRequest {}).await.expect("disabled");
+    auth.auth_disable(AuthDisableRequest {}).await.unwrap();
 }
 
 /// Replaces the certificate files while the members run. New connections get the new certificate.
-async fn a_renewed_certificate_is_used_at_once(addresses: &Addresses, ours: &Authority, theirs: &Authority) {
+async fn check_certificate_reload(addresses: &Addresses, ours: &Authority, theirs: &Authority) {
     let renewed = theirs.sign("server");
-    std::fs::copy(&renewed.key, ours.dir.join("server.key")).expect("copied");
-    std::fs::copy(&renewed.cert, ours.dir.join("server.pem")).expect("copied");
+    std::fs::copy(&renewed.key, ours.dir.join("server.key")).unwrap();
+    std::fs::copy(&renewed.cert, ours.dir.join("server.pem")).unwrap();
     let files = Files {
         ca: theirs.ca(),
         ..ours.sign("late")
@@ -146,13 +143,13 @@ async fn a_renewed_certificate_is_used_at_once(addresses: &Addresses, ours: &Aut
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn auto_tls_cluster_serves_requests() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let addresses = Addresses::choose(3);
     let flags = ["--auto-tls", "true", "--peer-auto-tls", "true"];
     let _running: Vec<Running> = (0..3).map(|at| addresses.start(at, dir.path(), &flags)).collect();
-    let anybody = || ClientTls::trusting_anybody(Files::default()).expect("usable");
+    let insecure = || ClientTls::trusting_anybody(Files::default()).unwrap();
     for url in &addresses.clients {
-        let member = channel(url, anybody());
+        let member = channel(url, insecure());
         wait_for(PATIENCE, "a put through TLS", || async {
             put(&member).await.ok()
         })
@@ -165,11 +162,11 @@ async fn auto_tls_keeps_its_files_under_fixtures() {
     let _machine = machine().await;
     // No certificate yet, one from etcd, and one from release 0.1.0.
     for existing in [None, Some("fixtures/client"), Some("tls/client")] {
-        let dir = TempDir::new().expect("a directory");
+        let dir = TempDir::new().unwrap();
         let data = dir.path().join("n0");
         let existing = existing.map(|path| {
             let files = tls::files::self_signed(&data.join(path), vec!["127.0.0.1".to_string()]);
-            std::fs::read(files.expect("created").cert).expect("a certificate")
+            std::fs::read(files.unwrap().cert).unwrap()
         });
         let addresses = Addresses::choose(1);
         let _running = addresses.start(0, dir.path(), &["--auto-tls", "--peer-auto-tls"]);
@@ -185,7 +182,7 @@ async fn auto_tls_keeps_its_files_under_fixtures() {
             ..Files::default()
         };
         let_in(&addresses.clients[0], files.clone()).await;
-        let served = std::fs::read(files.cert).expect("a certificate");
+        let served = std::fs::read(files.cert).unwrap();
         assert!(existing.is_none_or(|existing| existing == served));
     }
 }
@@ -193,9 +190,9 @@ async fn auto_tls_keeps_its_files_under_fixtures() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_tls_settings_fail_startup() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let addresses = Addresses::choose(1);
-    for (flags, said) in [
+    for (flags, expected) in [
         (vec![], "needs --cert-file and --key-file"),
         (
             vec![
@@ -213,6 +210,6 @@ async fn incomplete_tls_settings_fail_startup() {
         ),
     ] {
         let log = refusal(addresses.start(0, dir.path(), &flags)).await;
-        assert!(log.contains(said), "{said:?} is not in {log}");
+        assert!(log.contains(expected), "{expected:?} is not in {log}");
     }
 }

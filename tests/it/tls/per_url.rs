@@ -23,14 +23,12 @@ fn other_scheme(url: &str) -> String {
 
 fn protocol(min: &str, max: &str, suites: &[&str]) -> Protocol {
     let suites: Vec<String> = suites.iter().map(ToString::to_string).collect();
-    Protocol::new(min, max, &suites).expect("valid")
+    Protocol::new(min, max, &suites).unwrap()
 }
 
 async fn status(url: &str, path: &str, files: &Files) -> Option<StatusCode> {
-    let mut member = channel(url, ClientTls::new(files.clone()).expect("usable"));
-    let request = Request::get(format!("{url}{path}"))
-        .body(Body::empty())
-        .expect("a request");
+    let mut member = channel(url, ClientTls::new(files.clone()).unwrap());
+    let request = Request::get(format!("{url}{path}")).body(Body::empty()).unwrap();
     let ready = member.ready().await.ok()?;
     Some(ready.call(request).await.ok()?.status())
 }
@@ -38,7 +36,7 @@ async fn status(url: &str, path: &str, files: &Files) -> Option<StatusCode> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn url_scheme_selects_tls_for_each_listener() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let files = ours.sign("server");
     let url = |scheme: &str| format!("{scheme}://127.0.0.1:{}", free_port());
@@ -50,7 +48,7 @@ async fn url_scheme_selects_tls_for_each_listener() {
     flags.push(format!("--listen-metrics-urls={}", metrics.join(",")));
     let _running = addresses.start(0, dir.path(), &flags);
 
-    let stranger = Files {
+    let anonymous = Files {
         ca: ours.ca(),
         ..Files::default()
     };
@@ -58,9 +56,12 @@ async fn url_scheme_selects_tls_for_each_listener() {
         let_in(url, files.clone()).await;
         assert!(
             !is_let_in(&other_scheme(url), files.clone()).await,
-            "not as {url}"
+            "{url} accepted the other scheme"
         );
-        assert_eq!(is_let_in(url, stranger.clone()).await, url.starts_with("http://"));
+        assert_eq!(
+            is_let_in(url, anonymous.clone()).await,
+            url.starts_with("http://")
+        );
     }
     for url in &metrics {
         for path in ["/health", "/metrics"] {
@@ -72,19 +73,23 @@ async fn url_scheme_selects_tls_for_each_listener() {
             assert_eq!(
                 status(&other_scheme(url), path, &files).await,
                 None,
-                "not as {url}"
+                "{url} accepted the other scheme"
             );
-            let told = status(url, path, &stranger).await.is_some();
-            assert_eq!(told, url.starts_with("http://"), "{url}{path} to a stranger");
+            let is_served = status(url, path, &anonymous).await.is_some();
+            assert_eq!(
+                is_served,
+                url.starts_with("http://"),
+                "{url}{path} without a client certificate"
+            );
         }
     }
     // Both ports export their certificate's expiry time, which is in the future.
     let page = get(&metrics[0], "/metrics").await.text();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     for port in ["client", "peer"] {
         let name = format!("pontoon_certificate_expiry_timestamp_seconds{{port=\"{port}\"}} ");
         let ends = page.lines().find_map(|line| line.strip_prefix(&name));
-        let ends: u64 = ends.and_then(|ends| ends.parse().ok()).expect("a time");
+        let ends: u64 = ends.and_then(|ends| ends.parse().ok()).unwrap();
         assert!(ends > now.as_secs(), "{port}: {ends}");
     }
 }
@@ -92,7 +97,7 @@ async fn url_scheme_selects_tls_for_each_listener() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peers_with_different_schemes_form_a_cluster() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let files = Authority::new(dir.path(), "ours").sign("member");
     let mut addresses = Addresses::choose(3);
     addresses.peers[0] = other_scheme(&addresses.peers[0]);
@@ -106,7 +111,7 @@ async fn peers_with_different_schemes_form_a_cluster() {
         let_in(url, files.clone()).await;
         assert!(
             !is_let_in(&other_scheme(url), files.clone()).await,
-            "not as {url}"
+            "{url} accepted the other scheme"
         );
     }
 }
@@ -114,7 +119,7 @@ async fn peers_with_different_schemes_form_a_cluster() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let files = Authority::new(dir.path(), "ours").sign("member");
     let chosen = "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
     let another = "TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384";
@@ -139,11 +144,11 @@ async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
             vec![&with_another],
         ),
     ];
-    for (at, (flags, spoken, unspoken)) in cases.into_iter().enumerate() {
+    for (at, (flags, accepted, rejected)) in cases.into_iter().enumerate() {
         // Three members, so that the settings are also tested between peers.
         let addresses = Addresses::choose(3);
         let dir = dir.path().join(at.to_string());
-        std::fs::create_dir(&dir).expect("a directory");
+        std::fs::create_dir(&dir).unwrap();
         let flags = [flags, flags_of("", &files), flags_of("peer-", &files)].concat();
         let _running: Vec<Running> = (0..3).map(|at| addresses.start(at, &dir, &flags)).collect();
         for url in [&addresses.clients[0], &addresses.peers[0]] {
@@ -151,10 +156,10 @@ async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
                 protocol: protocol.clone(),
                 ..files.clone().into()
             };
-            for protocol in &spoken {
+            for protocol in &accepted {
                 let_in(url, with(protocol)).await;
             }
-            for protocol in &unspoken {
+            for protocol in &rejected {
                 assert!(
                     !is_let_in(url, with(protocol)).await,
                     "{flags:?}: {protocol:?} at {url}"
@@ -167,9 +172,9 @@ async fn tls_versions_and_cipher_suites_apply_to_both_ports() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_tls_version_or_cipher_suite_fails_startup() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let addresses = Addresses::choose(1);
-    for (flags, said) in [
+    for (flags, expected) in [
         (
             &["--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA"][..],
             "--cipher-suites \"TLS_RSA_WITH_AES_128_CBC_SHA\": unknown or insecure",
@@ -188,6 +193,6 @@ async fn unsupported_tls_version_or_cipher_suite_fails_startup() {
     ] {
         let flags = [&["--auto-tls", "--peer-auto-tls"][..], flags].concat();
         let log = refusal(addresses.start(0, dir.path(), &flags)).await;
-        assert!(log.contains(said), "{said:?} is not in {log}");
+        assert!(log.contains(expected), "{expected:?} is not in {log}");
     }
 }

@@ -1,7 +1,7 @@
-//! Rust's `etcd-client` on a cluster of three whose leader is killed half way.
+//! Runs Rust's `etcd-client` against three members, with a leader kill halfway through.
 //!
-//! Run by tests/it/clients.rs as `over-rust URL,URL,URL`: prints `kill N` when member N is to be killed, and goes on when a
-//! line comes back.
+//! tests/it/compat/clients.rs runs it as `over-rust URL,URL,URL`. It prints `kill N` to have member N killed,
+//! and continues when it reads a line.
 
 use std::future::Future;
 use std::io::Write;
@@ -13,9 +13,9 @@ use etcd_client::{
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Tries until it works, through an election.
+/// Retries until the attempt succeeds, which may take an election.
 async fn eventually<T, F: Future<Output = Result<T, Error>>>(
     what: &str,
     mut attempt: impl FnMut() -> F,
@@ -26,30 +26,27 @@ async fn eventually<T, F: Future<Output = Result<T, Error>>>(
             Ok(done) => return done,
             Err(error) => eprintln!("{what}: {error}"),
         }
-        assert!(begun.elapsed() < PATIENCE, "waited in vain: {what}");
+        assert!(begun.elapsed() < TIMEOUT, "timed out: {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// The place in `urls` of the member that leads.
+/// Returns the index of the leader in `urls`.
 async fn leader(client: &mut Client, urls: &[&str]) -> Result<usize, Error> {
     let leader = client.status().await?.leader();
     let members = client.member_list().await?;
-    let led = members
+    let victim = members
         .members()
         .iter()
         .find(|member| member.id() == leader)
-        .expect("the leader is a member");
-    let is_its = |url: &&str| led.client_urls().iter().any(|its| its.as_str() == *url);
-    Ok(urls
-        .iter()
-        .position(|url| is_its(url))
-        .expect("it is one of them"))
+        .unwrap();
+    let is_its = |url: &&str| victim.client_urls().iter().any(|its| its.as_str() == *url);
+    Ok(urls.iter().position(|url| is_its(url)).unwrap())
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    let urls = std::env::args().nth(1).expect("URLs");
+    let urls = std::env::args().nth(1).unwrap();
     let urls: Vec<&str> = urls.split(',').collect();
     let mut client = Client::connect(&urls, None).await?;
 
@@ -71,19 +68,13 @@ async fn main() -> Result<(), Error> {
     let lock = client
         .lock("rust/gate", Some(LockOptions::new().with_lease(lease)))
         .await?;
-    let begin = client
-        .get("rust/a", None)
-        .await?
-        .header()
-        .expect("a header")
-        .revision()
-        + 1;
+    let begin = client.get("rust/a", None).await?.header().unwrap().revision() + 1;
 
-    let led = leader(&mut client, &urls).await?;
-    println!("kill {led}");
-    std::io::stdout().flush().expect("somebody reads");
+    let victim = leader(&mut client, &urls).await?;
+    println!("kill {victim}");
+    std::io::stdout().flush().unwrap();
     let answer = BufReader::new(tokio::io::stdin()).lines().next_line().await;
-    assert!(answer.expect("a pipe").is_some(), "nobody answers");
+    assert!(answer.unwrap().is_some(), "the test did not confirm the kill");
 
     for number in 0..20 {
         let client = client.clone();
@@ -93,7 +84,7 @@ async fn main() -> Result<(), Error> {
         })
         .await;
     }
-    // All that was written while the leader died, once and in order, from a member that lives.
+    // A surviving member sends every write made during the failover, once and in order.
     let watched = client.clone();
     let mut events = eventually("a watch", || {
         let mut client = watched.clone();
@@ -103,13 +94,11 @@ async fn main() -> Result<(), Error> {
     .await;
     let mut seen: Vec<String> = Vec::new();
     while seen.last().is_none_or(|last| last != "rust/w/19") {
-        let message = tokio::time::timeout(PATIENCE, events.message())
-            .await
-            .expect("events in time")?;
-        for event in message.expect("the watch goes on").events() {
+        let message = tokio::time::timeout(TIMEOUT, events.message()).await.unwrap()?;
+        for event in message.unwrap().events() {
             assert_eq!(event.event_type(), EventType::Put);
-            let key = event.kv().expect("a pair").key_str()?.to_string();
-            // A put whose answer was lost is made again.
+            let key = event.kv().unwrap().key_str()?.to_string();
+            // A put is repeated if its response was lost.
             if seen.last() != Some(&key) {
                 seen.push(key);
             }

@@ -8,7 +8,7 @@ use pontoon::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use tonic::Code;
 
 use super::delete;
-use super::start::Lone;
+use super::start::Standalone;
 use crate::support::cluster::{Cluster, PATIENCE, machine};
 use crate::support::process::{await_exit, kill_and_reap, spawn_logged, tail, wait_for};
 use crate::support::rpc::{Client, Request, channel};
@@ -23,15 +23,13 @@ async fn await_serving(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn full_disk_loses_no_acknowledged_write() {
-    let Some(disk) = SmallDisk::new("300m") else {
-        println!("skipped: this process may not mount a small disk");
-        return;
-    };
+    let disk = SmallDisk::new("300m");
     let _machine = machine().await;
     let log = disk.path().with_extension("log");
     let data_dir = disk.path().join("data");
-    let member = Lone::new("n1", &data_dir);
+    let member = Standalone::new("n1", &data_dir);
     // Disable the reserve so that the disk really fills up.
     let mut command = member.command();
     command.args(["--disk-reserve-bytes", "0"]);
@@ -46,7 +44,7 @@ async fn full_disk_loses_no_acknowledged_write() {
         match tokio::time::timeout(Duration::from_secs(15), put).await {
             Ok(Ok(_)) => acknowledged += 1,
             Ok(Err(status)) => break status.to_string(),
-            Err(_) => break "no answer".to_string(),
+            Err(_) => break "no response".to_string(),
         }
         assert!(acknowledged < 1000, "the disk never filled up");
     };
@@ -54,25 +52,27 @@ async fn full_disk_loses_no_acknowledged_write() {
     let ended = tokio::time::timeout(Duration::from_secs(10), await_exit(&mut process)).await;
     println!(
         "the process {}",
-        ended.map_or("goes on".to_string(), |status| format!("ended with {status}"))
+        ended.map_or("is still running".to_string(), |status| format!(
+            "exited with {status}"
+        ))
     );
     kill_and_reap(&mut process);
-    let said = std::fs::read_to_string(&log).expect("a log");
-    assert!(!said.contains("panicked"), "{said}");
+    let output = std::fs::read_to_string(&log).unwrap();
+    assert!(!output.contains("panicked"), "{output}");
     assert!(
-        said.contains("No space left on device"),
-        "the log doesn't say what is wrong: {}",
+        output.contains("No space left on device"),
+        "the log does not report the cause: {}",
         tail(&log)
     );
     disk.grow("2g");
     let mut process = spawn_logged(&mut member.command(), &log);
     await_serving(&client).await;
     for number in 0..acknowledged {
-        let found = client.get(&format!("key {number}")).await.expect("a get");
+        let found = client.get(&format!("key {number}")).await.unwrap();
         assert_eq!(
             found.as_ref(),
             Some(&value),
-            "key {number} was acknowledged and is not there"
+            "key {number} was acknowledged but is missing"
         );
     }
     kill_and_reap(&mut process);
@@ -80,15 +80,13 @@ async fn full_disk_loses_no_acknowledged_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn nearly_full_disk_rejects_writes_but_member_keeps_running() {
-    let Some(disk) = SmallDisk::new("300m") else {
-        println!("skipped: this process may not mount a small disk");
-        return;
-    };
+    let disk = SmallDisk::new("300m");
     let _machine = machine().await;
     let log = disk.path().with_extension("log");
     let data_dir = disk.path().join("data");
-    let member = Lone::new("n1", &data_dir);
+    let member = Standalone::new("n1", &data_dir);
     let mut command = member.command();
     command.args(["--disk-reserve-bytes", "104857600"]);
     let mut process = spawn_logged(&mut command, &log);
@@ -101,21 +99,18 @@ async fn nearly_full_disk_rejects_writes_but_member_keeps_running() {
             Ok(_) => acknowledged += 1,
             Err(refused) => break refused,
         }
-        assert!(acknowledged < 1000, "the disk is not watched");
+        assert!(acknowledged < 1000, "the disk reserve was never reached");
     };
     println!("nearly full after {acknowledged} MiB");
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     // The member keeps running, and serves reads as well as deletes that free space.
-    assert_eq!(client.get("key 0").await.expect("a read"), Some(value.clone()));
-    client
-        .call(Request::Delete(delete("key 0", "")))
-        .await
-        .expect("a delete");
-    let said = std::fs::read_to_string(&log).expect("a log");
-    assert!(said.contains("the disk is nearly full"), "{}", tail(&log));
+    assert_eq!(client.get("key 0").await.unwrap(), Some(value.clone()));
+    client.call(Request::Delete(delete("key 0", ""))).await.unwrap();
+    let output = std::fs::read_to_string(&log).unwrap();
+    assert!(output.contains("the disk is nearly full"), "{}", tail(&log));
     disk.grow("2g");
     let mut maintenance = MaintenanceClient::new(channel(&member.client_url()));
-    let what = "writes to go on once the alarm is cleared";
+    let what = "writes to resume after the alarm is cleared";
     wait_for(PATIENCE, what, || {
         let mut maintenance = maintenance.clone();
         let mut client = client.clone();
@@ -142,32 +137,30 @@ async fn nearly_full_disk_rejects_writes_but_member_keeps_running() {
     let alarms = maintenance
         .alarm(AlarmRequest::default())
         .await
-        .expect("alarms")
+        .unwrap()
         .into_inner()
         .alarms;
     assert_eq!(alarms, []);
-    assert_eq!(client.get("key 1").await.expect("a read"), Some(value));
+    assert_eq!(client.get("key 1").await.unwrap(), Some(value));
     kill_and_reap(&mut process);
     let _ = std::fs::remove_file(&log);
 }
 
 async fn alarms(cluster: &Cluster, member: usize) -> usize {
     let mut maintenance = MaintenanceClient::new(channel(&cluster.members[member].client_url));
-    let listed = maintenance.alarm(AlarmRequest::default()).await.expect("alarms");
+    let listed = maintenance.alarm(AlarmRequest::default()).await.unwrap();
     listed.into_inner().alarms.len()
 }
 
 /// The other members keep serving, even if the full member is the leader. It falls behind, and catches up
 /// automatically once there is space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn cluster_keeps_serving_when_one_disk_is_full() {
     const SMALL: usize = 0;
     let reserve = (64 << 20).to_string();
     let mut cluster = Cluster::prepare(3, &["--disk-reserve-bytes", &reserve]).await;
-    let Some(disk) = SmallDisk::at(&cluster.members[SMALL].data_dir(), "300m") else {
-        println!("skipped: this process may not mount a small disk");
-        return;
-    };
+    let disk = SmallDisk::at(&cluster.members[SMALL].data_dir(), "300m");
     for member in 0..3 {
         cluster.spawn(member);
     }
@@ -184,18 +177,18 @@ async fn cluster_keeps_serving_when_one_disk_is_full() {
         .await;
     }
     assert_eq!(alarms(&cluster, 1).await, 0);
-    let log = std::fs::read_to_string(cluster.members[SMALL].log_file()).expect("a log");
-    assert!(log.contains("the disk is full"), "it never was");
+    let log = std::fs::read_to_string(cluster.members[SMALL].log_file()).unwrap();
+    assert!(log.contains("the disk is full"), "the disk never filled up");
     assert_ne!(cluster.leader().await, SMALL);
     disk.grow("3g");
-    let behind = cluster.client(SMALL);
+    let lagging = cluster.client(SMALL);
     let what = "the member to catch up";
     let found = wait_for(2 * PATIENCE, what, || {
-        let mut behind = behind.clone();
-        async move { behind.get("key 299").await.ok().flatten() }
+        let mut lagging = lagging.clone();
+        async move { lagging.get("key 299").await.ok().flatten() }
     })
     .await;
     assert_eq!(found, value);
-    assert_eq!(client.get("key 0").await.expect("a read"), Some(value));
+    assert_eq!(client.get("key 0").await.unwrap(), Some(value));
     drop(cluster);
 }

@@ -20,25 +20,21 @@ use self::noise::call_raw;
 use crate::support::cluster::Cluster;
 use crate::support::rpc::{Refusal, Request, channel, everything, op, put_request};
 
-/// The key and value that a test writes first and [`is_unharmed`] checks afterwards.
-const KEPT: (&str, &str) = ("kept", "as it was");
+/// The key and value that a test writes first and [`assert_healthy`] checks afterwards.
+const SENTINEL: (&str, &str) = ("kept", "as it was");
 
-async fn keep(cluster: &Cluster) {
-    cluster.client(0).put(KEPT.0, KEPT.1).await.expect("a put");
+async fn put_sentinel(cluster: &Cluster) {
+    cluster.client(0).put(SENTINEL.0, SENTINEL.1).await.unwrap();
 }
 
 /// Asserts that the cluster is still running, serves requests, has kept its data and never panicked.
-async fn is_unharmed(cluster: &mut Cluster) {
-    let found = cluster.client(0).get(KEPT.0).await.expect("a get");
-    assert_eq!(found.as_deref(), Some(KEPT.1));
-    cluster
-        .client(0)
-        .put("writes", "still work")
-        .await
-        .expect("a put");
+async fn assert_healthy(cluster: &mut Cluster) {
+    let found = cluster.client(0).get(SENTINEL.0).await.unwrap();
+    assert_eq!(found.as_deref(), Some(SENTINEL.1));
+    cluster.client(0).put("writes", "still work").await.unwrap();
     for member in 0..cluster.members.len() {
         assert_eq!(cluster.has_ended(member), None);
-        let log = std::fs::read_to_string(cluster.members[member].log_file()).expect("a log");
+        let log = std::fs::read_to_string(cluster.members[member].log_file()).unwrap();
         assert!(!log.contains("panicked"), "{log}");
     }
 }
@@ -48,7 +44,7 @@ async fn is_unharmed(cluster: &mut Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deeply_nested_transactions_are_rejected() {
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     let txn = |op| TxnRequest {
         success: vec![self::op(op)],
         ..Default::default()
@@ -63,11 +59,11 @@ async fn deeply_nested_transactions_are_rejected() {
         (33, Some(Code::InvalidArgument)),
         (48, Some(Code::InvalidArgument)),
     ] {
-        let answer = cluster.client(0).call(Request::Txn(nested(depth))).await;
-        assert_eq!(answer.err().map(|status| status.code()), code, "{depth} deep");
+        let response = cluster.client(0).call(Request::Txn(nested(depth))).await;
+        assert_eq!(response.err().map(|status| status.code()), code, "{depth} deep");
     }
     assert!(cluster.client(0).call(Request::Txn(nested(200))).await.is_err());
-    is_unharmed(&mut cluster).await;
+    assert_healthy(&mut cluster).await;
 }
 
 fn range(key: &str) -> RangeRequest {
@@ -247,7 +243,7 @@ fn bad_requests() -> Vec<(&'static str, Request, Code, &'static str)> {
             "etcdserver: lease is provided",
         ),
         (
-            "put, ignore the value of nothing",
+            "put, ignore_value on a missing key",
             Request::Put(PutRequest {
                 ignore_value: true,
                 ..put("none")
@@ -256,7 +252,7 @@ fn bad_requests() -> Vec<(&'static str, Request, Code, &'static str)> {
             NO_KEY,
         ),
         (
-            "put, ignore the lease of nothing",
+            "put, ignore_lease on a missing key",
             Request::Put(PutRequest {
                 ignore_lease: true,
                 ..put("none")
@@ -334,42 +330,42 @@ fn bad_requests() -> Vec<(&'static str, Request, Code, &'static str)> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_requests_get_etcd_error_code_and_text() {
     let mut cluster = Cluster::start(3).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     let mut client = cluster.client(0);
-    assert_eq!(client.put("a", "1").await.expect("a put"), 3);
-    assert_eq!(client.put("a", "2").await.expect("a put"), 4);
+    assert_eq!(client.put("a", "1").await.unwrap(), 3);
+    assert_eq!(client.put("a", "2").await.unwrap(), 4);
     client
         .call(Request::Compact(CompactionRequest {
             revision: 3,
             physical: true,
         }))
         .await
-        .expect("a compaction");
+        .unwrap();
     for (name, request, code, text) in bad_requests() {
         for member in 0..3 {
-            let answer = cluster.client(member).ask(request.clone()).await;
+            let response = cluster.client(member).ask(request.clone()).await;
             let expected = Err(Refusal {
                 code,
                 text: text.to_string(),
             });
-            assert_eq!(answer, expected, "{name}, asked of member {member}");
+            assert_eq!(response, expected, "{name}, sent to member {member}");
         }
     }
     let now = client
         .call(Request::Range(everything()))
         .await
-        .expect("a range")
+        .unwrap()
         .revision();
-    assert_eq!(now, 4, "a refused request changed something");
-    is_unharmed(&mut cluster).await;
+    assert_eq!(now, 4, "a rejected request changed the store");
+    assert_healthy(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_is_rejected_as_in_grpc_go() {
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     let request = Request::Put(put_request(b"big", &vec![0; 3 << 20]));
-    let refusal = cluster.client(0).ask(request).await.expect_err("too large");
+    let refusal = cluster.client(0).ask(request).await.unwrap_err();
     assert_eq!(refusal.code, Code::ResourceExhausted, "{refusal:?}");
     assert!(
         refusal
@@ -378,19 +374,19 @@ async fn oversized_message_is_rejected_as_in_grpc_go() {
         "{refusal:?}"
     );
     assert!(refusal.text.ends_with(" vs. 2097152)"), "{refusal:?}");
-    is_unharmed(&mut cluster).await;
+    assert_healthy(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsupported_methods_return_unimplemented() {
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
     let enable = DowngradeRequest {
         action: DowngradeAction::Enable as i32,
         version: "3.4.0".to_string(),
     };
-    let status = maintenance.downgrade(enable).await.expect_err("not served");
+    let status = maintenance.downgrade(enable).await.unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented);
     assert!(status.message().contains("needs no preparation"), "{status:?}");
     let status = call_raw(
@@ -399,6 +395,6 @@ async fn unsupported_methods_return_unimplemented() {
         Bytes::new(),
     )
     .await;
-    assert_eq!(status.expect_err("no such method").code(), Code::Unimplemented);
-    is_unharmed(&mut cluster).await;
+    assert_eq!(status.unwrap_err().code(), Code::Unimplemented);
+    assert_healthy(&mut cluster).await;
 }

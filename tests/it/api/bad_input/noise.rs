@@ -10,12 +10,12 @@ use tonic::Status;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use super::{KEPT, is_unharmed, keep};
+use super::{SENTINEL, assert_healthy, put_sentinel};
 use crate::support::cluster::Cluster;
 use crate::support::rpc::channel;
 
 /// Returns invalid inputs: nothing, random bytes, other protocols, and a valid preface followed by garbage.
-fn noises() -> Vec<Vec<u8>> {
+fn garbage() -> Vec<Vec<u8>> {
     let mut rng = StdRng::seed_from_u64(7);
     let mut noise = vec![0; 64 << 10];
     rng.fill_bytes(&mut noise);
@@ -35,7 +35,7 @@ fn noises() -> Vec<Vec<u8>> {
     ]
 }
 
-fn shout(port: u16, noise: &[u8]) {
+fn send_garbage(port: u16, noise: &[u8]) {
     use std::io::{Read, Write};
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else {
         return;
@@ -49,25 +49,21 @@ fn shout(port: u16, noise: &[u8]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn garbage_on_both_ports_is_harmless() {
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     for url in [
         &cluster.members[0].client_url,
         &cluster.members[0].listen_peer_url,
     ] {
-        let port: u16 = url
-            .rsplit(':')
-            .next()
-            .and_then(|port| port.parse().ok())
-            .expect("a port");
-        let shouts: Vec<_> = (0..10)
-            .flat_map(|_| noises())
-            .map(|noise| tokio::task::spawn_blocking(move || shout(port, &noise)))
+        let port: u16 = url.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap();
+        let senders: Vec<_> = (0..10)
+            .flat_map(|_| garbage())
+            .map(|noise| tokio::task::spawn_blocking(move || send_garbage(port, &noise)))
             .collect();
-        for shout in shouts {
-            shout.await.expect("shouting doesn't panic");
+        for sender in senders {
+            sender.await.unwrap();
         }
     }
-    is_unharmed(&mut cluster).await;
+    assert_healthy(&mut cluster).await;
 }
 
 /// A codec that passes bytes through unchanged.
@@ -113,7 +109,7 @@ pub async fn call_raw(url: &str, method: &str, message: Bytes) -> Result<Bytes, 
     grpc.ready()
         .await
         .map_err(|error| Status::unavailable(error.to_string()))?;
-    let path = method.parse().expect("a path");
+    let path = method.parse().unwrap();
     Ok(grpc
         .unary(tonic::Request::new(message), path, RawCodec)
         .await?
@@ -136,7 +132,7 @@ async fn malformed_messages_are_rejected_on_both_ports() {
         "Join",
     ];
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     let clients = cluster.members[0].client_url.clone();
     let peers = cluster.members[0].listen_peer_url.clone();
     let kv = KV.map(|method| (&clients, format!("/etcdserverpb.KV/{method}")));
@@ -147,18 +143,18 @@ async fn malformed_messages_are_rejected_on_both_ports() {
             let mut message = vec![0; rng.random_range(0..200)];
             rng.fill_bytes(&mut message);
             let call = call_raw(url, &method, message.clone().into());
-            let answer = tokio::time::timeout(Duration::from_secs(5), call).await;
-            let answer = answer.unwrap_or_else(|_| panic!("{method} never answers to {message:?}"));
+            let response = tokio::time::timeout(Duration::from_secs(5), call).await;
+            let response = response.unwrap_or_else(|_| panic!("{method} timed out on {message:?}"));
             // Random bytes that happen to be a valid message may be executed on the client port, but never on
             // the peer port.
             let is_peer = method.starts_with("/pontoon.peer");
             assert!(
-                !is_peer || answer.is_err(),
-                "{method} answered {answer:?} to {message:?}"
+                !is_peer || response.is_err(),
+                "{method} returned {response:?} to {message:?}"
             );
         }
     }
-    let found = cluster.client(0).get(KEPT.0).await.expect("a get");
-    assert_eq!(found.as_deref(), Some(KEPT.1));
-    is_unharmed(&mut cluster).await;
+    let found = cluster.client(0).get(SENTINEL.0).await.unwrap();
+    assert_eq!(found.as_deref(), Some(SENTINEL.1));
+    assert_healthy(&mut cluster).await;
 }

@@ -17,7 +17,7 @@ fn first_line(args: &[&str]) -> String {
         .stdin(Stdio::null())
         .env_remove("ETCDCTL_ENDPOINTS")
         .output();
-    let output = tokio::task::block_in_place(|| output.expect("pontoon runs"));
+    let output = tokio::task::block_in_place(|| output.unwrap());
     assert!(!output.status.success(), "{args:?}");
     let errors = String::from_utf8_lossy(&output.stderr).into_owned();
     errors.lines().next().unwrap_or_default().to_string()
@@ -26,7 +26,7 @@ fn first_line(args: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_report_why_a_connection_failed() {
     let _machine = machine().await;
-    let dir = TempDir::new().expect("a directory");
+    let dir = TempDir::new().unwrap();
     let ours = Authority::new(dir.path(), "ours");
     let theirs = Authority::new(dir.path(), "theirs");
     let mut addresses = Addresses::choose(1);
@@ -42,7 +42,7 @@ async fn both_sides_report_why_a_connection_failed() {
 
     let ca = text(&good.ca);
     let foreign_ca = text(&bad.ca);
-    let in_the_clear = encrypted.replace("https", "http");
+    let plaintext = encrypted.replace("https", "http");
     let encrypted_to_plain = plain.replace("http", "https");
     let by_another_name = encrypted.replace("127.0.0.1", "localhost");
     let [expired, early] = [2001, 3001].map(|year| ours.sign_for_year(year));
@@ -61,20 +61,20 @@ async fn both_sides_report_why_a_connection_failed() {
     // the member can detect the cause.
     let cases: [(&str, Vec<&str>, &str, &str); 8] = [
         (
-            "a certificate of the past",
+            "an expired certificate",
             expired,
             "certificate",
             "has expired, or a clock is wrong",
         ),
         (
-            "a certificate of the future",
+            "a certificate that is not valid yet",
             early,
             "certificate",
             "not valid yet, or a clock is wrong",
         ),
         (
-            "plain speech to a TLS port",
-            vec![&in_the_clear],
+            "plaintext to a TLS port",
+            vec![&plaintext],
             "https://",
             "uses TLS, the other does not",
         ),
@@ -91,7 +91,7 @@ async fn both_sides_report_why_a_connection_failed() {
             "presented no certificate",
         ),
         (
-            "a certificate of another authority",
+            "a certificate from another CA",
             vec![
                 &encrypted,
                 "--cacert",
@@ -105,7 +105,7 @@ async fn both_sides_report_why_a_connection_failed() {
             "not signed by a trusted CA",
         ),
         (
-            "an authority that the client does not trust",
+            "a CA that the client does not trust",
             vec![&encrypted, "--cacert", foreign_ca],
             "not signed by a trusted CA",
             "does not trust the CA",
@@ -137,7 +137,7 @@ async fn both_sides_report_why_a_connection_failed() {
 }
 
 /// Returns the command for an initial member whose peer is not running yet.
-fn founder(dir: &Path, client: u16, peer: u16, initial_cluster: &str) -> Command {
+fn initial_member(dir: &Path, client: u16, peer: u16, initial_cluster: &str) -> Command {
     let mut command = Command::new(BINARY);
     command
         .args(["serve", "--name", "n1", "--founding-wait", "0", "--data-dir"])
@@ -161,10 +161,10 @@ async fn waiting_member_names_missing_peers_and_completes_queued_writes() {
     let all = format!("n1=http://127.0.0.1:{peer},n2=http://127.0.0.1:{other_peer}");
     let dir = memory_dir();
     let data = dir.path().join("data");
-    let _first = Process::spawn(founder(&data, client, peer, &all), dir);
+    let _first = Process::spawn(initial_member(&data, client, peer, &all), dir);
     let endpoint = format!("127.0.0.1:{client}");
     let missing = format!("n2 (http://127.0.0.1:{other_peer}: Connection refused");
-    wait_for(PATIENCE, "the member to say for whom it waits", || async {
+    wait_for(PATIENCE, "the member to report its missing peer", || async {
         let line = first_line(&["endpoint", "status", "--endpoints", &endpoint]);
         (line.contains("not in a cluster yet: waiting for") && line.contains(&missing)).then_some(())
     })
@@ -182,9 +182,12 @@ async fn waiting_member_names_missing_peers_and_completes_queued_writes() {
     let output = Command::new(BINARY)
         .args(["doctor", "--endpoints", &endpoint])
         .output();
-    let said = tokio::task::block_in_place(|| output.expect("pontoon runs").stdout);
-    let said = String::from_utf8_lossy(&said).into_owned();
-    assert!(said.contains("fail  start") && said.contains(&missing), "{said}");
+    let stdout = tokio::task::block_in_place(|| output.unwrap().stdout);
+    let stdout = String::from_utf8_lossy(&stdout).into_owned();
+    assert!(
+        stdout.contains("fail  start") && stdout.contains(&missing),
+        "{stdout}"
+    );
 
     // A waiting write completes once the other member starts.
     let mut put = Command::new(BINARY)
@@ -199,11 +202,11 @@ async fn waiting_member_names_missing_peers_and_completes_queued_writes() {
         ])
         .stdout(Stdio::null())
         .spawn()
-        .expect("pontoon runs");
+        .unwrap();
     let dir = memory_dir();
-    let mut second = founder(&dir.path().join("data"), other_client, other_peer, &all);
+    let mut second = initial_member(&dir.path().join("data"), other_client, other_peer, &all);
     second.args(["--name", "n2"]);
     let _second = Process::spawn(second, dir);
-    let done = tokio::task::block_in_place(|| put.wait().expect("it ends"));
+    let done = tokio::task::block_in_place(|| put.wait().unwrap());
     assert!(done.success(), "{done}");
 }

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use super::{KEPT, is_unharmed, keep, put};
+use super::{SENTINEL, assert_healthy, put, put_sentinel};
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::memory::memory_dir;
 use crate::support::process::{free_port, kill_and_reap, remove_settings, spawn_logged, tail, wait_for};
 use crate::support::rpc::{Client, Request};
 
 /// A standalone member, for tests of invalid configurations.
-pub struct Lone<'a> {
+pub struct Standalone<'a> {
     name: &'a str,
     data_dir: &'a Path,
     client_port: u16,
@@ -21,10 +21,10 @@ pub struct Lone<'a> {
     token: &'a str,
 }
 
-impl<'a> Lone<'a> {
-    pub fn new(name: &'a str, data_dir: &'a Path) -> Lone<'a> {
+impl<'a> Standalone<'a> {
+    pub fn new(name: &'a str, data_dir: &'a Path) -> Standalone<'a> {
         let peer_port = free_port();
-        Lone {
+        Standalone {
             name,
             data_dir,
             client_port: free_port(),
@@ -69,7 +69,7 @@ impl<'a> Lone<'a> {
     }
 
     /// Runs the member until it exits, which must be soon. Returns its exit status and output.
-    async fn refused(&self) -> (ExitStatus, String) {
+    async fn run_to_exit(&self) -> (ExitStatus, String) {
         let mut command = self.command();
         command
             .stdin(Stdio::null())
@@ -78,19 +78,19 @@ impl<'a> Lone<'a> {
         let output = tokio::process::Command::from(command).kill_on_drop(true).output();
         let output = tokio::time::timeout(PATIENCE, output)
             .await
-            .expect("it gives up")
-            .expect("it starts");
-        let said = [output.stdout, output.stderr].concat();
-        (output.status, String::from_utf8_lossy(&said).into_owned())
+            .expect("startup did not fail in time")
+            .unwrap();
+        let text = [output.stdout, output.stderr].concat();
+        (output.status, String::from_utf8_lossy(&text).into_owned())
     }
 
     /// Asserts that startup fails without a panic and that the output contains all of `words`.
-    async fn must_refuse(&self, words: &[&str]) {
-        let (status, said) = self.refused().await;
-        assert!(!status.success(), "it should not have started: {said}");
-        assert!(!said.contains("panicked"), "{said}");
+    async fn assert_startup_fails(&self, words: &[&str]) {
+        let (status, text) = self.run_to_exit().await;
+        assert!(!status.success(), "startup should have failed: {text}");
+        assert!(!text.contains("panicked"), "{text}");
         for word in words {
-            assert!(said.contains(word), "{word:?} is not in: {said}");
+            assert!(text.contains(word), "{word:?} is not in: {text}");
         }
     }
 }
@@ -98,58 +98,58 @@ impl<'a> Lone<'a> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_directory_in_use_fails_startup() {
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     let data_dir = cluster.members[0].data_dir();
-    Lone::new("n1", &data_dir)
-        .must_refuse(&["in use by another process"])
+    Standalone::new("n1", &data_dir)
+        .assert_startup_fails(&["in use by another process"])
         .await;
     cluster.kill(0);
     cluster.restart(0).await;
-    is_unharmed(&mut cluster).await;
+    assert_healthy(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn newer_or_corrupt_directory_format_fails_startup() {
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     cluster.kill(0);
     let data_dir = cluster.members[0].data_dir();
     let file = data_dir.join("member.toml");
-    let text = std::fs::read_to_string(&file).expect("member.toml");
+    let text = std::fs::read_to_string(&file).unwrap();
     let newer = text.replace("format = 1", "format = 999");
     assert_ne!(text, newer, "the format is not where this test looks for it");
-    std::fs::write(&file, newer).expect("it can be written");
-    Lone::new("n1", &data_dir)
-        .must_refuse(&["format 999", "newer version"])
+    std::fs::write(&file, newer).unwrap();
+    Standalone::new("n1", &data_dir)
+        .assert_startup_fails(&["format 999", "newer version"])
         .await;
-    std::fs::write(&file, "not toml at all [").expect("it can be written");
-    Lone::new("n1", &data_dir)
-        .must_refuse(&["member.toml is damaged"])
+    std::fs::write(&file, "not toml at all [").unwrap();
+    Standalone::new("n1", &data_dir)
+        .assert_startup_fails(&["member.toml is damaged"])
         .await;
-    std::fs::write(&file, text).expect("it can be written");
+    std::fs::write(&file, text).unwrap();
     cluster.restart(0).await;
-    is_unharmed(&mut cluster).await;
+    assert_healthy(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn port_in_use_fails_startup() {
     let dir = memory_dir();
-    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let port = taken.local_addr().expect("an address").port();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port();
     let data_dir = dir.path().join("data");
-    let member = Lone {
+    let member = Standalone {
         client_port: port,
-        ..Lone::new("n1", &data_dir)
+        ..Standalone::new("n1", &data_dir)
     };
     member
-        .must_refuse(&["--listen-client-urls", &format!("127.0.0.1:{port}"), "in use"])
+        .assert_startup_fails(&["--listen-client-urls", &format!("127.0.0.1:{port}"), "in use"])
         .await;
-    let member = Lone {
+    let member = Standalone {
         peer_port: port,
-        ..Lone::new("n1", &data_dir)
+        ..Standalone::new("n1", &data_dir)
     };
     member
-        .must_refuse(&["--listen-peer-urls", &format!("127.0.0.1:{port}"), "in use"])
+        .assert_startup_fails(&["--listen-peer-urls", &format!("127.0.0.1:{port}"), "in use"])
         .await;
 }
 
@@ -157,60 +157,60 @@ async fn port_in_use_fails_startup() {
 async fn unwritable_data_directory_fails_startup() {
     let dir = memory_dir();
     let file = dir.path().join("a file");
-    std::fs::write(&file, "").expect("it can be written");
+    std::fs::write(&file, "").unwrap();
     let data_dir = file.join("data");
-    Lone::new("n1", &data_dir)
-        .must_refuse(&["--data-dir", &data_dir.display().to_string()])
+    Standalone::new("n1", &data_dir)
+        .assert_startup_fails(&["--data-dir", &data_dir.display().to_string()])
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn peer_with_another_cluster_token_is_rejected() {
     let mut cluster = Cluster::start(1).await;
-    keep(&cluster).await;
-    let before = cluster.member_list(0).await.expect("a member list").members;
+    put_sentinel(&cluster).await;
+    let before = cluster.member_list(0).await.unwrap().members;
     // This member lists ours in its initial cluster, but has a different cluster token.
     let dir = memory_dir();
     let log = dir.path().join("log");
     let data_dir = dir.path().join("data");
-    let stranger = Lone::new("n2", &data_dir);
-    let initial_cluster = format!("{},n1={}", stranger.initial_cluster, cluster.members[0].peer_url);
-    let stranger = Lone {
+    let foreign = Standalone::new("n2", &data_dir);
+    let initial_cluster = format!("{},n1={}", foreign.initial_cluster, cluster.members[0].peer_url);
+    let foreign = Standalone {
         initial_cluster,
         token: "another cluster",
-        ..stranger
+        ..foreign
     };
-    let mut process = spawn_logged(&mut stranger.command(), &log);
-    let what = "the stranger to say why it is alone";
+    let mut process = spawn_logged(&mut foreign.command(), &log);
+    let what = "the foreign member to log that it has no cluster";
     wait_for(PATIENCE, what, || async {
         tail(&log).contains("not yet in a cluster").then_some(())
     })
     .await;
-    let mut client = Client::new(&stranger.client_url());
+    let mut client = Client::new(&foreign.client_url());
     let alone = client
         .call_within(Duration::from_secs(2), Request::Put(put("from a stranger")))
         .await;
-    assert!(alone.is_err(), "it serves by itself: {alone:?}");
+    assert!(
+        alone.is_err(),
+        "the foreign member serves without a quorum: {alone:?}"
+    );
     kill_and_reap(&mut process);
     assert!(!tail(&log).contains("panicked"), "{}", tail(&log));
-    assert_eq!(
-        cluster.member_list(0).await.expect("a member list").members,
-        before
-    );
-    is_unharmed(&mut cluster).await;
+    assert_eq!(cluster.member_list(0).await.unwrap().members, before);
+    assert_healthy(&mut cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     let mut cluster = Cluster::start(3).await;
-    keep(&cluster).await;
+    put_sentinel(&cluster).await;
     let victim = cluster.follower().await;
     let name = cluster.members[victim].name.clone();
     // Run a standalone member with the same name, to get a data directory of another cluster.
     let other = cluster.dir().join("other");
-    let lone = Lone::new(&name, &other);
-    let mut process = spawn_logged(&mut lone.command(), &cluster.dir().join("other log"));
-    let mut client = Client::new(&lone.client_url());
+    let standalone = Standalone::new(&name, &other);
+    let mut process = spawn_logged(&mut standalone.command(), &cluster.dir().join("other log"));
+    let mut client = Client::new(&standalone.client_url());
     wait_for(PATIENCE, "the other cluster to serve", || {
         let mut client = client.clone();
         async move { client.put("kept", "elsewhere").await.ok() }
@@ -219,39 +219,35 @@ async fn member_with_foreign_data_directory_does_not_mix_clusters() {
     kill_and_reap(&mut process);
     cluster.kill(victim);
     cluster.wipe(victim);
-    std::fs::rename(&other, cluster.members[victim].data_dir()).expect("directories can be moved");
+    std::fs::rename(&other, cluster.members[victim].data_dir()).unwrap();
     cluster.spawn(victim);
-    // The member leads its own single-member cluster, and the other two continue without it.
-    wait_for(PATIENCE, "it to serve its own cluster", || async {
+    // The member is the leader of its own single-member cluster, and the other two continue without it.
+    wait_for(PATIENCE, "the member to serve its own cluster", || async {
         let status = cluster.status(victim).await;
         status.filter(|status| status.leader != 0)
     })
     .await;
     let healthy = (victim + 1) % 3;
-    let found = cluster.client(healthy).get(KEPT.0).await.expect("a get");
-    assert_eq!(found.as_deref(), Some(KEPT.1));
-    cluster
-        .client(healthy)
-        .put("writes", "still work")
-        .await
-        .expect("a put");
+    let found = cluster.client(healthy).get(SENTINEL.0).await.unwrap();
+    assert_eq!(found.as_deref(), Some(SENTINEL.1));
+    cluster.client(healthy).put("writes", "still work").await.unwrap();
     let ids: Vec<u64> = futures::future::join_all((0..3).map(|member| cluster.status(member)))
         .await
         .into_iter()
         .flatten()
-        .map(|status| status.header.expect("a header").cluster_id)
+        .map(|status| status.header.unwrap().cluster_id)
         .collect();
     let have = |id: &u64| ids.iter().filter(|other| *other == id).count();
     assert!(ids.iter().any(|id| have(id) >= 2), "{ids:x?}");
     client = cluster.client(victim);
-    if let Ok(Ok(found)) = tokio::time::timeout(Duration::from_secs(3), client.get(KEPT.0)).await {
+    if let Ok(Ok(found)) = tokio::time::timeout(Duration::from_secs(3), client.get(SENTINEL.0)).await {
         assert_eq!(
             found.as_deref(),
             Some("elsewhere"),
             "data of two clusters is mixed"
         );
     }
-    let log = std::fs::read_to_string(cluster.members[victim].log_file()).expect("a log");
+    let log = std::fs::read_to_string(cluster.members[victim].log_file()).unwrap();
     assert!(!log.contains("panicked"), "{log}");
 }
 
@@ -268,12 +264,12 @@ const WRONG_FLAGS: [(&str, &[&str], &[&str]); 11] = [
         &["--listen-peer-urls", "host:port"],
     ),
     (
-        "a cluster without it",
+        "an initial cluster without this member",
         &["--initial-cluster", "other=http://127.0.0.1:1"],
         &["--initial-cluster", "n1"],
     ),
     (
-        "a name with a command for terminals",
+        "a name with an escape sequence",
         &["--name", "a\u{1b}[31m"],
         &["--name"],
     ),
@@ -283,7 +279,7 @@ const WRONG_FLAGS: [(&str, &[&str], &[&str]); 11] = [
         &["--election-timeout"],
     ),
     (
-        "no time at all",
+        "an invalid duration",
         &["--heartbeat-interval", "often"],
         &["--heartbeat-interval", "often"],
     ),
@@ -315,7 +311,7 @@ const WRONG_FLAGS: [(&str, &[&str], &[&str]); 11] = [
         &["--auth-token", "magic"],
     ),
     (
-        "an unknown gate",
+        "an unknown feature gate",
         &["--feature-gates", "Magic=true"],
         &["--feature-gates", "Magic"],
     ),
@@ -331,17 +327,17 @@ async fn startup_error_names_the_invalid_flag_in_its_first_line() {
     let dir = memory_dir();
     for (what, flags, words) in WRONG_FLAGS {
         let data_dir = dir.path().join("data");
-        let mut command = Lone::new("n1", &data_dir).command();
+        let mut command = Standalone::new("n1", &data_dir).command();
         remove_settings(&mut command);
         let output = command.args(flags).stdin(Stdio::null()).output();
-        let output = tokio::task::block_in_place(|| output.expect("it starts"));
+        let output = tokio::task::block_in_place(|| output.unwrap());
         assert!(!output.status.success(), "{what}");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        let first = said.lines().next().unwrap_or_default();
+        let text = String::from_utf8_lossy(&output.stderr).into_owned();
+        let first = text.lines().next().unwrap_or_default();
         for word in words {
             assert!(
                 first.contains(word),
-                "{what}: {word:?} is not in the first line of: {said}"
+                "{what}: {word:?} is not in the first line of: {text}"
             );
         }
     }

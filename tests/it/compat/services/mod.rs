@@ -6,8 +6,7 @@
 //! and hashes. A remaining TTL may differ by a few seconds, and the order of leases and of a lease's keys is
 //! not compared. Watches are compared by their history: all events in order, and how the watch ended.
 //!
-//! `PONTOON_SEED` and `PONTOON_CALLS` override the seed and the number of calls. The test is skipped if etcd
-//! is not installed.
+//! `PONTOON_SEED` and `PONTOON_CALLS` override the seed and the number of calls.
 
 mod server;
 mod source;
@@ -41,7 +40,7 @@ const CALLS: u64 = 4_000;
 /// The maximum number of concurrent watches.
 const WATCHES: usize = 4;
 /// Outcomes that a run must cover to be meaningful.
-const MUST_MEET: [(&str, &str); 18] = [
+const REQUIRED_OUTCOMES: [(&str, &str); 18] = [
     ("Grant", "ok"),
     ("Grant", "etcdserver: lease already exists"),
     ("Grant", "etcdserver: too large lease TTL"),
@@ -62,7 +61,7 @@ const MUST_MEET: [(&str, &str); 18] = [
     ("Kv", "etcdserver: mvcc: database space exceeded"),
     ("Members", "ok"),
     ("Watch", "events"),
-    ("Watch", "cancelled"),
+    ("Watch", "canceled"),
 ];
 
 fn is_nested(call: &Call) -> bool {
@@ -109,12 +108,12 @@ impl Watching {
             ended: false,
             seen: 0,
         };
-        watching.hear().await?;
+        watching.receive().await?;
         Ok(watching)
     }
 
     /// Receives one response and records it.
-    async fn hear(&mut self) -> Result<(), Status> {
+    async fn receive(&mut self) -> Result<(), Status> {
         let next = tokio::time::timeout(PATIENCE, self.responses.message()).await;
         let Some(response) = next.map_err(|_| Status::deadline_exceeded("no more events"))?? else {
             self.ended = true;
@@ -134,9 +133,9 @@ impl Watching {
         Ok(())
     }
 
-    async fn hear_until(&mut self, revision: i64) -> Result<(), Status> {
+    async fn receive_until(&mut self, revision: i64) -> Result<(), Status> {
         while !self.ended && self.seen < revision {
-            self.hear().await?;
+            self.receive().await?;
         }
         Ok(())
     }
@@ -157,24 +156,24 @@ impl Run {
     }
 
     async fn call(&mut self, call: Call) {
-        let said = join_all(self.servers.iter_mut().map(|server| server.say(&call))).await;
-        self.compare(&call, &said);
-        if let (Call::Kv(Request::Compact(request)), true) = (&call, said[0].is_ok()) {
+        let responses = join_all(self.servers.iter_mut().map(|server| server.call(&call))).await;
+        self.compare(&call, &responses);
+        if let (Call::Kv(Request::Compact(request)), true) = (&call, responses[0].is_ok()) {
             self.source.compacted = request.revision;
         }
-        let outcome = said[0]
+        let outcome = responses[0]
             .as_ref()
             .map_or_else(|refusal| refusal.text.clone(), |_| "ok".to_string());
         *self.counts.entry((kind(&call), outcome)).or_default() += 1;
         self.done += 1;
     }
 
-    fn compare<T: PartialEq + Debug>(&self, what: &impl Debug, said: &[T]) {
-        if said.iter().any(|other| *other != said[0]) {
+    fn compare<T: PartialEq + Debug>(&self, what: &impl Debug, responses: &[T]) {
+        if responses.iter().any(|other| *other != responses[0]) {
             let names = self.servers.iter().map(|server| &server.name);
             let all: String = names
-                .zip(said)
-                .map(|(name, said)| format!("{name}: {said:?}\n"))
+                .zip(responses)
+                .map(|(name, responses)| format!("{name}: {responses:?}\n"))
                 .collect();
             panic!("seed {}, call {}: {what:?}\n{all}", self.seed, self.done);
         }
@@ -228,8 +227,8 @@ impl Run {
             };
         }
         for (watching, server) in watches.iter_mut().zip(&self.servers) {
-            let heard = watching.hear_until(last).await;
-            heard.unwrap_or_else(|status| {
+            let received = watching.receive_until(last).await;
+            received.unwrap_or_else(|status| {
                 panic!(
                     "seed {}: {}: {create:?}, at {last}: {status}\n{:#?}",
                     self.seed, server.name, watching.history
@@ -239,7 +238,7 @@ impl Run {
         let histories: Vec<&Vec<String>> = watches.iter().map(|watching| &watching.history).collect();
         self.compare(&create, &histories);
         let outcome = if watches[0].ended {
-            "cancelled".to_string()
+            "canceled".to_string()
         } else {
             "events".to_string()
         };
@@ -291,18 +290,15 @@ impl Run {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn responses_of_all_services_match_etcd() {
-    let Some(binary) = Etcd::find() else {
-        println!("no etcd on this machine: nothing to compare with");
-        return;
-    };
     let seed = from_env("PONTOON_SEED", 1);
     let calls = from_env("PONTOON_CALLS", CALLS);
-    let etcd = Etcd::start(&binary).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
     let cluster = Cluster::start(1).await;
     let mut run = Run {
         servers: vec![
-            Server::new("a member".to_string(), &cluster.members[0].client_url),
+            Server::new("Pontoon".to_string(), &cluster.members[0].client_url),
             Server::new(format!("etcd {}", etcd.version), &etcd.endpoint),
         ],
         source: Source {
@@ -322,17 +318,17 @@ async fn responses_of_all_services_match_etcd() {
         run.finish_oldest_watch().await;
     }
     println!(
-        "{} said the same as {} to {} calls (seed {seed})",
+        "{} matched {} on {} calls (seed {seed})",
         run.servers[0].name, run.servers[1].name, run.done
     );
     for ((kind, outcome), count) in &run.counts {
         println!("{count:>8}  {kind}: {outcome}");
     }
-    for (kind, outcome) in MUST_MEET {
-        let met = run.counts.contains_key(&(kind.to_string(), outcome.to_string()));
+    for (kind, outcome) in REQUIRED_OUTCOMES {
+        let occurred = run.counts.contains_key(&(kind.to_string(), outcome.to_string()));
         assert!(
-            met,
-            "no {kind} was answered {outcome:?}: the calls are not varied enough"
+            occurred,
+            "no {kind} had the outcome {outcome:?}: the calls are not varied enough"
         );
     }
 }

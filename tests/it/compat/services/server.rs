@@ -54,13 +54,13 @@ pub enum Call {
     /// Promotes the learner that was added, or a nonexistent member.
     PromoteLearner,
     /// Updates a nonexistent member, because in etcd an update clears a member's learner flag.
-    UpdateNobody(&'static str),
+    UpdateUnknown(&'static str),
     RemoveLearner,
     MoveLeader(u64),
 }
 
 /// A server's response as comparable text.
-pub type Said = Result<String, Refusal>;
+pub type Outcome = Result<String, Refusal>;
 
 pub struct Server {
     pub name: String,
@@ -97,24 +97,24 @@ impl Server {
         }
     }
 
-    pub async fn say(&mut self, call: &Call) -> Said {
+    pub async fn call(&mut self, call: &Call) -> Outcome {
         match call {
             Call::Kv(request) => {
-                let answer = settle(request, self.kv.ask(request.clone()).await)?;
-                self.revision = self.revision.max(answer.revision());
-                Ok(text(answer))
+                let response = settle(request, self.kv.ask(request.clone()).await)?;
+                self.revision = self.revision.max(response.revision());
+                Ok(text(response))
             }
             call => self
-                .say_more(call)
+                .call_non_kv(call)
                 .await
                 .map_err(Refusal::from)
                 .map_err(settle_refusal),
         }
     }
 
-    async fn say_more(&mut self, call: &Call) -> Result<String, Status> {
+    async fn call_non_kv(&mut self, call: &Call) -> Result<String, Status> {
         Ok(match *call {
-            Call::Kv(_) => unreachable!("answered above"),
+            Call::Kv(_) => unreachable!("handled by the caller"),
             Call::Grant { id, ttl } => {
                 let r = self
                     .lease
@@ -173,12 +173,12 @@ impl Server {
             }
             Call::Status => {
                 let r = self.maintenance.status(StatusRequest {}).await?.into_inner();
-                let leads = r
+                let is_leader = r
                     .header
                     .as_ref()
                     .is_some_and(|header| header.member_id == r.leader);
                 let fits = r.db_size >= r.db_size_in_use;
-                text((stripped(r.header), leads, fits, r.errors, r.is_learner))
+                text((stripped(r.header), is_leader, fits, r.errors, r.is_learner))
             }
             Call::Defragment => {
                 let r = self.maintenance.defragment(DefragmentRequest {}).await?;
@@ -249,7 +249,7 @@ impl Server {
                         .len(),
                 )
             }
-            Call::UpdateNobody(url) => {
+            Call::UpdateUnknown(url) => {
                 let request = MemberUpdateRequest {
                     id: 3,
                     peer_ur_ls: vec![url.to_string()],
@@ -295,7 +295,7 @@ impl Server {
                 Err(status) if status.code() == Code::NotFound && Instant::now() < next_second => {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
-                answer => return answer.map(tonic::Response::into_inner),
+                response => return response.map(tonic::Response::into_inner),
             }
         }
     }

@@ -15,8 +15,8 @@ pub const LEASES: [i64; 6] = [1, 2, 3, 7, 4711, i64::MAX];
 const TTLS: [i64; 4] = [1_000, 5_000, 20_000, 10_000_000_000];
 /// TTLs for leases that are revoked immediately, since the short ones would soon expire.
 const ANY_TTLS: [i64; 4] = [1_000, 1, 0, -1];
-/// An address with no member behind it.
-const NOBODY: &str = "http://127.0.0.1:9";
+/// An address on which no member listens.
+const UNUSED_URL: &str = "http://127.0.0.1:9";
 
 /// A generator of random calls.
 pub struct Source {
@@ -43,7 +43,7 @@ impl Source {
     }
 
     pub fn lease(&mut self) -> i64 {
-        *LEASES.choose(&mut self.rng).expect("not empty")
+        *LEASES.choose(&mut self.rng).unwrap()
     }
 
     pub fn call(&mut self, revision: i64) -> Call {
@@ -65,10 +65,10 @@ impl Source {
         match self.rng.random_range(0..14) {
             0..4 => Call::Grant {
                 id,
-                ttl: *TTLS.choose(&mut self.rng).expect("not empty"),
+                ttl: *TTLS.choose(&mut self.rng).unwrap(),
             },
             4 => Call::GrantAny {
-                ttl: *ANY_TTLS.choose(&mut self.rng).expect("not empty"),
+                ttl: *ANY_TTLS.choose(&mut self.rng).unwrap(),
             },
             5..8 => Call::Revoke(id),
             8..11 => Call::TimeToLive {
@@ -89,11 +89,11 @@ impl Source {
 
     fn member_call(&mut self) -> Call {
         match self.rng.random_range(0..8) {
-            0 | 1 => Call::AddLearner(NOBODY),
+            0 | 1 => Call::AddLearner(UNUSED_URL),
             2 => Call::AddLearner("http://no-port"),
             3 => Call::AddItself,
             4 => Call::PromoteLearner,
-            5 => Call::UpdateNobody(NOBODY),
+            5 => Call::UpdateUnknown(UNUSED_URL),
             _ => Call::RemoveLearner,
         }
     }
@@ -132,7 +132,7 @@ impl Source {
             prev_kv: self.rng.random(),
             fragment: self.rng.random(),
             progress_notify: false,
-            watch_id: *[0, 0, 5].choose(&mut self.rng).expect("not empty"),
+            watch_id: *[0, 0, 5].choose(&mut self.rng).unwrap(),
             filters,
         }
     }

@@ -1,7 +1,7 @@
 //! Presents several hundred certificate chains to Pontoon and to each installed etcd. Both must admit the
 //! same clients, as the same users.
 //!
-//! Each variation is tried alone in each position, where its outcome is also checked without etcd, and then
+//! Each variation is tried alone in each position, where its expected outcome is also checked, and then
 //! in random combinations. `PONTOON_SEED` and `PONTOON_CHAINS` set the seed and the number of combinations.
 
 mod variations;
@@ -175,7 +175,7 @@ fn random_case(rng: &mut StdRng) -> Case {
     for at in 0..length {
         let count = rng.random_range(0..=3);
         while case.chain[at].len() < count {
-            let variation = VARIATIONS.choose(rng).expect("there are some");
+            let variation = VARIATIONS.choose(rng).unwrap();
             // One fatal variation hides all the others, so keep them rare.
             let is_kept = case.marks(variation, at).all(|mark| match mark {
                 b'.' => false,
@@ -192,12 +192,12 @@ fn random_case(rng: &mut StdRng) -> Case {
 
 fn client(url: &str, files: &Files) -> Client {
     let options = Options {
-        tls: Some(Arc::new(ClientTls::new(files.clone()).expect("valid files"))),
+        tls: Some(Arc::new(ClientTls::new(files.clone()).unwrap())),
         dial_timeout: PATIENCE,
         timeout: PATIENCE,
         ..Options::default()
     };
-    Client::with(&[url.to_string()], options).expect("a URL")
+    Client::with(&[url.to_string()], options).unwrap()
 }
 
 async fn enable_auth(root: &Client) {
@@ -211,14 +211,14 @@ async fn enable_auth(root: &Client) {
             options: Some(UserAddOptions { no_password: true }),
             ..Default::default()
         };
-        root.user_add(user).await.expect("added");
+        root.user_add(user).await.unwrap();
     }
     let grant = AuthUserGrantRoleRequest {
         user: "root".to_string(),
         role: "root".to_string(),
     };
-    root.user_grant_role(grant).await.expect("granted");
-    root.auth_enable(AuthEnableRequest {}).await.expect("enabled");
+    root.user_grant_role(grant).await.unwrap();
+    root.auth_enable(AuthEnableRequest {}).await.unwrap();
 }
 
 /// Only root may read root's record, and only root and alice may read alice's.
@@ -247,23 +247,23 @@ async fn outcomes(url: &str, root: &Files, clients: &[Files]) -> Vec<Outcome> {
 
 /// Returns the minor version of Go that an etcd binary was built with.
 fn go_version(etcd: &Path) -> u32 {
-    let output = Command::new(etcd).arg("--version").output().expect("etcd runs");
+    let output = Command::new(etcd).arg("--version").output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    let version = text.split_once("go1.").expect("a Go version").1;
+    let version = text.split_once("go1.").unwrap().1;
     let minor = version.split(|c: char| !c.is_ascii_digit()).next();
-    minor.and_then(|minor| minor.parse().ok()).expect("a number")
+    minor.and_then(|minor| minor.parse().ok()).unwrap()
 }
 
 /// Writes the files of all cases. Returns the server's flags, and the files of each client.
 fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<Files>) {
-    let mut trusted = std::fs::read_to_string(&server.ca).expect("the CA");
+    let mut trusted = std::fs::read_to_string(&server.ca).unwrap();
     let mut clients = Vec::new();
     for (number, case) in cases.iter().enumerate() {
         let (certificates, key) = case.issue(dir, number);
         trusted.extend(case.trusted.map(|at| &certificates[at][..]));
         let sent = [0].iter().chain(&case.sent).map(|at| &certificates[*at][..]);
         let cert = dir.join(format!("{number}.pem"));
-        std::fs::write(&cert, sent.collect::<String>()).expect("written");
+        std::fs::write(&cert, sent.collect::<String>()).unwrap();
         clients.push(Files {
             cert,
             key: key.file,
@@ -272,7 +272,7 @@ fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<
     }
     let ca = dir.join("trusted.pem");
     let list = dir.join("revoked.crl");
-    std::fs::write(&ca, trusted).expect("written");
+    std::fs::write(&ca, trusted).unwrap();
     // The CRL is from an unrelated CA, because etcd compares only serial numbers.
     let issuer = variations::ca();
     let revoked = crl(
@@ -280,7 +280,7 @@ fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<
         &Key::get(dir, "other", issuer.key),
         REVOKED_SERIAL,
     );
-    std::fs::write(&list, revoked).expect("written");
+    std::fs::write(&list, revoked).unwrap();
     let mut flags = flags_of("", &Files { ca, ..server.clone() });
     flags.extend([
         "--client-cert-auth".to_string(),
@@ -290,10 +290,9 @@ fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd and openssl"]
 async fn admission_and_user_match_etcd() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        return println!("skipped: no openssl on this machine");
-    }
+    let binaries: BTreeSet<_> = Etcd::find_all().iter().flat_map(std::fs::canonicalize).collect();
     let _machine = machine().await;
     let seed = from_env("PONTOON_SEED", 1);
     println!("seed {seed}");
@@ -319,10 +318,6 @@ async fn admission_and_user_match_etcd() {
         }
     }
 
-    let binaries: BTreeSet<_> = Etcd::find_all().iter().flat_map(std::fs::canonicalize).collect();
-    if binaries.is_empty() {
-        println!("skipped the comparison: no etcd on this machine");
-    }
     for binary in binaries {
         let addresses = Addresses::with_plain_peers();
         let data = memory_dir();

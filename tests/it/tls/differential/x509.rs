@@ -6,6 +6,8 @@ use std::process::Command;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 
+use crate::support::programs::require;
+
 pub const UTF8: u8 = 0x0c;
 pub const PRINTABLE: u8 = 0x13;
 pub const TELETEX: u8 = 0x14;
@@ -14,7 +16,7 @@ pub const NULL: &[u8] = &[5, 0];
 pub const TRUE: &[u8] = &[1, 1, 0xff];
 
 pub fn der(tag: u8, content: &[u8]) -> Vec<u8> {
-    let [high, low] = u16::try_from(content.len()).expect("a short value").to_be_bytes();
+    let [high, low] = u16::try_from(content.len()).unwrap().to_be_bytes();
     let head = match content.len() {
         0..128 => vec![tag, low],
         128..256 => vec![tag, 0x81, low],
@@ -28,7 +30,7 @@ pub fn sequence(items: &[&[u8]]) -> Vec<u8> {
 }
 
 pub fn oid(dotted: &str) -> Vec<u8> {
-    let parsed: x509_parser::asn1_rs::Oid<'_> = dotted.parse().expect("an object identifier");
+    let parsed: x509_parser::asn1_rs::Oid<'_> = dotted.parse().unwrap();
     der(6, parsed.as_bytes())
 }
 
@@ -46,11 +48,11 @@ pub fn pem(label: &str, der: &[u8]) -> String {
 }
 
 fn openssl(arguments: &str, key: &Path) -> Vec<u8> {
-    let output = Command::new("openssl")
+    let output = Command::new(require("openssl"))
         .args(arguments.split_whitespace())
         .arg(key)
         .output();
-    let output = output.expect("openssl runs");
+    let output = output.unwrap();
     assert!(output.status.success(), "openssl {arguments}: {output:?}");
     output.stdout
 }
@@ -82,7 +84,7 @@ impl Key {
         if !file.exists() {
             openssl(&format!("genpkey -algorithm {algorithm} -out"), &file);
             let public = openssl("pkey -pubout -outform DER -in", &file);
-            std::fs::write(file.with_extension("pub"), public).expect("written");
+            std::fs::write(file.with_extension("pub"), public).unwrap();
         }
         Key { kind, file }
     }
@@ -91,7 +93,7 @@ impl Key {
         let at = ["sha1", "sha256", "sha384", "sha512"]
             .iter()
             .position(|known| *known == hash);
-        let at = at.expect("a known hash");
+        let at = at.unwrap();
         match self.kind {
             KeyType::Ecdsa(_) => sequence(&[&oid(&format!(
                 "1.2.840.10045.4.{}",
@@ -127,7 +129,7 @@ impl Key {
             _ => format!("-digest {hash}"),
         };
         let input = self.file.with_extension("in");
-        std::fs::write(&input, message).expect("written");
+        std::fs::write(&input, message).unwrap();
         let arguments = format!("pkeyutl -sign -rawin {options} -in {} -inkey", input.display());
         let signature = [&[0][..], &openssl(&arguments, &self.file)].concat();
         sequence(&[message, &self.algorithm(hash), &der(3, &signature)])
@@ -191,7 +193,7 @@ impl Fields {
             issuer,
             &sequence(&[&new_year(self.years.0), &new_year(self.years.1)]),
             subject,
-            &std::fs::read(key.file.with_extension("pub")).expect("a public key"),
+            &std::fs::read(key.file.with_extension("pub")).unwrap(),
             &if has_extensions {
                 der(0xa3, &der(0x30, &extensions))
             } else {
