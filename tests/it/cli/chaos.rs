@@ -1,8 +1,9 @@
-//! `pontoon chaos`: members are broken, come back, and nothing is lost; and what is lost is found.
+//! `pontoon chaos`: injects faults, heals them, and reports lost writes and stale reads.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
@@ -22,21 +23,21 @@ fn chaos(args: &[&str]) -> Command {
     command
 }
 
-/// The report, and the exit code.
+/// Returns the JSON report and the exit code.
 fn report(output: &Output) -> (Value, Option<i32>) {
     let errors = String::from_utf8_lossy(&output.stderr);
     let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("no report: {errors}"));
     (report, output.status.code())
 }
 
-/// Runs it to its end.
+/// Runs `pontoon chaos` to completion.
 fn run(args: &[&str]) -> (Value, Option<i32>) {
     let output = tokio::task::block_in_place(|| chaos(args).output());
-    report(&output.expect("pontoon runs"))
+    report(&output.unwrap())
 }
 
-/// So many rounds were played, all members served, and no promise was broken.
-fn is_good((report, code): &(Value, Option<i32>), rounds: usize) {
+/// Asserts that the run completed `rounds` rounds without a lost write or a stale read.
+fn assert_passed((report, code): &(Value, Option<i32>), rounds: usize) {
     assert_eq!(
         report["rounds"].as_array().map(Vec::len),
         Some(rounds),
@@ -56,9 +57,9 @@ fn is_good((report, code): &(Value, Option<i32>), rounds: usize) {
     assert_eq!(*code, Some(0), "{report:#}");
 }
 
-/// Every round has all its figures, and the victim led.
-fn fails_over(report: &Value) {
-    for round in report["rounds"].as_array().expect("rounds") {
+/// Asserts that each round targeted the leader and measured every phase of the failover.
+fn assert_failed_over(report: &Value) {
+    for round in report["rounds"].as_array().unwrap() {
         assert_eq!(round["led"], true, "{report:#}");
         for figure in [
             "detect_ms",
@@ -73,33 +74,33 @@ fn fails_over(report: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_survives_each_fault_and_loses_nothing() {
+async fn cluster_survives_each_fault_without_data_loss() {
     let _machine = machine().await;
     let playground = Playground::start();
     let dir = playground.data_dir().to_string_lossy().into_owned();
-    let does = |fault, times| run(&[fault, "--times", times, "--cluster", &dir]);
-    let killed = does("kill-leader", "2");
-    is_good(&killed, 2);
-    fails_over(&killed.0);
+    let inject = |fault, times| run(&[fault, "--times", times, "--cluster", &dir]);
+    let killed = inject("kill-leader", "2");
+    assert_passed(&killed, 2);
+    assert_failed_over(&killed.0);
     for fault in ["pause-leader", "partition-leader"] {
-        let broken = does(fault, "1");
-        is_good(&broken, 1);
-        fails_over(&broken.0);
+        let broken = inject(fault, "1");
+        assert_passed(&broken, 1);
+        assert_failed_over(&broken.0);
     }
-    let restarted = does("rolling-restart", "1");
-    is_good(&restarted, 3);
-    let rounds = restarted.0["rounds"].as_array().expect("rounds");
+    let restarted = inject("rolling-restart", "1");
+    assert_passed(&restarted, 3);
+    let rounds = restarted.0["rounds"].as_array().unwrap();
     let names: Vec<&str> = rounds
         .iter()
         .filter_map(|round| round["member"].as_str())
         .collect();
     assert_eq!(names, ["node1", "node2", "node3"]);
     let left = playground.pontoon(&["get", "--prefix", "pontoon/", "--keys-only"]);
-    assert_eq!(left, "", "the keys are removed");
+    assert_eq!(left, "", "the run left keys behind");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sick_leader_is_replaced_and_no_write_is_lost() {
+async fn degraded_leader_is_replaced_without_data_loss() {
     let _machine = machine().await;
     let playground = Playground::start();
     let dir = playground.data_dir().to_string_lossy().into_owned();
@@ -110,8 +111,8 @@ async fn a_sick_leader_is_replaced_and_no_write_is_lost() {
         "hang-disk-leader",
     ] {
         let result = run(&[fault, "--cluster", &dir]);
-        is_good(&result, 1);
-        fails_over(&result.0);
+        assert_passed(&result, 1);
+        assert_failed_over(&result.0);
         for member in 1..=3 {
             let state = playground.member_state(member).await;
             assert!(
@@ -123,7 +124,7 @@ async fn a_sick_leader_is_replaced_and_no_write_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_kill_command_does_not_inflate_the_failover_time() {
+async fn slow_kill_command_does_not_inflate_the_failover_time() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
     let kill = format!("sleep 5; {}; sleep 5", scripts.kill());
@@ -134,20 +135,20 @@ async fn a_slow_kill_command_does_not_inflate_the_failover_time() {
         &["--kill-with", &kill, "--restart-with", &restart],
     ];
     let result = run(&args.concat());
-    is_good(&result, 1);
+    assert_passed(&result, 1);
     for measure in ["elect_ms", "first_write_ms"] {
         let ms = result.0["rounds"][0][measure].as_f64();
         assert!(ms.is_some_and(|ms| ms < 4500.0), "{:#}", result.0);
     }
 }
 
-/// Members that scripts kill and start, and the last of each is ended with the test.
+/// Shell scripts that kill and restart members. The restarted members are killed on drop.
 struct Scripts {
     dir: PathBuf,
 }
 
 impl Scripts {
-    /// For members that run already.
+    /// Writes the scripts for a running cluster.
     fn of(cluster: &Cluster) -> Scripts {
         let dir = cluster.dir().to_path_buf();
         for (at, member) in cluster.members.iter().enumerate() {
@@ -163,9 +164,9 @@ impl Scripts {
                 log.display(),
                 pid_file(&dir, &member.name).display()
             );
-            std::fs::write(dir.join(format!("{}.sh", member.name)), script).expect("a script");
-            let id = member.process_id().expect("it runs").to_string();
-            std::fs::write(pid_file(&dir, &member.name), id).expect("a file");
+            std::fs::write(dir.join(format!("{}.sh", member.name)), script).unwrap();
+            let id = member.process_id().unwrap().to_string();
+            std::fs::write(pid_file(&dir, &member.name), id).unwrap();
         }
         Scripts { dir }
     }
@@ -183,12 +184,14 @@ impl Drop for Scripts {
     fn drop(&mut self) {
         for name in ["n1", "n2", "n3"] {
             let id = std::fs::read_to_string(pid_file(&self.dir, name)).unwrap_or_default();
-            let _ = Command::new("kill").args(["-9", id.trim()]).status();
+            if let Some(pid) = id.trim().parse().ok().and_then(Pid::from_raw) {
+                let _ = kill_process(pid, Signal::KILL);
+            }
         }
     }
 }
 
-/// Where clients reach all members.
+/// Returns the client URLs of all members.
 fn endpoints_of(cluster: &Cluster) -> String {
     let urls: Vec<&str> = cluster
         .members
@@ -203,7 +206,7 @@ fn pid_file(dir: &Path, name: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_cluster_is_broken_by_commands() {
+async fn custom_commands_inject_faults_into_an_external_cluster() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
     let endpoints = endpoints_of(&cluster);
@@ -214,16 +217,16 @@ async fn another_cluster_is_broken_by_commands() {
         &["--kill-with", &kill, "--restart-with", &restart],
     ];
     let broken = run(&broken.concat());
-    is_good(&broken, 2);
-    fails_over(&broken.0);
-    // A command that fails breaks the run off, and says why; what it may have done is undone.
+    assert_passed(&broken, 2);
+    assert_failed_over(&broken.0);
+    // A failing command aborts the run with its output, and the fault is healed.
     let refused = [
         &["pause-leader", "--endpoints", &cluster.members[0].client_url][..],
         &["--pause-with", "echo cannot pause {name}; exit 7"],
         &["--resume-with", "true {name}"],
     ];
     let (report, code) = run(&refused.concat());
-    let verdict = report["verdict"].as_str().expect("a verdict");
+    let verdict = report["verdict"].as_str().unwrap();
     assert!(
         verdict.contains("exit status: 7") && verdict.contains("cannot pause n"),
         "{verdict}"
@@ -231,22 +234,22 @@ async fn another_cluster_is_broken_by_commands() {
     assert_eq!((&report["writes"]["lost"], code), (&0.into(), Some(1)));
 }
 
-/// One that runs, killed at the end of the test if it still does.
+/// A running `pontoon chaos`, which is killed on drop.
 struct Running(Option<Child>);
 
 impl Running {
     fn start(args: &[&str]) -> Running {
-        Running(Some(chaos(args).spawn().expect("pontoon runs")))
+        Running(Some(chaos(args).spawn().unwrap()))
     }
 
     fn child(&self) -> &Child {
-        self.0.as_ref().expect("it runs")
+        self.0.as_ref().unwrap()
     }
 
-    fn ends(mut self) -> (Value, Option<i32>) {
-        let child = self.0.take().expect("it runs");
+    fn finish(mut self) -> (Value, Option<i32>) {
+        let child = self.0.take().unwrap();
         let output = tokio::task::block_in_place(|| child.wait_with_output());
-        report(&output.expect("it ends"))
+        report(&output.unwrap())
     }
 }
 
@@ -258,54 +261,54 @@ impl Drop for Running {
     }
 }
 
-/// Writes of one writer that may be under way at once, at most: what was begun before so many others was answered.
-const UNDER_WAY: u64 = 30;
+/// An upper bound on the writes that one writer has in flight.
+const MAX_IN_FLIGHT: u64 = 30;
 
-/// What a verb prints, if it does well.
-fn says(endpoints: &str, args: &[&str]) -> Option<String> {
+/// Returns the output of a subcommand, if it succeeds.
+fn stdout_of(endpoints: &str, args: &[&str]) -> Option<String> {
     let mut command = Command::new(BINARY);
     command.args(args).args(["--endpoints", endpoints]);
-    let output = tokio::task::block_in_place(|| command.output()).expect("pontoon runs");
-    let said = String::from_utf8(output.stdout).expect("text");
-    output.status.success().then(|| said.trim().to_string())
+    let output = tokio::task::block_in_place(|| command.output()).unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
+    output.status.success().then(|| printed.trim().to_string())
 }
 
-/// Deletes all writes of writer 3 of the run that goes on, and the counter of writer 0.
+/// Deletes all writes of writer 3 in the current run, and the counter of writer 0.
 ///
-/// What was not acknowledged may be missing. So no member may break before this returns: then each of these writers has
-/// more behind it than can be under way, and knows of some that they were done.
-async fn delete_what_was_acknowledged(endpoints: &str) {
+/// Unacknowledged writes may be missing, so no fault may be injected before this function returns. Each
+/// writer has then made more than [`MAX_IN_FLIGHT`] writes, so some of them were acknowledged.
+async fn delete_acknowledged_writes(endpoints: &str) {
     let first = ["get", "--prefix", "pontoon/chaos/", "--keys-only", "--limit", "1"];
     let prefix = wait_for(PATIENCE, "the run's keys", || async {
-        let key = says(endpoints, &first)?;
+        let key = stdout_of(endpoints, &first)?;
         Some(key.split_once("counter/")?.0.to_string())
     })
     .await;
     for writer in ["03", "00"] {
         let counter = format!("{prefix}counter/{writer}");
         wait_for(PATIENCE, "acknowledged writes", || async {
-            let count = says(endpoints, &["get", &counter, "--print-value-only"])?;
-            (count.parse::<u64>().ok()? > UNDER_WAY).then_some(())
+            let count = stdout_of(endpoints, &["get", &counter, "--print-value-only"])?;
+            (count.parse::<u64>().ok()? > MAX_IN_FLIGHT).then_some(())
         })
         .await;
     }
     for part in ["write/03/", "counter/00"] {
         let below = format!("{prefix}{part}");
         wait_for(PATIENCE, "the deletion", || async {
-            says(endpoints, &["del", "--prefix", &below])
+            stdout_of(endpoints, &["del", "--prefix", &below])
         })
         .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_lost_and_what_is_stale_is_found() {
+async fn lost_writes_and_stale_reads_are_detected() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
     let endpoints = endpoints_of(&cluster);
-    // The first fault waits for what is done behind its back, or for the end of the test.
+    // The first fault waits until the keys have been deleted, or until the test ends.
     let held = cluster.dir().join("held");
-    std::fs::write(&held, "").expect("a file");
+    std::fs::write(&held, "").unwrap();
     let kill = format!(
         "while [ -e '{}' ]; do sleep 0.02; done; {}",
         held.display(),
@@ -317,9 +320,9 @@ async fn what_is_lost_and_what_is_stale_is_found() {
         &["--kill-with", &kill, "--restart-with", &restart],
     ];
     let running = Running::start(&running.concat());
-    delete_what_was_acknowledged(&endpoints).await;
-    std::fs::remove_file(&held).expect("it was there");
-    let (report, code) = running.ends();
+    delete_acknowledged_writes(&endpoints).await;
+    std::fs::remove_file(&held).unwrap();
+    let (report, code) = running.finish();
     for count in [&report["writes"]["lost"], &report["reads"]["stale"]] {
         assert!(count.as_u64().is_some_and(|count| count > 0), "{report:#}");
     }
@@ -333,8 +336,8 @@ async fn what_is_lost_and_what_is_stale_is_found() {
     assert_eq!((&report["good"], code), (&false.into(), Some(1)));
 }
 
-/// Whether a member stands still: the state is the first word behind the name, which is in brackets.
-fn stands_still(dir: &Path, member: &str) -> bool {
+/// Returns whether a member is paused. In `stat`, the state follows the parenthesized process name.
+fn is_paused(dir: &Path, member: &str) -> bool {
     let id = std::fs::read_to_string(pid_file(dir, member)).unwrap_or_default();
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", id.trim())).unwrap_or_default();
     stat.rsplit_once(") ")
@@ -353,41 +356,41 @@ async fn interrupted_run_heals_its_faults() {
         "--cluster",
         &dir.to_string_lossy(),
     ]);
-    let stands = || {
+    let any_paused = || {
         ["node1", "node2", "node3"]
             .iter()
-            .any(|member| stands_still(&dir, member))
+            .any(|member| is_paused(&dir, member))
     };
-    wait_for(PATIENCE, "a member that stands still", || async {
-        stands().then_some(())
+    wait_for(PATIENCE, "a member to be paused", || async {
+        any_paused().then_some(())
     })
     .await;
     signal(running.child(), "INT");
-    let (report, code) = running.ends();
-    assert!(!stands(), "all go on");
+    let (report, code) = running.finish();
+    assert!(!any_paused(), "a member is still paused");
     assert_eq!(
         (&report["writes"]["lost"], code),
         (&0.into(), Some(5)),
         "{report:#}"
     );
     let left = playground.pontoon(&["get", "--prefix", "pontoon/", "--keys-only"]);
-    assert_eq!(left, "", "the keys are removed");
+    assert_eq!(left, "", "the run left keys behind");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_begin_says_why_and_what_next() {
-    let nowhere = tempfile::tempdir().expect("a directory");
-    let says = |args: &[&str], code: i32, parts: &[&str]| {
-        let output = tokio::task::block_in_place(|| chaos(args).current_dir(nowhere.path()).output());
-        let output = output.expect("pontoon runs");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{said}");
+async fn startup_errors_give_the_cause_and_the_fix() {
+    let empty_dir = tempfile::tempdir().unwrap();
+    let assert_fails = |args: &[&str], code: i32, parts: &[&str]| {
+        let output = tokio::task::block_in_place(|| chaos(args).current_dir(empty_dir.path()).output());
+        let output = output.unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(code), "{printed}");
         for part in parts {
-            assert!(said.contains(part), "no {part}: {said}");
+            assert!(printed.contains(part), "no {part}: {printed}");
         }
     };
     let kill = ["--kill-with", "kill {name}", "--restart-with", "start {name}"];
-    says(
+    assert_fails(
         &["kill-leader"],
         2,
         &[
@@ -396,7 +399,7 @@ async fn what_cannot_begin_says_why_and_what_next() {
             "--kill-with",
         ],
     );
-    says(
+    assert_fails(
         &["kill-leader", "--endpoints", "127.0.0.1:1"],
         128,
         &[
@@ -404,12 +407,12 @@ async fn what_cannot_begin_says_why_and_what_next() {
             "--kill-with CMD --restart-with CMD",
         ],
     );
-    says(
+    assert_fails(
         &["pause-leader", "--pause-with", "stop {name}"],
         128,
         &["needs --resume-with", "docker compose unpause"],
     );
-    says(
+    assert_fails(
         &[
             "kill-leader",
             "--kill-with",
@@ -420,39 +423,39 @@ async fn what_cannot_begin_says_why_and_what_next() {
         128,
         &["--kill-with", "{name}"],
     );
-    says(
+    assert_fails(
         &["hang-disk-leader", "--hang-disk-with", "hang {name}"],
         128,
         &["needs --heal-disk-with"],
     );
-    says(
+    assert_fails(
         &["block-inbound-leader", "--heal-with", "heal {name}"],
         128,
         &["needs --block-inbound-with"],
     );
-    says(
+    assert_fails(
         &["slow-disk-leader", "--disk-delay", "1m"],
         128,
         &["the maximum is 10s"],
     );
     let free = format!("127.0.0.1:{}", free_port());
-    let asked = [&["kill-leader", "--endpoints", &free][..], &kill].concat();
-    says(
-        &asked,
+    let args = [&["kill-leader", "--endpoints", &free][..], &kill].concat();
+    assert_fails(
+        &args,
         2,
         &["cannot reach", "nothing was broken", "pontoon doctor"],
     );
 
-    // A member alone, and two of three.
+    // A single member, and then a cluster with one member down.
     let mut cluster = Cluster::start(1).await;
     let alone = cluster.members[0].client_url.clone();
-    let asked = [&["kill-leader", "--endpoints", &alone][..], &kill].concat();
-    says(&asked, 2, &["1 voters cannot tolerate a failure"]);
+    let args = [&["kill-leader", "--endpoints", &alone][..], &kill].concat();
+    assert_fails(&args, 2, &["1 voters cannot tolerate a failure"]);
     cluster.kill(0);
     drop(cluster);
     let mut cluster = Cluster::start(3).await;
     cluster.kill(2);
     let one = cluster.members[0].client_url.clone();
-    let asked = [&["kill-leader", "--endpoints", &one][..], &kill].concat();
-    says(&asked, 2, &["n3 does not answer at", "nothing was broken"]);
+    let args = [&["kill-leader", "--endpoints", &one][..], &kill].concat();
+    assert_fails(&args, 2, &["n3 does not answer at", "nothing was broken"]);
 }

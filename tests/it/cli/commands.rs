@@ -43,10 +43,10 @@ impl Pontoon {
     }
 
     fn output(&self, args: &[&str]) -> Output {
-        self.command(args).output().expect("pontoon runs")
+        self.command(args).output().unwrap()
     }
 
-    fn says(&self, args: &[&str]) -> String {
+    fn stdout(&self, args: &[&str]) -> String {
         let output = self.output(args);
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{args:?}: {errors}");
@@ -59,8 +59,8 @@ impl Pontoon {
 
     /// Starts a long-running command and streams its output lines.
     fn start(&self, args: &[&str]) -> Running {
-        let mut child = self.command(args).spawn().expect("pontoon runs");
-        let stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+        let mut child = self.command(args).spawn().unwrap();
+        let stdout = BufReader::new(child.stdout.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || {
             for line in stdout.lines().map_while(Result::ok) {
@@ -72,17 +72,17 @@ impl Pontoon {
 
     fn wait_for(&self, args: &[&str], expected: &str) {
         assert!(
-            eventually(|| self.says(args) == expected),
-            "{args:?} never said {expected:?}"
+            eventually(|| self.stdout(args) == expected),
+            "{args:?} never printed {expected:?}"
         );
     }
 }
 
 /// Retries until the condition holds or `PATIENCE` elapses.
-fn eventually(mut is_so: impl FnMut() -> bool) -> bool {
+fn eventually(mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     while start.elapsed() < PATIENCE {
-        if is_so() {
+        if condition() {
             return true;
         }
         std::thread::sleep(Duration::from_millis(50));
@@ -97,7 +97,7 @@ struct Running {
 
 impl Running {
     fn line(&self) -> String {
-        self.lines.recv_timeout(PATIENCE).expect("a line")
+        self.lines.recv_timeout(PATIENCE).unwrap()
     }
 
     fn lines(&self, count: usize) -> Vec<String> {
@@ -107,7 +107,7 @@ impl Running {
     /// Sends SIGINT and returns the exit code.
     fn interrupt(mut self) -> Option<i32> {
         signal(&self.child, "INT");
-        self.child.wait().expect("it ends").code()
+        self.child.wait().unwrap().code()
     }
 }
 
@@ -119,20 +119,17 @@ impl Drop for Running {
 
 #[test]
 fn usage_and_connection_errors_have_distinct_exit_codes() {
-    let nowhere = Pontoon {
+    let unreachable = Pontoon {
         endpoints: format!("127.0.0.1:{}", free_port()),
     };
-    let output = nowhere.output(&["get", "a"]);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2), "{said}");
+    let output = unreachable.output(&["get", "a"]);
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{text}");
     assert!(
-        said.contains(&nowhere.endpoints) && said.contains("Connection refused"),
-        "{said}"
+        text.contains(&unreachable.endpoints) && text.contains("Connection refused"),
+        "{text}"
     );
-    assert!(
-        said.contains("pontoon explain unreachable"),
-        "and what to do: {said}"
-    );
+    assert!(text.contains("pontoon explain unreachable"), "no hint: {text}");
     assert!(output.stdout.is_empty());
 
     let codes = [
@@ -166,16 +163,16 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
         ),
     ];
     for (args, code) in codes {
-        let output = nowhere.output(args);
+        let output = unreachable.output(args);
         assert_eq!(output.status.code(), Some(code), "{args:?}");
         assert_eq!(output.stderr.is_empty(), code == 0, "{args:?}");
     }
     // etcdctl's environment variables apply too. Command-line flags take precedence.
-    let refused = nowhere
+    let refused = unreachable
         .command(&["get", "a"])
         .env("ETCDCTL_CACERT", "ca.pem")
         .output();
-    assert_eq!(refused.expect("pontoon runs").status.code(), Some(128));
+    assert_eq!(refused.unwrap().status.code(), Some(128));
 }
 
 #[test]
@@ -187,14 +184,14 @@ fn serve_accepts_etcd_command_lines() {
             .env_clear()
             .envs(environment.iter().copied())
             .output()
-            .expect("pontoon runs");
+            .unwrap();
         let both = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8_lossy(&both).into_owned())
     };
     for version in ["--version", "-version", "-version=true"] {
-        let (code, said) = serve(&[version], &[]);
+        let (code, text) = serve(&[version], &[]);
         assert_eq!(code, Some(0));
-        assert!(said.contains("etcd Version: 3.5."), "{said}");
+        assert!(text.contains("etcd Version: 3.5."), "{text}");
     }
     let go = [
         "-name=a",
@@ -206,10 +203,10 @@ fn serve_accepts_etcd_command_lines() {
         "2",
         "-print-config",
     ];
-    let (code, said) = serve(&go, &[]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, text) = serve(&go, &[]);
+    assert_eq!(code, Some(0), "{text}");
     let printed = |name: &str, value: &str| {
-        said.lines()
+        text.lines()
             .any(|line| line.starts_with(&format!("{name} ")) && line.contains(&format!("{value:?}")))
     };
     for (name, value) in [
@@ -218,25 +215,25 @@ fn serve_accepts_etcd_command_lines() {
         ("strict-reconfig-check", "false"),
         ("max-learners", "2"),
     ] {
-        assert!(printed(name, value), "{name} in {said}");
+        assert!(printed(name, value), "{name} in {text}");
     }
-    let (code, said) = serve(&["-nam=a"], &[]);
-    assert_eq!(code, Some(1), "{said}");
+    let (code, text) = serve(&["-nam=a"], &[]);
+    assert_eq!(code, Some(1), "{text}");
     // At startup, a member logs the names of unknown variables but not their values.
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}", taken.local_addr().expect("an address"));
-    let (code, said) = serve(
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", taken.local_addr().unwrap());
+    let (code, text) = serve(
         &["-listen-client-urls", &url],
         &[("ETCD_ROOT_PASSWORD", "secret"), ("ETCDCTL_API", "3")],
     );
-    assert_eq!(code, Some(1), "{said}");
+    assert_eq!(code, Some(1), "{text}");
     assert!(
-        said.contains("environment variable ETCD_ROOT_PASSWORD: unknown setting"),
-        "{said}"
+        text.contains("environment variable ETCD_ROOT_PASSWORD: unknown setting"),
+        "{text}"
     );
     assert!(
-        !said.contains("secret") && !said.contains("ETCDCTL_API"),
-        "{said}"
+        !text.contains("secret") && !text.contains("ETCDCTL_API"),
+        "{text}"
     );
 }
 
@@ -245,35 +242,39 @@ fn every_subcommand_has_help_completion_and_man_page() {
     let pontoon = Pontoon {
         endpoints: String::new(),
     };
-    let help = pontoon.says(&["--help"]);
-    let verbs = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let verbs: Vec<&str> = verbs
+    let help = pontoon.stdout(&["--help"]);
+    let subcommands = help.lines().skip_while(|line| *line != "Commands:").skip(1);
+    let subcommands: Vec<&str> = subcommands
         .take_while(|line| !line.is_empty())
         .filter(|line| line.starts_with("  ") && !line.starts_with("   "))
         .filter_map(|line| line.split_whitespace().next())
-        .filter(|verb| *verb != "help")
+        .filter(|subcommand| *subcommand != "help")
         .collect();
-    assert!(verbs.len() > 25 && verbs.contains(&"make-mirror"), "{verbs:?}");
-    let dir = tempfile::tempdir().expect("a directory");
+    assert!(
+        subcommands.len() > 25 && subcommands.contains(&"make-mirror"),
+        "{subcommands:?}"
+    );
+    let dir = tempfile::tempdir().unwrap();
     let man = dir.path().join("man").display().to_string();
-    pontoon.says(&["man", &man]);
-    let bash = pontoon.says(&["completion", "bash"]);
-    for verb in verbs {
-        let help = pontoon.says(&[verb, "--help"]);
-        assert!(help.contains("Usage: pontoon"), "{verb}: {help}");
+    pontoon.stdout(&["man", &man]);
+    let bash = pontoon.stdout(&["completion", "bash"]);
+    for subcommand in subcommands {
+        let help = pontoon.stdout(&[subcommand, "--help"]);
+        assert!(help.contains("Usage: pontoon"), "{subcommand}: {help}");
         assert!(
-            bash.contains(&format!("pontoon__{}", verb.replace('-', "__"))) || bash.contains(verb),
-            "{verb}"
+            bash.contains(&format!("pontoon__{}", subcommand.replace('-', "__")))
+                || bash.contains(subcommand),
+            "{subcommand}"
         );
         assert!(
-            Path::new(&man).join(format!("pontoon-{verb}.1")).is_file(),
-            "{verb}"
+            Path::new(&man).join(format!("pontoon-{subcommand}.1")).is_file(),
+            "{subcommand}"
         );
     }
-    assert!(pontoon.says(&["man"]).contains(".TH pontoon 1"));
+    assert!(pontoon.stdout(&["man"]).contains(".TH pontoon 1"));
     for shell in ["zsh", "fish", "elvish", "powershell"] {
         assert!(
-            pontoon.says(&["completion", shell]).contains("move-leader"),
+            pontoon.stdout(&["completion", shell]).contains("move-leader"),
             "{shell}"
         );
     }
@@ -290,15 +291,15 @@ async fn extensions_to_etcdctl_work() {
         ("app", "y"),
         ("b", "z"),
     ] {
-        pontoon.says(&["put", key, value]);
+        pontoon.stdout(&["put", key, value]);
     }
-    assert_eq!(pontoon.says(&["ls"]), "app\napp/\nb\n");
-    assert_eq!(pontoon.says(&["ls", "app/"]), "app/db/\napp/name\n");
-    assert_eq!(pontoon.says(&["ls", "none"]), "");
+    assert_eq!(pontoon.stdout(&["ls"]), "app\napp/\nb\n");
+    assert_eq!(pontoon.stdout(&["ls", "app/"]), "app/db/\napp/name\n");
+    assert_eq!(pontoon.stdout(&["ls", "none"]), "");
     let tree = "app/\n├── db/\n│   ├── host\n│   └── port\n└── name\n";
-    assert_eq!(pontoon.says(&["tree", "app/"]), tree);
+    assert_eq!(pontoon.stdout(&["tree", "app/"]), tree);
     assert_eq!(
-        pontoon.says(&["tree", "app/", "--depth", "1"]),
+        pontoon.stdout(&["tree", "app/", "--depth", "1"]),
         "app/\n├── db/\n└── name\n"
     );
     assert_eq!(pontoon.code(&["tree", "--limit", "3"]), Some(1));
@@ -306,42 +307,39 @@ async fn extensions_to_etcdctl_work() {
         [pontoon.code(&["exists", "b"]), pontoon.code(&["exists", "c"])],
         [Some(0), Some(1)]
     );
-    assert_eq!(pontoon.says(&["get", "--fail", "b"]), "b\nz\n");
+    assert_eq!(pontoon.stdout(&["get", "--fail", "b"]), "b\nz\n");
     assert_eq!(
         [pontoon.code(&["get", "--fail", "c"]), pontoon.code(&["get", "c"])],
         [Some(1), Some(0)]
     );
-    assert_eq!(pontoon.says(&["get", "app/", "--prefix", "--count-only"]), "3\n");
+    assert_eq!(
+        pontoon.stdout(&["get", "app/", "--prefix", "--count-only"]),
+        "3\n"
+    );
 
     // More keys under one prefix than fit in a single page.
     let ops: String = (0..100).map(|at| format!("put many/{at:03}/x y\n")).collect();
     let script = format!("\n{ops}\n\n");
     let file = cluster.dir().join("txn");
-    std::fs::write(&file, script).expect("a file");
-    let stdin = std::fs::File::open(&file).expect("the file");
-    let done = pontoon
-        .command(&["txn"])
-        .stdin(stdin)
-        .output()
-        .expect("pontoon runs");
+    std::fs::write(&file, script).unwrap();
+    let stdin = std::fs::File::open(&file).unwrap();
+    let done = pontoon.command(&["txn"]).stdin(stdin).output().unwrap();
     assert!(done.status.success());
-    assert_eq!(pontoon.says(&["ls", "many/"]).lines().count(), 100);
+    assert_eq!(pontoon.stdout(&["ls", "many/"]).lines().count(), 100);
 
     // A broken pipe is not an error.
-    let line = format!(
-        "{BINARY} get '' --prefix --endpoints {} | head -1; exit ${{PIPESTATUS[0]}}",
-        pontoon.endpoints
-    );
-    let output = Command::new("bash")
-        .args(["-c", &line])
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let output = pontoon
+        .command(&["get", "", "--prefix"])
+        .stdout(writer)
         .output()
-        .expect("bash runs");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "app\n");
+        .unwrap();
     assert_eq!((output.status.code(), output.stderr.len()), (Some(0), 0));
 
     // Invoked as `etcdctl`, with etcdctl's environment variables.
     let link = cluster.dir().join("etcdctl");
-    symlink(BINARY, &link).expect("a link");
+    symlink(BINARY, &link).unwrap();
     let etcdctl = |args: &[&str]| {
         let mut command = Command::new(&link);
         command
@@ -351,27 +349,30 @@ async fn extensions_to_etcdctl_work() {
             .env("ETCDCTL_WRITE_OUT", "json")
             .args(args)
             .output()
-            .expect("it runs")
+            .unwrap()
     };
     assert!(String::from_utf8_lossy(&etcdctl(&["get", "b"]).stdout).starts_with("{\"header\":"));
     assert!(String::from_utf8_lossy(&etcdctl(&["version"]).stdout).starts_with("etcdctl version: 3."));
-    assert!(!etcdctl(&["serve"]).status.success(), "etcdctl serves nothing");
+    assert!(
+        !etcdctl(&["serve"]).status.success(),
+        "etcdctl must not have a serve subcommand"
+    );
 
     // A short load test.
     let output = pontoon.output(&["check", "perf", "--duration", "1s", "--auto-compact"]);
-    let said = String::from_utf8_lossy(&output.stdout);
+    let text = String::from_utf8_lossy(&output.stdout);
     assert!(
-        said.contains("Throughput") && said.contains("Compacted with revision"),
-        "{said}"
+        text.contains("Throughput") && text.contains("Compacted with revision"),
+        "{text}"
     );
-    assert_eq!(pontoon.says(&["get", "/pontoon-check-perf/", "--prefix"]), "");
+    assert_eq!(pontoon.stdout(&["get", "/pontoon-check-perf/", "--prefix"]), "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_and_mirror_fail_over_to_another_member() {
     let mut cluster = Cluster::start(3).await;
     let pontoon = Pontoon::of(&cluster);
-    pontoon.says(&["put", "from/0", "0"]);
+    pontoon.stdout(&["put", "from/0", "0"]);
     let watch = pontoon.start(&["watch", "from/", "--prefix", "--rev", "1"]);
     let endpoints = pontoon.endpoints.clone();
     let mirror = pontoon.start(&[
@@ -382,14 +383,14 @@ async fn watch_and_mirror_fail_over_to_another_member() {
         "to/",
         &endpoints,
     ]);
-    pontoon.says(&["put", "from/1", "1"]);
+    pontoon.stdout(&["put", "from/1", "1"]);
     assert_eq!(watch.lines(6), ["PUT", "from/0", "0", "PUT", "from/1", "1"]);
     pontoon.wait_for(&["get", "to/", "--prefix"], "to/0\n0\nto/1\n1\n");
 
     // Both commands are connected to the first endpoint.
     cluster.kill(0);
     let others = Pontoon {
-        endpoints: endpoints.split_once(',').expect("three").1.to_string(),
+        endpoints: endpoints.split_once(',').unwrap().1.to_string(),
     };
     for at in 2..6 {
         let key = format!("from/{at}");
@@ -405,7 +406,7 @@ async fn watch_and_mirror_fail_over_to_another_member() {
             }
         }
     }
-    others.says(&["del", "from/5"]);
+    others.stdout(&["del", "from/5"]);
     // The last put may have been applied twice.
     let rest = std::iter::repeat_with(|| watch.lines(3)).find(|event| event[0] == "DELETE");
     assert_eq!(rest.map(|event| event[1].clone()).as_deref(), Some("from/5"));
@@ -434,21 +435,21 @@ async fn lock_is_released_however_its_holder_exits() {
     ]);
     assert_eq!(first.interrupt(), Some(0));
     let line = second.line();
-    let (key, revision) = line.split_once(' ').expect("two words");
+    let (key, revision) = line.split_once(' ').unwrap();
     assert!(key.starts_with("l/") && revision.parse::<i64>().is_ok(), "{line}");
     // The child command is terminated, and `lock` exits with its status.
     assert_eq!(second.interrupt(), Some(128 + 15));
-    assert_eq!(pontoon.says(&["get", "l", "--prefix"]), "");
+    assert_eq!(pontoon.stdout(&["get", "l", "--prefix"]), "");
     let holder = pontoon.start(&["lock", "l", "--ttl", "60"]);
     assert!(holder.line().starts_with("l/"));
     let waiter = pontoon.start(&["elect", "l", "--", "me too"]);
-    let queued = || pontoon.says(&["get", "l", "--prefix", "--count-only"]) == "2\n";
-    assert!(eventually(queued), "it is not in the queue");
+    let queued = || pontoon.stdout(&["get", "l", "--prefix", "--count-only"]) == "2\n";
+    assert!(eventually(queued), "the candidate is not queued");
     assert_eq!([waiter.interrupt(), holder.interrupt()], [Some(1), Some(0)]);
-    assert_eq!(pontoon.says(&["get", "l", "--prefix"]), "");
+    assert_eq!(pontoon.stdout(&["get", "l", "--prefix"]), "");
     assert_eq!(pontoon.code(&["lock", "l", "--", "sh", "-c", "exit 7"]), Some(7));
     assert_eq!(pontoon.code(&["lock", "l", "--", "no-such-command"]), Some(1));
-    assert_eq!(pontoon.says(&["lease", "list"]), "found 0 leases\n");
+    assert_eq!(pontoon.stdout(&["lease", "list"]), "found 0 leases\n");
 
     let leader = pontoon.start(&["elect", "e", "one"]);
     assert_eq!(leader.lines(2)[1], "one");
@@ -465,34 +466,34 @@ async fn lock_is_released_however_its_holder_exits() {
 async fn lock_survives_a_paused_member_and_reports_lease_loss() {
     let cluster = Cluster::start(3).await;
     let follower = cluster.follower().await;
-    let mut silent = Pontoon::of(&cluster);
+    let mut via_paused = Pontoon::of(&cluster);
     let mut others = Pontoon::of(&cluster);
     let urls: Vec<&str> = (0..3)
         .map(|at| &*cluster.members[(follower + at) % 3].client_url)
         .collect();
-    silent.endpoints = urls.join(",");
+    via_paused.endpoints = urls.join(",");
     others.endpoints = urls[1..].join(",");
     let work = "trap 'exit 0' TERM; echo held; while :; do sleep 0.1; done";
-    let holder = silent.start(&["lock", "l", "--ttl", "6", "sh", "-c", work]);
+    let holder = via_paused.start(&["lock", "l", "--ttl", "6", "sh", "-c", work]);
     assert_eq!(holder.line(), "held");
     cluster.pause(follower);
-    let leases = others.says(&["lease", "list"]);
-    let lease = leases.lines().nth(1).expect("its lease");
+    let leases = others.stdout(&["lease", "list"]);
+    let lease = leases.lines().nth(1).unwrap();
     let remaining = || {
-        let told = others.says(&["lease", "timetolive", lease, "-w", "json"]);
-        let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
-        told["ttl"].as_i64().expect("seconds")
+        let response = others.stdout(&["lease", "timetolive", lease, "-w", "json"]);
+        let response: serde_json::Value = serde_json::from_str(&response).unwrap();
+        response["ttl"].as_i64().unwrap()
     };
     let mut last = remaining();
     let is_renewed = || std::mem::replace(&mut last, remaining()) < last;
-    assert!(eventually(is_renewed), "nobody renews it");
-    others.says(&["lease", "revoke", lease]);
+    assert!(eventually(is_renewed), "the lease is not renewed");
+    others.stdout(&["lease", "revoke", lease]);
     let mut holder = holder;
-    let status = holder.child.wait().expect("it ends");
+    let status = holder.child.wait().unwrap();
     assert_eq!(
         status.code(),
         Some(1),
-        "the command ended well, but without the lock"
+        "losing the lock is a failure, even if the command succeeds"
     );
     cluster.resume(follower);
 }
@@ -504,13 +505,13 @@ async fn authentication_fails_over_to_another_member() {
     let mut pontoon = Pontoon::of(&cluster);
     let first = &cluster.members[follower].client_url;
     pontoon.endpoints = format!("{first},{}", pontoon.endpoints);
-    pontoon.says(&["put", "k", "v"]);
-    pontoon.says(&["user", "add", "root:r"]);
-    pontoon.says(&["user", "grant-role", "root", "root"]);
-    pontoon.says(&["auth", "enable"]);
+    pontoon.stdout(&["put", "k", "v"]);
+    pontoon.stdout(&["user", "add", "root:r"]);
+    pontoon.stdout(&["user", "grant-role", "root", "root"]);
+    pontoon.stdout(&["auth", "enable"]);
     // The member still responds, but has no leader.
     cluster.set_link(follower, Link::Cut);
-    wait_for(PATIENCE, "it to miss its leader", || async {
+    wait_for(PATIENCE, "the member to lose its leader", || async {
         (get(first, "/health").await.status == 503).then_some(())
     })
     .await;
@@ -518,7 +519,7 @@ async fn authentication_fails_over_to_another_member() {
         pontoon.code(&["get", "k", "--user", "root:r", "--endpoints", first]),
         Some(0)
     );
-    assert_eq!(pontoon.says(&["get", "k", "--user", "root:r"]), "k\nv\n");
+    assert_eq!(pontoon.stdout(&["get", "k", "--user", "root:r"]), "k\nv\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -532,14 +533,14 @@ async fn interrupted_check_leaves_no_keys() {
             "/pontoon-check-datascale/",
         ),
     ] {
-        let mut child = pontoon.command(args).spawn().expect("pontoon runs");
-        let count = || pontoon.says(&["get", "--prefix", prefix, "--count-only", "-w", "fields"]);
-        wait_for(PATIENCE, "keys of the test", || async {
+        let mut child = pontoon.command(args).spawn().unwrap();
+        let count = || pontoon.stdout(&["get", "--prefix", prefix, "--count-only", "-w", "fields"]);
+        wait_for(PATIENCE, "the check to write keys", || async {
             (!count().contains("\"Count\" : 0")).then_some(())
         })
         .await;
         signal(&child, "INT");
-        let status = tokio::task::block_in_place(|| child.wait().expect("it ends"));
+        let status = tokio::task::block_in_place(|| child.wait().unwrap());
         assert_eq!(status.code(), Some(5), "{args:?}");
         assert!(count().contains("\"Count\" : 0"), "{args:?}: {}", count());
     }

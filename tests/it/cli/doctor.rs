@@ -1,4 +1,4 @@
-//! `pontoon doctor` and `pontoon explain`: what is wrong, and what to do.
+//! `pontoon doctor` diagnoses problems, and `pontoon explain` describes errors.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -17,29 +17,29 @@ fn pontoon(endpoints: &str, args: &[&str]) -> Output {
         .args(["--endpoints", endpoints])
         .env_remove("ETCDCTL_ENDPOINTS")
         .output()
-        .expect("pontoon runs")
+        .unwrap()
 }
 
-/// By check: verdict, what was found and what to do.
+/// The verdict, the finding and the advice of each check.
 type Findings = BTreeMap<String, (String, String, String)>;
 
-/// What is found, and the exit code.
+/// Returns the findings and the exit code.
 fn doctor(endpoints: &str, args: &[&str]) -> (Findings, Option<i32>) {
     let args = [&["doctor", "-w", "json"][..], args].concat();
     let output = tokio::task::block_in_place(|| pontoon(endpoints, &args));
     let findings: Value = serde_json::from_slice(&output.stdout)
         .unwrap_or_else(|_| panic!("no JSON: {}", String::from_utf8_lossy(&output.stderr)));
-    let text = |finding: &Value, name: &str| finding[name].as_str().expect("a text").to_string();
-    let one = |finding: &Value| {
+    let text = |finding: &Value, name: &str| finding[name].as_str().unwrap().to_string();
+    let parse = |finding: &Value| {
         let rest = ["verdict", "found", "next"].map(|name| text(finding, name));
         (text(finding, "check"), rest.into())
     };
-    let findings = findings.as_array().expect("a list").iter().map(one).collect();
+    let findings = findings.as_array().unwrap().iter().map(parse).collect();
     (findings, output.status.code())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_is_well_is_told_from_one_that_loses_members() {
+async fn quorum_check_warns_and_then_fails_as_members_die() {
     let mut cluster = Cluster::start(3).await;
     let endpoint = cluster.members[0].client_url.clone();
     let dir = cluster.dir().join("new");
@@ -58,7 +58,7 @@ async fn a_cluster_that_is_well_is_told_from_one_that_loses_members() {
     assert!(findings["versions"].1.starts_with(&version), "{findings:#?}");
     assert_eq!(code, Some(0), "{findings:#?}");
 
-    // How fast the disk is nobody knows, but it was tried, and nothing is left of that.
+    // The disk's speed varies, so check only that it was measured and that the probe left no files.
     let (findings, _) = doctor(&endpoint, &["--data-dir", &dir.to_string_lossy()]);
     assert!(
         findings["disk"].1.contains("99 of 100 take at most"),
@@ -85,7 +85,7 @@ async fn a_cluster_that_is_well_is_told_from_one_that_loses_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sick_leader_is_diagnosed_with_advice() {
+async fn degraded_leader_is_diagnosed_with_advice() {
     let _machine = machine().await;
     let playground = Playground::start();
     for (device, mode, healed, advice) in [
@@ -93,10 +93,10 @@ async fn a_sick_leader_is_diagnosed_with_advice() {
         ("firewall", "outbound", "open", "allow outgoing connections"),
         ("disk", "hung", "ok", "check the disk"),
     ] {
-        let sick = playground.leader().await;
-        let name = format!("node{sick}");
-        let healthy = playground.url(sick % 3 + 1);
-        playground.set(sick, device, mode).await;
+        let faulty = playground.leader().await;
+        let name = format!("node{faulty}");
+        let healthy = playground.url(faulty % 3 + 1);
+        playground.set(faulty, device, mode).await;
         let (findings, code) = wait_for(PATIENCE, mode, || async {
             // A hung disk only shows once there is something to sync.
             tokio::task::block_in_place(|| pontoon(&healthy, &["put", "k", "v", "--command-timeout", "1s"]));
@@ -120,7 +120,7 @@ async fn a_sick_leader_is_diagnosed_with_advice() {
             "no cause: {findings:#?}"
         );
 
-        playground.set(sick, device, healed).await;
+        playground.set(faulty, device, healed).await;
         wait_for(PATIENCE, "a healthy cluster", || async {
             let (findings, code) = doctor(&healthy, &[]);
             (findings.get("health")?.0 == "ok" && code == Some(0)).then_some(())
@@ -130,14 +130,14 @@ async fn a_sick_leader_is_diagnosed_with_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_address_without_a_member_is_told_from_one_with_something_else() {
+async fn closed_port_is_distinguished_from_another_service() {
     let free = format!("127.0.0.1:{}", free_port());
     let (findings, code) = doctor(&free, &[]);
     assert!(findings["reach"].1.contains("the port is free"), "{findings:#?}");
     assert!(findings["reach"].2.contains("pontoon serve"), "{findings:#?}");
     assert_eq!(code, Some(1));
-    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = taken.local_addr().expect("an address").to_string();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = taken.local_addr().unwrap().to_string();
     let (findings, _) = doctor(&address, &["--command-timeout", "1s"]);
     assert!(
         findings["reach"]
@@ -154,14 +154,12 @@ async fn an_address_without_a_member_is_told_from_one_with_something_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_etcd_is_looked_at_as_far_as_it_shows() {
-    let Some(binary) = Etcd::find() else {
-        return println!("skipped: no etcd on this machine");
-    };
-    let etcd = Etcd::start(&binary).await;
+#[ignore = "needs etcd"]
+async fn etcd_cluster_passes_the_checks() {
+    let etcd = Etcd::start(&Etcd::binary()).await;
     let (findings, code) = wait_for(PATIENCE, "a leader", || async {
-        let looked = doctor(&etcd.endpoint, &[]);
-        (looked.0.get("quorum")?.0 == "ok").then_some(looked)
+        let result = doctor(&etcd.endpoint, &[]);
+        (result.0.get("quorum")?.0 == "ok").then_some(result)
     })
     .await;
     assert_eq!(findings["versions"].1, format!("all run etcd {}", etcd.version));
@@ -169,7 +167,7 @@ async fn an_etcd_is_looked_at_as_far_as_it_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_has_not_logged_in_is_told_so() {
+async fn missing_credentials_are_reported() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let endpoint = &cluster.members[0].client_url;
     for line in ["user add root:r", "user grant-role root root", "auth enable"] {
@@ -189,21 +187,17 @@ async fn who_has_not_logged_in_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_error_names_the_code_that_explains_it() {
+async fn error_names_its_explain_code() {
     let cluster = Cluster::start(1).await;
     let endpoint = &cluster.members[0].client_url;
     let refused = tokio::task::block_in_place(|| pontoon(endpoint, &["get", "a", "--rev", "1000"]));
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(
-        said.contains("What it means: pontoon explain future-revision"),
-        "{said}"
+        stderr.contains("What it means: pontoon explain future-revision"),
+        "{stderr}"
     );
     let explain = |args: &[&str]| {
-        let output = Command::new(BINARY)
-            .arg("explain")
-            .args(args)
-            .output()
-            .expect("pontoon runs");
+        let output = Command::new(BINARY).arg("explain").args(args).output().unwrap();
         (
             output.status.code(),
             String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -1,4 +1,4 @@
-//! What happened, told: by `pontoon events` and over HTTP, through any member, with others dead and without a leader.
+//! `pontoon events` and the HTTP event endpoints, which work through any member, even without a leader.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -11,44 +11,44 @@ use crate::support::playground::Playground;
 use crate::support::process::{kill_and_reap, wait_for};
 use crate::support::rpc::enable_auth;
 
-/// What the members' journals have, as seen through one of them, oldest first.
+/// Returns the events of all members, oldest first, as reported by one member.
 fn events(cluster: &Cluster, through: usize) -> Vec<Value> {
     let output = Command::new(BINARY)
         .args(["events", "-w", "json", "--endpoints"])
         .arg(&cluster.members[through].client_url)
         .output()
-        .expect("pontoon runs");
+        .unwrap();
     assert!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let text = String::from_utf8(output.stdout).expect("text");
+    let text = String::from_utf8(output.stdout).unwrap();
     text.lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .map(|line| serde_json::from_str(line).unwrap())
         .collect()
 }
 
 async fn id(cluster: &Cluster, member: usize) -> String {
     let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
-    format!("{:x}", status.header.expect("a header").member_id)
+    format!("{:x}", status.header.unwrap().member_id)
 }
 
-/// The first that fits, which has to come.
+/// Waits for the first matching event.
 async fn wait_for_event(
     cluster: &Cluster,
     through: usize,
     what: &str,
-    fits: impl Fn(&Value) -> bool,
+    matches: impl Fn(&Value) -> bool,
 ) -> Value {
     wait_for(PATIENCE, what, || async {
-        events(cluster, through).into_iter().find(|event| fits(event))
+        events(cluster, through).into_iter().find(|event| matches(event))
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_leader_is_lost_and_followed_with_every_vote_told() {
+async fn failover_events_include_every_vote() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let through = (leader + 1) % 3;
@@ -58,8 +58,8 @@ async fn a_dead_leader_is_lost_and_followed_with_every_vote_told() {
     for member in 0..3 {
         let name = &cluster.members[member].name;
         let of_member = |kind: &str| {
-            let fits = |event: &&Value| event["name"] == **name && event["kind"] == kind;
-            before.iter().filter(fits).count()
+            let matches = |event: &&Value| event["name"] == **name && event["kind"] == kind;
+            before.iter().filter(matches).count()
         };
         assert_eq!(
             (of_member("started"), of_member("serving")),
@@ -81,55 +81,52 @@ async fn a_dead_leader_is_lost_and_followed_with_every_vote_told() {
     })
     .await;
     assert!(elected["at"].as_u64() >= lost["at"].as_u64());
-    let silent = wait_for_event(&cluster, through, "the vote of the dead", |event| {
+    let missing_vote = wait_for_event(&cluster, through, "the dead member's missing vote", |event| {
         event["kind"] == "vote" && event["voter"] == *dead && event["answer"] == "none"
     })
     .await;
     assert!(
-        silent["why"].as_str().is_some_and(|why| !why.is_empty()),
-        "{silent}"
+        missing_vote["why"].as_str().is_some_and(|why| !why.is_empty()),
+        "{missing_vote}"
     );
     wait_for_event(&cluster, through, "the loss of the link", |event| {
         event["kind"] == "link-down" && event["peer"] == *dead
     })
     .await;
     let all = events(&cluster, through);
-    let has = |fits: &dyn Fn(&Value) -> bool| assert!(all.iter().any(fits), "{all:#?}");
+    let has = |matches: &dyn Fn(&Value) -> bool| assert!(all.iter().any(matches), "{all:#?}");
     has(&|event| event["kind"] == "vote" && event["answer"] == "granted" && event["pre"] == false);
     has(&|event| event["kind"] == "asked" && event["granted"] == true && event["pre"] == false);
     has(&|event| event["kind"] == "role" && event["to"] == "leader" && event["term"] == elected["term"]);
-    // What the dead one told while somebody looked is not gone with it.
+    // Events that were fetched from the dead member remain available.
     has(&|event| event["member"] == *dead && event["kind"] == "serving");
     assert!(all.iter().all(|event| {
-        let says = |field: &str| event[field].as_str().is_some_and(|text| !text.is_empty());
-        says("says") && says("explain")
+        let is_set = |field: &str| event[field].as_str().is_some_and(|text| !text.is_empty());
+        is_set("says") && is_set("explain")
     }));
 
     cluster.restart(leader).await;
-    wait_for_event(
-        &cluster,
-        through,
-        "the start of the one that was killed",
-        |event| event["member"] == *dead && event["kind"] == "started" && event["left"] == "killed",
-    )
+    wait_for_event(&cluster, through, "the killed member to restart", |event| {
+        event["member"] == *dead && event["kind"] == "started" && event["left"] == "killed"
+    })
     .await;
-    wait_for_event(&cluster, through, "the link to it", |event| {
+    wait_for_event(&cluster, through, "the link to the restarted member", |event| {
         event["member"] == *survivor && event["kind"] == "link-up" && event["peer"] == *dead
     })
     .await;
 
-    // In order, a leader that is told to stop hands over: nobody loses it by silence.
+    // On a graceful shutdown the leader transfers leadership, so no follower times out.
     let next = cluster.leader().await;
     let id_of_next = id(&cluster, next).await;
     let through = (next + 1) % 3;
-    // Whoever looks does not hold up its stop.
+    // An open event stream does not delay the shutdown.
     let mut listener = Http::connect(&cluster.members[next].client_url).await;
     listener.ask("GET", "/ui/events", &[], b"").await;
-    assert_eq!(listener.head().await.expect("an answer").status, 200);
+    assert_eq!(listener.head().await.unwrap().status, 200);
     cluster.terminate(next).await;
-    let log = std::fs::read_to_string(cluster.members[next].log_file()).expect("a log");
+    let log = std::fs::read_to_string(cluster.members[next].log_file()).unwrap();
     assert!(!log.contains("aborted the requests"), "{log}");
-    let lost = wait_for_event(&cluster, through, "a handover", |event| {
+    let lost = wait_for_event(&cluster, through, "a leadership transfer", |event| {
         event["kind"] == "leader-lost"
             && event["leader"] == *id_of_next
             && event["term"].as_u64() >= elected["term"].as_u64()
@@ -139,12 +136,12 @@ async fn a_dead_leader_is_lost_and_followed_with_every_vote_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_name_the_sick_leader_and_why_leadership_moved() {
+async fn events_name_the_degraded_leader_and_the_cause() {
     let _machine = machine().await;
     let playground = Playground::start();
-    let sick = playground.leader().await;
-    let name = format!("node{sick}");
-    playground.set(sick, "disk", "hung").await;
+    let faulty = playground.leader().await;
+    let name = format!("node{faulty}");
+    playground.set(faulty, "disk", "hung").await;
     let run = |args: &[&str]| tokio::task::block_in_place(|| playground.pontoon(args));
     let headline = wait_for(PATIENCE, "a failover with its cause", || async {
         // A hung disk only shows once there is something to sync.
@@ -155,12 +152,12 @@ async fn events_name_the_sick_leader_and_why_leadership_moved() {
     .await;
     assert!(headline.starts_with(&name), "{headline}");
 
-    playground.set(sick, "disk", "ok").await;
+    playground.set(faulty, "disk", "ok").await;
     let events = wait_for(PATIENCE, "the problem to be cleared", || async {
         let text = run(&["events", "-w", "json"]);
         let events: Vec<Value> = text
             .lines()
-            .map(|line| serde_json::from_str(line).expect("JSON"))
+            .map(|line| serde_json::from_str(line).unwrap())
             .collect();
         events
             .iter()
@@ -168,10 +165,7 @@ async fn events_name_the_sick_leader_and_why_leadership_moved() {
             .then_some(events)
     })
     .await;
-    let id = &events
-        .iter()
-        .find(|event| event["name"] == name)
-        .expect("its events")["member"];
+    let id = &events.iter().find(|event| event["name"] == name).unwrap()["member"];
     // Another member's report keeps that member's id.
     let is_report = |event: &Value| {
         event["kind"] == "problem"
@@ -191,7 +185,7 @@ impl Drop for Follower {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_follows_goes_on_through_another_member_and_saves() {
+async fn follow_fails_over_to_another_member_and_saves_events() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let dead = id(&cluster, leader).await;
@@ -206,9 +200,9 @@ async fn one_that_follows_goes_on_through_another_member_and_saves() {
         .arg(&saved)
         .stdout(Stdio::piped())
         .spawn()
-        .expect("pontoon runs");
+        .unwrap();
     let mut follower = Follower(child);
-    let mut lines = BufReader::new(follower.0.stdout.take().expect("a pipe")).lines();
+    let mut lines = BufReader::new(follower.0.stdout.take().unwrap()).lines();
     let mut line = |part: &str| {
         let found = lines
             .by_ref()
@@ -217,7 +211,7 @@ async fn one_that_follows_goes_on_through_another_member_and_saves() {
         found.unwrap_or_else(|| panic!("no {part}"))
     };
     let name = cluster.members[leader].name.clone();
-    // The story so far, then each event; the first of a kind with its explanation.
+    // A summary comes first, then the events. The first event of each kind has an explanation.
     line(&format!("{name} has been the leader since"));
     line("A majority voted for it");
     line("started serving clients");
@@ -235,7 +229,7 @@ async fn one_that_follows_goes_on_through_another_member_and_saves() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn how_members_stand_is_told_without_a_leader_and_keys_only_without_access_control() {
+async fn state_is_served_without_a_leader_and_hides_keys_with_auth() {
     let mut cluster = Cluster::start(3).await;
     let through = cluster.follower().await;
     let url = cluster.members[through].client_url.clone();
@@ -243,7 +237,7 @@ async fn how_members_stand_is_told_without_a_leader_and_keys_only_without_access
         .client(through)
         .put("secret-key", "secret-value")
         .await
-        .expect("put");
+        .unwrap();
     let state = wait_for(PATIENCE, "all members to be up to date", || async {
         let state = get(&url, "/ui/state").await.json();
         let applied = |member: &Value| member["figures"]["applied"].as_u64();
@@ -254,18 +248,18 @@ async fn how_members_stand_is_told_without_a_leader_and_keys_only_without_access
         same.then_some(state)
     })
     .await;
-    let members = state["members"].as_array().expect("members");
+    let members = state["members"].as_array().unwrap();
     assert_eq!(members.len(), 3);
     assert_eq!(members.iter().filter(|member| member["here"] == true).count(), 1);
-    let leads = |member: &&Value| member["figures"]["role"] == "leader";
-    let leader = members.iter().find(leads).expect("a leader");
+    let is_leader = |member: &&Value| member["figures"]["role"] == "leader";
+    let leader = members.iter().find(is_leader).unwrap();
     assert_eq!(
         leader["figures"]["matched"]
             .as_object()
             .map(|matched| matched.len()),
         Some(3)
     );
-    let links = leader["figures"]["links"].as_object().expect("links");
+    let links = leader["figures"]["links"].as_object().unwrap();
     assert!(
         links.len() == 2 && links.values().all(|link| link["up"] == true),
         "{links:?}"
@@ -273,12 +267,12 @@ async fn how_members_stand_is_told_without_a_leader_and_keys_only_without_access
     let text = state.to_string();
     assert!(text.contains("secret-key") && !text.contains("secret-value"));
 
-    // As a stream, and for reading only.
+    // The state is also available as a stream, and is read-only.
     let mut http = Http::connect(&url).await;
     http.ask("GET", "/ui/events", &[], b"").await;
-    let head = http.head().await.expect("an answer");
+    let head = http.head().await.unwrap();
     assert_eq!(head.header("content-type"), Some("text/event-stream"));
-    let first = String::from_utf8(http.chunk().await.expect("a chunk")).expect("text");
+    let first = String::from_utf8(http.chunk().await.unwrap()).unwrap();
     assert!(first.starts_with("event: hello\ndata: {"), "{first}");
     assert!(first.contains("\n\nevent: members\n") && first.contains("\n\nevent: journal\n"));
     drop(http);
@@ -287,7 +281,7 @@ async fn how_members_stand_is_told_without_a_leader_and_keys_only_without_access
     enable_auth(&url, "root").await;
     wait_for(
         PATIENCE,
-        "keys to be kept from those who are not known",
+        "keys to be hidden from unauthenticated clients",
         || async {
             let text = get(&url, "/ui/state").await.text();
             (!text.contains("secret-key")).then_some(())
@@ -305,6 +299,6 @@ async fn how_members_stand_is_told_without_a_leader_and_keys_only_without_access
         here["figures"]["leader"].is_null().then_some(state)
     })
     .await;
-    let members = state["members"].as_array().expect("members");
-    assert_eq!(members.len(), 3, "the dead are shown too");
+    let members = state["members"].as_array().unwrap();
+    assert_eq!(members.len(), 3, "dead members must be listed too");
 }

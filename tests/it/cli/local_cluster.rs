@@ -10,10 +10,10 @@ use crate::support::http::get;
 use crate::support::playground::Playground;
 use crate::support::process::{signal, wait_for};
 
-/// Whether the process of a member runs.
-fn runs(process: &str) -> bool {
+/// Returns whether a process is running.
+fn is_running(process: &str) -> bool {
     let state = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    // Those that nobody has waited for yet have ended too.
+    // A zombie has exited too.
     state
         .rsplit_once(") ")
         .is_some_and(|(_, rest)| !rest.starts_with('Z'))
@@ -48,18 +48,18 @@ async fn members_with_hung_disks_exit_with_their_supervisor() {
         let processes: Vec<String> = (1..=3)
             .map(|member| {
                 let file = playground.data_dir().join(format!("node{member}.pid"));
-                let id = std::fs::read_to_string(file).expect("a process id");
+                let id = std::fs::read_to_string(file).unwrap();
                 id.trim().to_string()
             })
             .collect();
         hang_all_disks(&playground).await;
-        assert!(processes.iter().all(|process| runs(process)));
+        assert!(processes.iter().all(|process| is_running(process)));
         signal(playground.process(), supervisor_signal);
         wait_for(PATIENCE, "the members to exit", || async {
-            (!processes.iter().any(|process| runs(process))).then_some(())
+            (!processes.iter().any(|process| is_running(process))).then_some(())
         })
         .await;
-        let log = std::fs::read_to_string(playground.data_dir().join("node1.log")).expect("a log");
+        let log = std::fs::read_to_string(playground.data_dir().join("node1.log")).unwrap();
         let last = log.lines().last().unwrap_or_default();
         assert!(last.contains("stopped"), "not a graceful shutdown: {log}");
     }
@@ -107,17 +107,15 @@ async fn disk_faults_last_across_restarts_until_healed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_firewall_blocks_peer_requests_in_one_direction() {
+async fn firewall_blocks_peer_requests_in_one_direction() {
     let _machine = machine().await;
     let playground = tokio::task::block_in_place(Playground::start);
     // A member gets the status of a peer over a connection that it dials.
     let reaches = async |from: u16, to: u16| {
         let state = get(&playground.url(from), "/ui/state").await.json();
-        let mut members = state["members"].as_array().expect("members").iter();
+        let mut members = state["members"].as_array().unwrap().iter();
         let peer = members.find(|member| member["name"] == format!("node{to}"));
-        peer.expect("a peer")["age_ms"]
-            .as_u64()
-            .is_some_and(|age| age < 1600)
+        peer.unwrap()["age_ms"].as_u64().is_some_and(|age| age < 1600)
     };
     for (mode, expected) in [
         ("outbound", (false, true)),
@@ -134,14 +132,11 @@ async fn a_firewall_blocks_peer_requests_in_one_direction() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn output_that_cannot_be_written_ends_it_with_an_error() {
+async fn unwritable_stdout_stops_the_cluster_with_an_error() {
     let _machine = machine().await;
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let base = tokio::task::block_in_place(Playground::free_base);
-    let full = File::options()
-        .write(true)
-        .open("/dev/full")
-        .expect("a device that is always full");
+    let full = File::options().write(true).open("/dev/full").unwrap();
     let mut command = Command::new(BINARY);
     command
         .args(["cluster", "--base-port", &base.to_string(), "--data-dir"])
@@ -149,14 +144,14 @@ async fn output_that_cannot_be_written_ends_it_with_an_error() {
         .stdin(Stdio::null())
         .stdout(full)
         .stderr(Stdio::piped());
-    let output = tokio::task::block_in_place(|| command.output().expect("it runs"));
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{said}");
+    let output = tokio::task::block_in_place(|| command.output().unwrap());
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{stderr}");
     assert!(
-        said.contains("cannot write") && !said.contains("panicked"),
-        "{said}"
+        stderr.contains("cannot write") && !stderr.contains("panicked"),
+        "{stderr}"
     );
-    let left = std::fs::read_dir(dir.path()).expect("a directory").flatten();
+    let left = std::fs::read_dir(dir.path()).unwrap().flatten();
     let left: Vec<_> = left
         .filter(|entry| entry.file_name().to_string_lossy().ends_with(".pid"))
         .collect();

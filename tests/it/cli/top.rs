@@ -1,4 +1,4 @@
-//! `pontoon top` in a terminal of its own, and its keys.
+//! `pontoon top` and its key bindings, in a pseudo-terminal.
 
 use std::io::Write;
 use std::process::{Child, Command, Stdio};
@@ -6,40 +6,36 @@ use std::process::{Child, Command, Stdio};
 use crate::support::cluster::{BINARY, PATIENCE, machine};
 use crate::support::playground::Playground;
 use crate::support::process::{kill_and_reap, wait_for};
+use crate::support::programs::require;
 
-/// A verb in a terminal that `script` makes.
+/// A command that runs in a pseudo-terminal created by `script`.
 struct Terminal {
     child: Child,
-    seen: std::path::PathBuf,
+    transcript: std::path::PathBuf,
 }
 
 impl Terminal {
-    /// So high that no event leaves the screen while the test looks for it.
-    fn start(command: &str, seen: std::path::PathBuf) -> Option<Terminal> {
-        let child = Command::new("script")
+    /// The terminal is tall enough that no event scrolls off the screen during a test.
+    fn start(command: &str, transcript: std::path::PathBuf) -> Terminal {
+        let child = Command::new(require("script"))
             .args(["-qfc", &format!("stty rows 200 cols 160; exec {command}")])
-            .arg(&seen)
+            .arg(&transcript)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
-            .spawn();
-        match child {
-            Ok(child) => Some(Terminal { child, seen }),
-            Err(error) => {
-                println!("there is no script(1) to make a terminal ({error}): top is left out");
-                None
-            }
-        }
+            .spawn()
+            .unwrap();
+        Terminal { child, transcript }
     }
 
     fn press(&mut self, keys: &[u8]) {
-        let stdin = self.child.stdin.as_mut().expect("a pipe");
-        stdin.write_all(keys).and_then(|()| stdin.flush()).expect("typed");
+        let stdin = self.child.stdin.as_mut().unwrap();
+        stdin.write_all(keys).and_then(|()| stdin.flush()).unwrap();
     }
 
-    /// Waits until this is shown on a screen after the first `from` bytes; where the next one may begin.
-    async fn shows(&self, from: usize, part: &str) -> usize {
+    /// Waits until `part` appears in the output after offset `from`. Returns the length of the output.
+    async fn await_output(&self, from: usize, part: &str) -> usize {
         wait_for(PATIENCE, part, || async {
-            let bytes = std::fs::read(&self.seen).unwrap_or_default();
+            let bytes = std::fs::read(&self.transcript).unwrap_or_default();
             let text = String::from_utf8_lossy(bytes.get(from..)?).into_owned();
             text.contains(part).then_some(bytes.len())
         })
@@ -54,68 +50,66 @@ impl Drop for Terminal {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_is_killed_and_started_by_keys() {
+#[ignore = "needs script(1)"]
+async fn key_bindings_kill_start_and_pause_a_member() {
     let _machine = machine().await;
     let playground = Playground::start();
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let endpoints: Vec<String> = (1..=3).map(|member| playground.url(member)).collect();
     let command = format!(
         "{BINARY} top --cluster {} --endpoints {}",
         playground.data_dir().display(),
         endpoints.join(",")
     );
-    let Some(mut terminal) = Terminal::start(&command, dir.path().join("seen")) else {
-        return;
-    };
-    terminal.shows(0, "★ leader").await;
-    // The first is the one that is asked: another one takes over.
-    let at = terminal.shows(0, "seen through node1").await;
+    let mut terminal = Terminal::start(&command, dir.path().join("transcript"));
+    terminal.await_output(0, "★ leader").await;
+    // `top` is connected to node1, so killing node1 makes it fail over.
+    let at = terminal.await_output(0, "seen through node1").await;
     terminal.press(b"k");
-    let at = terminal.shows(at, "node1 was killed").await;
-    let at = terminal.shows(at, "✕ no answer").await;
-    let at = terminal.shows(at, "seen through node").await;
+    let at = terminal.await_output(at, "node1 was killed").await;
+    let at = terminal.await_output(at, "✕ no answer").await;
+    let at = terminal.await_output(at, "seen through node").await;
     terminal.press(b"es");
-    let at = terminal.shows(at, "node1 is starting").await;
-    // With a sentence below.
-    terminal.shows(at, "node1 is reachable").await;
-    terminal.shows(at, "Requests to this member succeed").await;
+    let at = terminal.await_output(at, "node1 is starting").await;
+    // Each event is followed by its explanation.
+    terminal.await_output(at, "node1 is reachable").await;
+    terminal.await_output(at, "Requests to this member succeed").await;
     terminal.press(b"\x1b[Bp");
-    let at = terminal.shows(at, "node2 is paused").await;
+    let at = terminal.await_output(at, "node2 is paused").await;
     terminal.press(b"p");
-    terminal.shows(at, "node2 was resumed").await;
+    terminal.await_output(at, "node2 was resumed").await;
     terminal.press(b"q");
-    let ended = wait_for(PATIENCE, "the end", || {
-        let ended = terminal.child.try_wait().expect("a child");
-        async move { ended }
+    let status = wait_for(PATIENCE, "top to exit", || {
+        let status = terminal.child.try_wait().unwrap();
+        async move { status }
     })
     .await;
-    assert!(ended.success());
+    assert!(status.success());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_blocked_leader_is_named_with_the_direction_and_the_failover() {
+#[ignore = "needs script(1)"]
+async fn blocked_leader_is_shown_with_direction_and_failover() {
     let _machine = machine().await;
     let playground = Playground::start();
     playground
         .act(serde_json::json!({"act": "lead", "member": "node1"}))
         .await;
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().unwrap();
     let command = format!(
         "{BINARY} top --cluster {} --endpoints {}",
         playground.data_dir().display(),
         playground.url(2)
     );
-    let Some(mut terminal) = Terminal::start(&command, dir.path().join("seen")) else {
-        return;
-    };
-    let at = terminal.shows(0, "★ leader").await;
+    let mut terminal = Terminal::start(&command, dir.path().join("transcript"));
+    let at = terminal.await_output(0, "★ leader").await;
     terminal.press(b"o");
     terminal
-        .shows(at, "peer connections from node1 are blocked")
+        .await_output(at, "peer connections from node1 are blocked")
         .await;
-    terminal.shows(at, "(outbound-blocked)").await;
-    terminal.shows(at, "node1 cannot connect to").await;
-    terminal.shows(at, "because node1 cannot connect to").await;
+    terminal.await_output(at, "(outbound-blocked)").await;
+    terminal.await_output(at, "node1 cannot connect to").await;
+    terminal.await_output(at, "because node1 cannot connect to").await;
     for (key, message) in [
         (b"o", "the firewall of node1 is open"),
         (b"d", "the disk of node1 takes 400 ms per sync"),
@@ -123,17 +117,17 @@ async fn a_blocked_leader_is_named_with_the_direction_and_the_failover() {
         (b"h", "the disk of node1 is healthy"),
     ] {
         terminal.press(key);
-        terminal.shows(at, message).await;
+        terminal.await_output(at, message).await;
     }
 }
 
 #[test]
-fn without_a_terminal_there_is_something_else() {
+fn missing_terminal_error_suggests_events_follow() {
     let output = Command::new(BINARY)
         .arg("top")
         .stdin(Stdio::null())
         .output()
-        .expect("it runs");
+        .unwrap();
     assert_eq!(output.status.code(), Some(128));
     assert!(String::from_utf8_lossy(&output.stderr).contains("pontoon events --follow"));
 }

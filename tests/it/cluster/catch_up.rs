@@ -27,7 +27,7 @@ async fn write_90_mib(cluster: &Cluster, leader: usize) -> u64 {
     let value = "v".repeat(1 << 20);
     for number in 0..90 {
         let key = format!("large/{number}");
-        cluster.client(leader).put(&key, &value).await.expect("written");
+        cluster.client(leader).put(&key, &value).await.unwrap();
     }
     before.raft_index
 }
@@ -68,7 +68,7 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
             .await
             .raft_index;
         wait_for(PATIENCE, "another snapshot", || async {
-            cluster.client(leader).put("small", "v").await.expect("written");
+            cluster.client(leader).put("small", "v").await.unwrap();
             (figure(&cluster, leader, "snapshot").await? > last).then_some(())
         })
         .await;

@@ -22,15 +22,15 @@ struct NameServer {
 
 impl NameServer {
     async fn start() -> NameServer {
-        let socket = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
-        let address = socket.local_addr().expect("an address");
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
         let records = Arc::<Mutex<BTreeMap<String, Vec<u16>>>>::default();
         let known = records.clone();
         let task = tokio::spawn(async move {
             let mut buffer = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
-                let answer = answer(&buffer[..length], &known.lock().expect("not poisoned"));
-                socket.send_to(&answer, from).await.expect("sent");
+                let answer = answer(&buffer[..length], &known.lock().unwrap());
+                socket.send_to(&answer, from).await.unwrap();
             }
         });
         NameServer {
@@ -42,16 +42,13 @@ impl NameServer {
 
     fn set(&self, name: &str, urls: impl Iterator<Item = String>) {
         let port = |url: String| url.rsplit(':').next().and_then(|port| port.parse().ok());
-        let ports = urls.map(|url| port(url).expect("a port")).collect();
-        self.records
-            .lock()
-            .expect("not poisoned")
-            .insert(name.to_string(), ports);
+        let ports = urls.map(|url| port(url).unwrap()).collect();
+        self.records.lock().unwrap().insert(name.to_string(), ports);
     }
 }
 
-fn answer(question: &[u8], records: &BTreeMap<String, Vec<u16>>) -> Vec<u8> {
-    let mut packet = Packet::parse(question).expect("a question").into_reply();
+fn answer(query: &[u8], records: &BTreeMap<String, Vec<u16>>) -> Vec<u8> {
+    let mut packet = Packet::parse(query).unwrap().into_reply();
     let name = packet.questions[0].qname.clone();
     match records.get(&name.to_string()) {
         None => *packet.rcode_mut() = RCODE::NameError,
@@ -65,7 +62,7 @@ fn answer(question: &[u8], records: &BTreeMap<String, Vec<u16>>) -> Vec<u8> {
             ResourceRecord::new(name.clone(), CLASS::IN, 60, RData::SRV(srv))
         })),
     }
-    packet.build_bytes_vec_compressed().expect("a message")
+    packet.build_bytes_vec_compressed().unwrap()
 }
 
 /// Runs `pontoon` as a client that is given only the domain.
@@ -76,7 +73,7 @@ fn pontoon(dns: &NameServer, args: &[&str]) -> Output {
         .args(args)
         .env_remove("ETCDCTL_ENDPOINTS")
         .output()
-        .expect("pontoon runs")
+        .unwrap()
 }
 
 fn stderr(output: &Output) -> String {
@@ -87,7 +84,7 @@ fn stderr(output: &Output) -> String {
 async fn srv_discovery_bootstraps_and_rejoins() {
     let dns = NameServer::start().await;
     let server = dns.address.to_string();
-    let finds = [
+    let flags = [
         "--discovery-srv",
         "example.test",
         "--discovery-srv-name",
@@ -97,14 +94,14 @@ async fn srv_discovery_bootstraps_and_rejoins() {
     ];
     let mut cluster = Cluster::prepare(3, &[]).await;
     for member in 0..3 {
-        cluster.set_finds(member, &finds);
+        cluster.set_finds(member, &flags);
         cluster.spawn(member);
     }
     // The members wait for the records, and log that they are waiting.
     let log = cluster.members[0].log_file();
-    wait_for(PATIENCE, "a member that says what it waits for", || async {
-        let said = "DNS has no SRV record for _etcd-server-ssl-blue._tcp.example.test";
-        tail(&log).contains(said).then_some(())
+    wait_for(PATIENCE, "the member to log the missing record", || async {
+        let expected = "DNS has no SRV record for _etcd-server-ssl-blue._tcp.example.test";
+        tail(&log).contains(expected).then_some(())
     })
     .await;
     let output = tokio::task::block_in_place(|| pontoon(&dns, &["get", "a"]));
@@ -125,7 +122,7 @@ async fn srv_discovery_bootstraps_and_rejoins() {
         members.map(|member| member.client_url.clone()),
     );
     cluster.await_ready().await;
-    let list = cluster.member_list(0).await.expect("a list").members;
+    let list = cluster.member_list(0).await.unwrap().members;
     let mut names: Vec<&str> = list.iter().map(|member| member.name.as_str()).collect();
     names.sort_unstable();
     assert_eq!(names, ["n1", "n2", "n3"]);
@@ -165,12 +162,7 @@ async fn srv_discovery_bootstraps_and_rejoins() {
     dns.task.abort();
     cluster.kill(2);
     cluster.restart(2).await;
-    let value = cluster
-        .client(2)
-        .get("colour")
-        .await
-        .expect("served")
-        .expect("a pair");
+    let value = cluster.client(2).get("colour").await.unwrap().unwrap();
     assert_eq!(value, "green");
     let log = tail(&cluster.members[2].log_file());
     assert!(log.contains("skipped --discovery-srv"), "{log}");
@@ -201,7 +193,7 @@ async fn member_without_srv_record_does_not_bootstrap() {
     // The first member has not started yet, so the second waits for it.
     cluster.spawn(1);
     let log = cluster.members[1].log_file();
-    wait_for(PATIENCE, "it to wait", || async {
+    wait_for(PATIENCE, "the second member to wait", || async {
         tail(&log).contains("waiting for http://localhost:").then_some(())
     })
     .await;
@@ -211,6 +203,6 @@ async fn member_without_srv_record_does_not_bootstrap() {
         tail(&log).contains("to join cluster").then_some(())
     })
     .await;
-    let list = cluster.member_list(0).await.expect("a list").members;
+    let list = cluster.member_list(0).await.unwrap().members;
     assert_eq!(list.len(), 1, "{list:?}");
 }

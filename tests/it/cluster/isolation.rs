@@ -9,7 +9,7 @@ use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUni
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::range_request::SortTarget;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
-use pontoon::pb::etcdserverpb::response_op::Response as OpAnswer;
+use pontoon::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon::pb::etcdserverpb::{
     AuthenticateRequest, CompactionRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest,
     RangeResponse, TxnRequest, TxnResponse, WatchCreateRequest,
@@ -49,12 +49,12 @@ async fn fill_with_lease(client: &Client, keys: usize, lease: i64) {
                     success: (from..from + PUTS_PER_TXN).map(put).collect(),
                     ..TxnRequest::default()
                 };
-                client.call(Request::Txn(txn)).await.expect("written");
+                client.call(Request::Txn(txn)).await.unwrap();
             }
         }));
     }
     for writer in writers {
-        writer.await.expect("it ends");
+        writer.await.unwrap();
     }
 }
 
@@ -89,9 +89,9 @@ async fn large_requests_do_not_trigger_an_election() {
         ],
         ..TxnRequest::default()
     };
-    client.call(Request::Txn(txn)).await.expect("written and read");
-    client.call(delete_everything(true)).await.expect("deleted");
-    assert_eq!(term(&cluster).await, before, "nobody campaigned meanwhile");
+    client.call(Request::Txn(txn)).await.unwrap();
+    client.call(delete_everything(true)).await.unwrap();
+    assert_eq!(term(&cluster).await, before, "an election took place");
     assert_eq!(consensus_stalls(url).await, 0);
 }
 
@@ -105,11 +105,11 @@ fn delete_everything(prev_kv: bool) -> Request {
 
 /// A field of a member's `/proc/PID/status`, in MiB.
 fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
-    let id = cluster.members[member].process_id().expect("it runs");
-    let status = std::fs::read_to_string(format!("/proc/{id}/status")).expect("it runs");
+    let id = cluster.members[member].process_id().unwrap();
+    let status = std::fs::read_to_string(format!("/proc/{id}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kib = line.and_then(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok());
-    kib.expect("a size") >> 10
+    kib.unwrap() >> 10
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -120,10 +120,7 @@ async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     let mut client = cluster.client(leader);
     let value = "v".repeat(1 << 20);
     for number in 0..MEGABYTES {
-        client
-            .put(&format!("{number:03}"), &value)
-            .await
-            .expect("written");
+        client.put(&format!("{number:03}"), &value).await.unwrap();
     }
     let term_before = term(&cluster).await;
     let peak_before = memory_mib(&cluster, leader, "VmHWM");
@@ -137,7 +134,7 @@ async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     assert_eq!(deleted.prev_kvs.len(), MEGABYTES);
     assert!(deleted.prev_kvs.iter().all(|pair| pair.value == value));
     // The leader has handled the forwarded command once it has applied a later one.
-    client.put("after", "").await.expect("written");
+    client.put("after", "").await.unwrap();
     let growth = memory_mib(&cluster, leader, "VmHWM") - peak_before;
     assert!(
         growth < MEGABYTES as u64 / 2,
@@ -151,27 +148,20 @@ async fn lease_with_many_keys_does_not_stall_consensus() {
     const LEASE: i64 = 7;
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let url = &cluster.members[0].client_url;
-    Leases::new(url).grant(LEASE, 3600).await.expect("granted");
+    Leases::new(url).grant(LEASE, 3600).await.unwrap();
     fill_with_lease(&cluster.client(0), 40_000, LEASE).await;
     let login = AuthenticateRequest {
         name: "root".to_string(),
         password: "secret".to_string(),
     };
     let mut auth = enable_auth(url, &login.password).await;
-    let token = auth
-        .authenticate(login)
-        .await
-        .expect("logged in")
-        .into_inner()
-        .token;
+    let token = auth.authenticate(login).await.unwrap().into_inner().token;
     let kv = KvClient::new(channel(url));
     let put = |number| {
         let mut request = tonic::Request::new(attach(&format!("more/{number}"), LEASE));
-        request
-            .metadata_mut()
-            .insert("token", token.parse().expect("ASCII"));
+        request.metadata_mut().insert("token", token.parse().unwrap());
         let mut kv = kv.clone();
-        async move { kv.put(request).await.expect("written") }
+        async move { kv.put(request).await.unwrap() }
     };
     futures::future::join_all((0..200).map(put)).await;
     let revoke = format!(r#"{{"ID":{LEASE}}}"#);
@@ -194,7 +184,7 @@ async fn small_values_do_not_keep_large_log_entries_in_memory() {
     const MEGABYTES: u64 = 500;
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
-    client.put("config", "").await.expect("written");
+    client.put("config", "").await.unwrap();
     let compare = Compare {
         key: "config".into(),
         target: CompareTarget::Value.into(),
@@ -223,18 +213,14 @@ async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
     cluster.terminate(0).await;
     cluster.restart(0).await;
     let url = &cluster.members[0].client_url;
-    let mut large = WatchStream::open(url).await.expect("a stream");
+    let mut large = WatchStream::open(url).await.unwrap();
     large
         .create(WatchCreateRequest {
             prev_kv: true,
             ..watch_all(0)
         })
         .await;
-    cluster
-        .client(0)
-        .call(delete_everything(false))
-        .await
-        .expect("deleted");
+    cluster.client(0).call(delete_everything(false)).await.unwrap();
 
     let began = Instant::now();
     let mut longest_wait = Duration::ZERO;
@@ -248,7 +234,7 @@ async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
     let mut rounds = 0;
     loop {
         let round_began = Instant::now();
-        let mut other = WatchStream::open(url).await.expect("a stream");
+        let mut other = WatchStream::open(url).await.unwrap();
         assert!(other.create(watch("other", "", 0)).await.created);
         let is_last = is_queued().await;
         (longest_wait, rounds) = (longest_wait.max(round_began.elapsed()), rounds + 1);
@@ -286,7 +272,7 @@ async fn consensus_stalls(url: &str) -> u64 {
         .collect();
     assert!(
         buckets.len() > 1 && buckets[0].1 > 0,
-        "delays are measured: {buckets:?}"
+        "no delays were measured: {buckets:?}"
     );
     buckets[buckets.len() - 1].1 - buckets[0].1
 }
@@ -302,10 +288,10 @@ async fn few_large_values_are_returned_intact_by_every_api() {
         .map(|letter| letter.to_string().repeat(1_000_000))
         .collect();
     for value in &values {
-        client.put(&value[..1], value).await.expect("written");
+        client.put(&value[..1], value).await.unwrap();
     }
     let Ok(Response::Range(range)) = client.call(Request::Range(everything())).await else {
-        panic!("the range is answered");
+        panic!("the range failed");
     };
     assert!(range.kvs.iter().map(|pair| &pair.value).eq(&values) && range.count == 20);
 
@@ -314,9 +300,7 @@ async fn few_large_values_are_returned_intact_by_every_api() {
 
     let txn = r#"{"success":[{"request_range":{"key":"AA==","range_end":"AA=="}}]}"#;
     let txn = http::post(url, "/v3/kv/txn", txn).await.json();
-    let pairs = txn["responses"][0]["response_range"]["kvs"]
-        .as_array()
-        .expect("pairs");
+    let pairs = txn["responses"][0]["response_range"]["kvs"].as_array().unwrap();
     let encoded = values.iter().map(|value| BASE64_STANDARD.encode(value));
     assert!(pairs.iter().filter_map(|pair| pair["value"].as_str()).eq(encoded));
 }
@@ -339,7 +323,7 @@ async fn long_read_completes_while_roles_keep_changing() {
                 sort_target: SortTarget::Value.into(),
                 ..everything()
             };
-            client.call(Request::Range(slow)).await.expect("read");
+            client.call(Request::Range(slow)).await.unwrap();
         }
     };
     tokio::select! {
@@ -355,7 +339,7 @@ async fn bulk_ranges_in_a_transaction_see_only_earlier_writes() {
     let cluster = Cluster::start(3).await;
     let mut client = cluster.client(cluster.follower().await);
     fill(&client, STORED).await;
-    let earlier = client.put("a", "").await.expect("written") - 1;
+    let earlier = client.put("a", "").await.unwrap() - 1;
     let all = |revision| {
         op(Op::RequestRange(RangeRequest {
             revision,
@@ -386,7 +370,7 @@ async fn bulk_ranges_in_a_transaction_see_only_earlier_writes() {
         ..TxnRequest::default()
     };
     let Ok(Response::Txn(response)) = client.call(Request::Txn(txn)).await else {
-        panic!("the transaction is answered");
+        panic!("the transaction failed");
     };
     let new_keys = ranges_of(response).into_iter().map(|range| {
         assert_eq!((range.count, range.more), (range.kvs.len() as i64, false));
@@ -403,7 +387,7 @@ async fn prev_kvs_of_deleted_ranges_reflect_earlier_operations_of_the_transactio
     let cluster = Cluster::start(3).await;
     let mut client = cluster.client(cluster.follower().await);
     for key in ["a", "b", "c", "d"] {
-        client.put(key, "old").await.expect("written");
+        client.put(key, "old").await.unwrap();
     }
     let delete = |key: &'static str, range_end: &'static str| {
         op(Op::RequestDeleteRange(DeleteRangeRequest {
@@ -427,7 +411,7 @@ async fn prev_kvs_of_deleted_ranges_reflect_earlier_operations_of_the_transactio
         panic!("the transaction failed");
     };
     let deleted = response.responses.into_iter().filter_map(|op| match op.response {
-        Some(OpAnswer::ResponseDeleteRange(delete)) => {
+        Some(OpResponse::ResponseDeleteRange(delete)) => {
             let pairs = delete
                 .prev_kvs
                 .iter()
@@ -441,8 +425,8 @@ async fn prev_kvs_of_deleted_ranges_reflect_earlier_operations_of_the_transactio
 
 fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {
     let ranges = txn.responses.into_iter().flat_map(|op| match op.response {
-        Some(OpAnswer::ResponseRange(range)) => vec![range],
-        Some(OpAnswer::ResponseTxn(nested)) => ranges_of(nested),
+        Some(OpResponse::ResponseRange(range)) => vec![range],
+        Some(OpResponse::ResponseTxn(nested)) => ranges_of(nested),
         _ => Vec::new(),
     });
     ranges.collect()
@@ -465,7 +449,7 @@ async fn connection_attempts_to_a_dead_member_are_rate_limited() {
     let mut calls = 0;
     let end = Instant::now() + Duration::from_secs(3);
     while Instant::now() < end {
-        client.put("key", "value").await.expect("two are enough");
+        client.put("key", "value").await.unwrap();
         // Accept each connection and close it immediately.
         while let Ok(Ok(_)) = tokio::time::timeout(Duration::from_millis(5), listener.accept()).await {
             calls += 1;
@@ -479,7 +463,7 @@ async fn connection_attempts_to_a_dead_member_are_rate_limited() {
 async fn high_latency_does_not_trigger_an_election() {
     let cluster = Cluster::start_with(3, &["--election-timeout", "1000"]).await;
     let mut client = cluster.client(cluster.leader().await);
-    client.put("key", "near").await.expect("written");
+    client.put("key", "near").await.unwrap();
     let before = term(&cluster).await;
     for member in 0..3 {
         cluster.set_link(member, Link::Late(Duration::from_millis(400)));
@@ -487,10 +471,10 @@ async fn high_latency_does_not_trigger_an_election() {
     // Ten election timeouts.
     let end = Instant::now() + Duration::from_secs(10);
     while Instant::now() < end {
-        client.put("key", "far").await.expect("written");
+        client.put("key", "far").await.unwrap();
     }
-    assert_eq!(client.get("key").await.expect("read").as_deref(), Some("far"));
-    assert_eq!(term(&cluster).await, before, "nobody campaigned meanwhile");
+    assert_eq!(client.get("key").await.unwrap().as_deref(), Some("far"));
+    assert_eq!(term(&cluster).await, before, "an election took place");
 }
 
 fn size_of(dir: &Path) -> u64 {
@@ -517,16 +501,13 @@ async fn disk_usage_stays_close_to_the_stored_data() {
     cluster.set_link(slow, Link::Hold);
     let value = "v".repeat(1 << 20);
     for number in 0..500 {
-        let revision = client
-            .put(&format!("key {}", number % 3), &value)
-            .await
-            .expect("written");
+        let revision = client.put(&format!("key {}", number % 3), &value).await.unwrap();
         if number % 20 == 19 {
             let compact = CompactionRequest {
                 revision,
                 physical: false,
             };
-            client.call(Request::Compact(compact)).await.expect("compacted");
+            client.call(Request::Compact(compact)).await.unwrap();
         }
     }
     let data_dir = cluster.members[leader].data_dir();
@@ -542,5 +523,5 @@ async fn disk_usage_stays_close_to_the_stored_data() {
         async move { behind.get("key 1").await.ok().flatten() }
     })
     .await;
-    assert_eq!(behind.get("key 1").await.expect("read"), Some(value));
+    assert_eq!(behind.get("key 1").await.unwrap(), Some(value));
 }

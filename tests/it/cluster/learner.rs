@@ -10,7 +10,7 @@ use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::docs::reference::{ask, methods};
+use crate::docs::reference::{call_method, methods};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::{get, post};
 use crate::support::process::wait_for;
@@ -32,7 +32,7 @@ async fn call(cluster: &Cluster, member: usize, path: &str, body: Value) -> Valu
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_rejects_voter_only_requests_until_promoted() {
     let mut cluster = Cluster::start(1).await;
-    cluster.client(0).put("key", "value").await.expect("a put");
+    cluster.client(0).put("key", "value").await.unwrap();
     assert_eq!(cluster.one_more().await, LEARNER);
     let url = cluster.members[LEARNER].peer_url.clone();
     let added = call(
@@ -50,16 +50,16 @@ async fn learner_rejects_voter_only_requests_until_promoted() {
         &["--initial-cluster", &all, "--initial-cluster-state", "existing"],
     );
     cluster.spawn(LEARNER);
-    it_has_what_the_leader_has(&cluster).await;
-    every_other_method_is_refused(&cluster).await;
-    refusal_code_follows_the_client_version(&cluster).await;
-    our_client_moves_to_a_voter(&cluster).await;
-    it_can_be_looked_after(&cluster).await;
-    it_becomes_the_leader(&mut cluster, &id).await;
+    check_serializable_reads(&cluster).await;
+    check_other_methods_are_rejected(&cluster).await;
+    check_error_code_by_client_version(&cluster).await;
+    check_client_fails_over_to_a_voter(&cluster).await;
+    check_maintenance_endpoints(&cluster).await;
+    check_promotion_to_leader(&mut cluster, &id).await;
 }
 
 /// A learner serves serializable reads, but not linearizable ones.
-async fn it_has_what_the_leader_has(cluster: &Cluster) {
+async fn check_serializable_reads(cluster: &Cluster) {
     let mut request = everything();
     request.serializable = true;
     wait_for(PATIENCE, "the learner to catch up", || async {
@@ -70,17 +70,17 @@ async fn it_has_what_the_leader_has(cluster: &Cluster) {
         }
     })
     .await;
-    let refused = cluster.client(LEARNER).get("key").await.expect_err("not here");
+    let refused = cluster.client(LEARNER).get("key").await.unwrap_err();
     assert_eq!((refused.code(), refused.message()), REFUSAL);
     let url = &cluster.members[LEARNER].client_url;
     let answer = post(url, "/v3/kv/put", r#"{"key":"YQ=="}"#).await;
     assert_eq!((answer.status, &answer.json()["error"]), (400, &json!(REFUSAL.1)));
 }
 
-async fn every_other_method_is_refused(cluster: &Cluster) {
+async fn check_other_methods_are_rejected(cluster: &Cluster) {
     let mut served = Vec::new();
     for (method, path) in methods() {
-        match ask(cluster, LEARNER, &method, &path).await {
+        match call_method(cluster, LEARNER, &method, &path).await {
             Err(status) if (status.code(), status.message()) == REFUSAL => {}
             _ => served.push(method),
         }
@@ -91,12 +91,12 @@ async fn every_other_method_is_refused(cluster: &Cluster) {
     assert_eq!(served, ["Maintenance/Snapshot", "Maintenance/Status"]);
 }
 
-async fn refusal_code_follows_the_client_version(cluster: &Cluster) {
+async fn check_error_code_by_client_version(cluster: &Cluster) {
     fn from<T>(version: &str, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         request
             .metadata_mut()
-            .insert("client-api-version", version.parse().expect("ASCII"));
+            .insert("client-api-version", version.parse().unwrap());
         request
     }
     let mut client = KvClient::new(channel(&cluster.members[LEARNER].client_url));
@@ -109,7 +109,7 @@ async fn refusal_code_follows_the_client_version(cluster: &Cluster) {
     ] {
         let put = client.put(from(version, PutRequest::default())).await.map(drop);
         let range = client.range(from(version, everything())).await.map(drop);
-        for refused in [put, range].map(|result| result.expect_err("refused")) {
+        for refused in [put, range].map(|result| result.unwrap_err()) {
             assert_eq!(
                 (refused.code(), refused.message()),
                 (code, REFUSAL.1),
@@ -119,29 +119,29 @@ async fn refusal_code_follows_the_client_version(cluster: &Cluster) {
     }
 }
 
-async fn our_client_moves_to_a_voter(cluster: &Cluster) {
+async fn check_client_fails_over_to_a_voter(cluster: &Cluster) {
     let endpoints = [LEARNER, 0].map(|member| cluster.members[member].client_url.clone());
-    let client = || Client::new(&endpoints, PATIENCE, PATIENCE).expect("valid endpoints");
+    let client = || Client::new(&endpoints, PATIENCE, PATIENCE).unwrap();
     let put = PutRequest {
         key: "key".into(),
         ..PutRequest::default()
     };
-    client().put(put).await.expect("a put");
+    client().put(put).await.unwrap();
     let watch = WatchCreateRequest {
         key: "key".into(),
         ..WatchCreateRequest::default()
     };
-    client().watch(watch).await.expect("a watch");
+    client().watch(watch).await.unwrap();
 }
 
-async fn it_can_be_looked_after(cluster: &Cluster) {
+async fn check_maintenance_endpoints(cluster: &Cluster) {
     let url = &cluster.members[LEARNER].client_url;
-    assert!(cluster.status(LEARNER).await.expect("a status").is_learner);
+    assert!(cluster.status(LEARNER).await.unwrap().is_learner);
     let mut client = MaintenanceClient::new(channel(url));
-    let snapshot = client.snapshot(SnapshotRequest {}).await.expect("a stream");
+    let snapshot = client.snapshot(SnapshotRequest {}).await.unwrap();
     let mut snapshot = snapshot.into_inner();
     let mut bytes = 0;
-    while let Some(piece) = snapshot.message().await.expect("a piece") {
+    while let Some(piece) = snapshot.message().await.unwrap() {
         bytes += piece.blob.len();
     }
     assert_eq!(bytes % 512, 32, "a database and its checksum");
@@ -151,24 +151,24 @@ async fn it_can_be_looked_after(cluster: &Cluster) {
     assert!(check.is_ok(), "{check:?}");
     assert_eq!(get(url, "/livez").await.status, 200);
     let ready = get(url, "/readyz").await;
-    assert_eq!(ready.status, 503, "clients are sent to voters");
+    assert_eq!(ready.status, 503, "a learner must not be ready for clients");
     assert!(ready.text().contains("[-]non_learner"), "{}", ready.text());
 }
 
-async fn it_becomes_the_leader(cluster: &mut Cluster, id: &Value) {
+async fn check_promotion_to_leader(cluster: &mut Cluster, id: &Value) {
     let promoted = wait_for(PATIENCE, "the learner to be promoted", || async {
         let url = &cluster.members[0].client_url;
         let answer = post(url, "/v3/cluster/member/promote", &json!({"ID": id}).to_string()).await;
         (answer.status == 200).then(|| answer.json())
     })
     .await;
-    let members = promoted["members"].as_array().expect("members").clone();
+    let members = promoted["members"].as_array().unwrap().clone();
     assert!(
         members.iter().all(|member| member.get("isLearner").is_none()),
         "{members:?}"
     );
     cluster.await_serving(LEARNER).await;
-    wait_for(PATIENCE, "the leadership to be given over", || async {
+    wait_for(PATIENCE, "the leadership transfer", || async {
         let url = &cluster.members[0].client_url;
         let body = json!({"targetID": id}).to_string();
         let answer = post(url, "/v3/maintenance/transfer-leadership", &body).await;
@@ -176,13 +176,10 @@ async fn it_becomes_the_leader(cluster: &mut Cluster, id: &Value) {
     })
     .await;
     assert_eq!(cluster.leader().await, LEARNER);
-    let first = members
-        .iter()
-        .find(|member| member["ID"] != *id)
-        .expect("two members");
+    let first = members.iter().find(|member| member["ID"] != *id).unwrap();
     let body = json!({"ID": first["ID"]});
     let left = call(cluster, LEARNER, "/v3/cluster/member/remove", body).await;
     assert_eq!(left["members"].as_array().map(Vec::len), Some(1), "{left}");
     assert_eq!(cluster.ends(0).await.code(), Some(6));
-    cluster.client(LEARNER).put("key", "alone").await.expect("a put");
+    cluster.client(LEARNER).put("key", "alone").await.unwrap();
 }

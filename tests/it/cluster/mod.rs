@@ -6,4 +6,4 @@ mod isolation;
 mod learner;
 mod membership;
 mod recovery;
-pub mod upgrade;
+mod upgrade;

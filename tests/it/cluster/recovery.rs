@@ -16,23 +16,23 @@ use crate::support::workload::get;
 fn recover(dir: &Path, flags: &[&str]) -> Output {
     let mut command = Command::new(BINARY);
     command.arg("recover").arg("--data-dir").arg(dir).args(flags);
-    command.output().expect("it runs")
+    command.output().unwrap()
 }
 
 fn text(output: &Output) -> String {
-    let said = [&output.stdout[..], &output.stderr[..]].concat();
-    String::from_utf8(said).expect("text")
+    let both = [&output.stdout[..], &output.stderr[..]].concat();
+    String::from_utf8(both).unwrap()
 }
 
 /// Returns the path and contents of every file under `dir`.
 fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
-    for entry in std::fs::read_dir(dir).expect("a directory") {
-        let path = entry.expect("an entry").path();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(contents(&path))
         } else {
-            let bytes = std::fs::read(&path).expect("a file");
+            let bytes = std::fs::read(&path).unwrap();
             found.insert(path.to_string_lossy().into_owned(), bytes);
         }
     }
@@ -47,7 +47,7 @@ async fn lose_two(keys: usize, survivor: usize) -> Cluster {
         client
             .put(&format!("key {number:03}"), "acknowledged")
             .await
-            .expect("a put");
+            .unwrap();
     }
     let last = format!("key {:03}", keys - 1);
     wait_for(PATIENCE, "the survivor to have all keys", || async {
@@ -63,7 +63,7 @@ async fn lose_two(keys: usize, survivor: usize) -> Cluster {
     cluster
 }
 
-async fn holds_all(cluster: &Cluster, member: usize, keys: usize) {
+async fn assert_has_keys(cluster: &Cluster, member: usize, keys: usize) {
     let answer = cluster.client(member).call(Request::Range(everything())).await;
     let Ok(Response::Range(range)) = answer else {
         panic!("{answer:?}")
@@ -74,11 +74,11 @@ async fn holds_all(cluster: &Cluster, member: usize, keys: usize) {
 
 async fn cluster_id(cluster: &Cluster, member: usize) -> u64 {
     let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
-    status.header.expect("a header").cluster_id
+    status.header.unwrap().cluster_id
 }
 
 async fn names(cluster: &Cluster, member: usize) -> Vec<String> {
-    let list = cluster.member_list(member).await.expect("a list");
+    let list = cluster.member_list(member).await.unwrap();
     let mut names: Vec<String> = list.members.into_iter().map(|member| member.name).collect();
     names.sort();
     names
@@ -99,35 +99,35 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     cluster.terminate(2).await;
 
     let before = contents(&dir);
-    let looked = recover(&dir, &["--dry-run"]);
-    assert!(looked.status.success(), "{}", text(&looked));
+    let dry_run = recover(&dir, &["--dry-run"]);
+    assert!(dry_run.status.success(), "{}", text(&dry_run));
     for part in [
         "n3",
         "left behind:  n1",
         "last entry:   term",
         "nothing was changed",
     ] {
-        assert!(text(&looked).contains(part), "{part} in {}", text(&looked));
+        assert!(text(&dry_run).contains(part), "{part} in {}", text(&dry_run));
     }
     assert!(contents(&dir) == before, "a dry run changes nothing");
 
     let done = recover(&dir, &[]);
     assert!(done.status.success(), "{}", text(&done));
     cluster.restart(2).await;
-    holds_all(&cluster, 2, KEYS).await;
+    assert_has_keys(&cluster, 2, KEYS).await;
     assert_eq!(names(&cluster, 2).await, ["n3"]);
     assert_ne!(cluster_id(&cluster, 2).await, old);
     let mut client = cluster.client(2);
-    client.put("key after", "x").await.expect("a put");
+    client.put("key after", "x").await.unwrap();
 
     // An old member restarts. It belongs to the old cluster and does not disrupt the new one.
-    let term = cluster.status(2).await.expect("a status").raft_term;
+    let term = cluster.status(2).await.unwrap().raft_term;
     cluster.spawn(0);
     wait_for(PATIENCE, "the old member to start", || cluster.status(0)).await;
     assert_eq!(cluster_id(&cluster, 0).await, old);
     tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-    client.put("key at last", "x").await.expect("a put");
-    assert_eq!(cluster.status(2).await.expect("a status").raft_term, term);
+    client.put("key at last", "x").await.unwrap();
+    assert_eq!(cluster.status(2).await.unwrap().raft_term, term);
     cluster.kill(0);
 
     let url = cluster.members[2].client_url.clone();
@@ -135,12 +135,12 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
         cluster.wipe(member);
         cluster.set_finds(member, &["--join", &url]);
         cluster.restart(member).await;
-        holds_all(&cluster, member, KEYS + 2).await;
+        assert_has_keys(&cluster, member, KEYS + 2).await;
     }
     assert_eq!(names(&cluster, 0).await, ["n1", "n2", "n3"]);
     cluster.kill(2);
     let again = cluster.client(0);
-    wait_for(PATIENCE, "two of the new three to carry on", || {
+    wait_for(PATIENCE, "the remaining two members to accept a write", || {
         let mut client = again.clone();
         async move { client.put("key in three", "x").await.ok() }
     })
@@ -155,7 +155,7 @@ async fn force_new_cluster_applies_only_once() {
     let all = cluster.initial_cluster();
     cluster.set_finds(0, &["--initial-cluster", &all, "--force-new-cluster"]);
     cluster.restart(0).await;
-    holds_all(&cluster, 0, KEYS).await;
+    assert_has_keys(&cluster, 0, KEYS).await;
     assert_eq!(names(&cluster, 0).await, ["n1"]);
     let id = cluster_id(&cluster, 0).await;
     let new = cluster.one_more().await;
@@ -167,20 +167,17 @@ async fn force_new_cluster_applies_only_once() {
     cluster.restart(0).await;
     assert_eq!(names(&cluster, 0).await, ["n1", "n4"]);
     assert_eq!(cluster_id(&cluster, 0).await, id);
-    holds_all(&cluster, new, KEYS).await;
+    assert_has_keys(&cluster, new, KEYS).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_can_be_recovered_as_a_last_resort() {
     let mut cluster = Cluster::start(2).await;
-    cluster.client(0).put("key 000", "x").await.expect("a put");
+    cluster.client(0).put("key 000", "x").await.unwrap();
     let status = wait_for(PATIENCE, "a status", || cluster.status(1)).await;
-    let id = status.header.expect("a header").member_id;
+    let id = status.header.unwrap().member_id;
     let mut client = ClusterClient::new(channel(&cluster.members[0].client_url));
-    client
-        .member_remove(MemberRemoveRequest { id })
-        .await
-        .expect("removed");
+    client.member_remove(MemberRemoveRequest { id }).await.unwrap();
     cluster.ends(1).await;
     cluster.kill(0);
     cluster.wipe(0);
@@ -192,14 +189,14 @@ async fn removed_member_can_be_recovered_as_a_last_resort() {
         text(&done)
     );
     cluster.restart(1).await;
-    holds_all(&cluster, 1, 1).await;
+    assert_has_keys(&cluster, 1, 1).await;
     let url = cluster.members[1].client_url.clone();
     cluster.set_finds(0, &["--join", &url]);
     cluster.restart(0).await;
     cluster.kill(1);
     cluster.restart(1).await;
     assert_eq!(names(&cluster, 1).await, ["n1", "n2"]);
-    holds_all(&cluster, 0, 1).await;
+    assert_has_keys(&cluster, 0, 1).await;
 }
 
 #[test]

@@ -8,7 +8,6 @@
 //! `PONTOON_PREVIOUS` is the path of the earlier binary for the rolling upgrade.
 
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
@@ -17,7 +16,8 @@ use pontoon::pb::pontoon::client::ListKeysRequest;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::faults::crash::{await_progress, judge, members_are_equal};
+use crate::faults::crash::{assert_members_equal, await_progress, check_history};
+use crate::storage::fixtures::unpack;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::history::Tally;
@@ -28,16 +28,6 @@ use crate::support::workload::Workload;
 
 /// The revision of both fixtures.
 const REVISION: i64 = 214;
-
-pub fn unpack(fixture: &str, data_dir: &Path) {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures")
-        .join(fixture);
-    std::fs::create_dir(data_dir).expect("a new directory");
-    let mut tar = Command::new("tar");
-    tar.arg("-xzf").arg(archive).arg("-C").arg(data_dir);
-    assert!(tar.status().expect("tar runs").success());
-}
 
 async fn range(client: &mut Client, key: &str, range_end: &str, revision: i64) -> Vec<(String, String)> {
     let request = RangeRequest {
@@ -57,7 +47,7 @@ async fn range(client: &mut Client, key: &str, range_end: &str, revision: i64) -
         .collect()
 }
 
-async fn holds_everything(cluster: &Cluster) {
+async fn assert_fixture_contents(cluster: &Cluster) {
     let mut client = cluster.client(0);
     let now = range(&mut client, "key/", "key0", 0).await;
     let expected = (1..60).map(|number| {
@@ -67,23 +57,20 @@ async fn holds_everything(cluster: &Cluster) {
     assert_eq!(now, expected.collect::<Vec<_>>());
     let past = range(&mut client, "key/001", "", 100).await;
     assert_eq!(past, [("key/001".to_string(), "first 1".to_string())]);
-    let big = client.get("big").await.expect("readable").expect("there");
+    let big = client.get("big").await.unwrap().unwrap();
     assert!(big.len() == 100_000 && big.bytes().all(|byte| byte == b'v'));
 
     let mut leases = Leases::new(&cluster.members[0].client_url);
-    let lease = leases.list().await.expect("listed").leases[0].id;
-    let times = leases.times(lease, true).await.expect("the lease is there");
+    let lease = leases.list().await.unwrap().leases[0].id;
+    let times = leases.times(lease, true).await.unwrap();
     assert_eq!((times.granted_ttl, &times.keys[0][..]), (86_400, &b"leased"[..]));
 
     let mut auth = AuthClient::new(channel(&cluster.members[0].client_url));
     let name = |name: &str| name.to_string();
     let user = auth.user_get(AuthUserGetRequest { name: name("anna") }).await;
-    assert_eq!(user.expect("the user is there").into_inner().roles, ["reader"]);
+    assert_eq!(user.unwrap().into_inner().roles, ["reader"]);
     let role = auth.role_get(AuthRoleGetRequest { role: name("reader") }).await;
-    assert_eq!(
-        &role.expect("the role is there").into_inner().perm[0].key[..],
-        b"key/"
-    );
+    assert_eq!(&role.unwrap().into_inner().perm[0].key[..], b"key/");
 }
 
 /// Both with the stored applied state, and with the state rebuilt from the snapshot and log.
@@ -96,15 +83,15 @@ async fn format_1_data_directory_opens_intact() {
             let data_dir = cluster.members[0].data_dir();
             unpack(fixture, &data_dir);
             if is_rebuilt {
-                std::fs::remove_dir_all(data_dir.join("state")).expect("it has one");
+                std::fs::remove_dir_all(data_dir.join("state")).unwrap();
             }
             cluster.restart(0).await;
-            holds_everything(&cluster).await;
-            let revision = cluster.client(0).put("new", "value").await.expect("written");
+            assert_fixture_contents(&cluster).await;
+            let revision = cluster.client(0).put("new", "value").await.unwrap();
             assert!(revision > REVISION, "{revision}");
             cluster.kill(0);
             cluster.restart(0).await;
-            holds_everything(&cluster).await;
+            assert_fixture_contents(&cluster).await;
         }
     }
 }
@@ -117,7 +104,7 @@ async fn user_public_keys_survive_an_upgrade() {
         let data_dir = cluster.members[0].data_dir();
         unpack("data-dir-1-keys.tar.gz", &data_dir);
         if is_rebuilt {
-            std::fs::remove_dir_all(data_dir.join("state")).expect("it has one");
+            std::fs::remove_dir_all(data_dir.join("state")).unwrap();
         }
         cluster.spawn(0);
         let options = pontoon::client::Options {
@@ -125,7 +112,7 @@ async fn user_public_keys_survive_an_upgrade() {
             ..Default::default()
         };
         let url = cluster.members[0].client_url.clone();
-        let root = pontoon::client::Client::with(&[url], options).expect("an address");
+        let root = pontoon::client::Client::with(&[url], options).unwrap();
         let keys = wait_for(PATIENCE, "the user's keys", || async {
             let request = ListKeysRequest {
                 user: "alice".to_string(),
@@ -144,12 +131,14 @@ async fn user_public_keys_survive_an_upgrade() {
 
 /// Returns sled's database files under a directory.
 fn sled_files(dir: &Path) -> Vec<PathBuf> {
-    let entries = std::fs::read_dir(dir).expect("a directory");
-    let paths = entries.map(|entry| entry.expect("an entry").path());
-    let files = paths.flat_map(|path| match path.is_dir() {
-        true => sled_files(&path),
-        false if path.ends_with("db") => vec![path],
-        false => Vec::new(),
+    let entries = std::fs::read_dir(dir).unwrap();
+    let paths = entries.map(|entry| entry.unwrap().path());
+    let files = paths.flat_map(|path| {
+        if path.is_dir() {
+            sled_files(&path)
+        } else {
+            Vec::from_iter(path.ends_with("db").then_some(path))
+        }
     });
     files.collect()
 }
@@ -164,16 +153,16 @@ async fn damage_in_the_applied_state_costs_at_most_one_restart() {
         let mut cluster = Cluster::prepare(1, &[]).await;
         let data_dir = cluster.members[0].data_dir();
         unpack("data-dir-1-clean.tar.gz", &data_dir);
-        let file = sled_files(&data_dir.join("state")).pop().expect("sled's file");
-        let mut bytes = std::fs::read(&file).expect("readable");
-        let used = bytes.iter().rposition(|byte| *byte != 0).expect("it has data");
+        let file = sled_files(&data_dir.join("state")).pop().unwrap();
+        let mut bytes = std::fs::read(&file).unwrap();
+        let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         let at = rng.random_range(0..=used);
         let bit = rng.random_range(0..8);
         println!("seed {seed}: bit {bit} of byte {at}");
         bytes[at] ^= 1 << bit;
-        std::fs::write(&file, bytes).expect("writable");
+        std::fs::write(&file, bytes).unwrap();
         cluster.spawn(0);
-        let ready = wait_for(PATIENCE, "it to serve or to end", || {
+        let ready = wait_for(PATIENCE, "the member to serve or exit", || {
             let ended = cluster.has_ended(0);
             let client = cluster.client(0);
             async move {
@@ -189,17 +178,16 @@ async fn damage_in_the_applied_state_costs_at_most_one_restart() {
             cluster.kill(0);
             cluster.restart(0).await;
         }
-        holds_everything(&cluster).await;
+        assert_fixture_contents(&cluster).await;
     }
 }
 
 /// Upgrades the members one at a time, downgrades them and upgrades them again, while clients keep working.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the previous release"]
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
-    let Ok(previous) = std::env::var("PONTOON_PREVIOUS") else {
-        println!("skipped: PONTOON_PREVIOUS names no binary of an earlier version");
-        return;
-    };
+    let previous = std::env::var("PONTOON_PREVIOUS")
+        .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-extended`");
     let seed = from_env("PONTOON_SEED", 1);
     let mut cluster = Cluster::prepare(3, &["--snapshot-count", "300"]).await;
     for member in 0..3 {
@@ -222,11 +210,11 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
                 await_progress(&workload.recorder, writes),
             )
             .await
-            .expect("clients go on");
+            .unwrap();
         }
     }
     let recorder = workload.finish().await;
     cluster.await_ready().await;
-    let revision = judge(&cluster.client(0), &recorder, seed).await;
-    members_are_equal(&cluster, revision).await;
+    let revision = check_history(&cluster.client(0), &recorder, seed).await;
+    assert_members_equal(&cluster, revision).await;
 }

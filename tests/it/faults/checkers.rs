@@ -89,7 +89,7 @@ const CASES: &[Case] = &[
         "0..1 put a 1 ? \n 2..3 put a 2 -> 2 \n 4..5 get a -> 2 @2 \n 6..7 get a -> 1 @3",
     ),
     (
-        "an unknown put that nobody saw",
+        "an unknown put that was never read",
         Good,
         Good,
         "a=1 a=2",
@@ -125,7 +125,7 @@ const CASES: &[Case] = &[
         "0..1 put a 1 -> 2 \n 2..3 del a -> 1 @3 \n 4..5 put a 2 -> 4 \n 6..7 del a -> 1 @5",
     ),
     (
-        "a swap that holds and one that fails",
+        "a swap that succeeds and one that fails",
         Good,
         Good,
         "a=1 a=2",
@@ -202,7 +202,7 @@ const CASES: &[Case] = &[
         "0..1 put a 1 -> 2 \n 2..3 put a 2 -> 3 \n 4..5 get a -> 1 @2",
     ),
     (
-        "an acknowledged last put that is gone, and nobody looked",
+        "an acknowledged last put that is gone, and was never read",
         Bad,
         Good,
         "a=1",
@@ -223,21 +223,21 @@ const CASES: &[Case] = &[
         "0..1 put a 1 -> 2 \n 2..3 cas a 1 2 -> ok @3 \n 2..3 cas a 1 3 -> ok @4",
     ),
     (
-        "a swap that failed though it held",
+        "a swap that failed although its comparison was true",
         Bad,
         Bad,
         "a=1",
         "0..1 put a 1 -> 2 \n 2..3 cas a 1 2 -> 1 @2",
     ),
     (
-        "a phantom: a value that nobody wrote",
+        "a phantom: a value that was never written",
         Bad,
         Bad,
         "a=7",
         "0..1 get a -> 7 @2",
     ),
     (
-        "a revision that nobody wrote",
+        "a revision that was never written",
         Bad,
         Good,
         "a=1 b=1 a=2",
@@ -329,21 +329,21 @@ const CASES: &[Case] = &[
         "0..1 put a 1 -> 2 \n 2..3 put b 1 -> 3 \n 4..5 all -> a=1 @3",
     ),
     (
-        "an answer from beyond the store",
+        "a response with a future revision",
         Bad,
         Good,
         "a=1",
         "0..1 put a 1 -> 2 \n 2..3 get a -> 1 @9",
     ),
     (
-        "an answer without a revision",
+        "a response without a revision",
         Bad,
         Good,
         "a=1",
         "0..1 put a 1 -> 2 \n 2..3 get a -> 1 @0",
     ),
     (
-        "a serializable read of a value that never was",
+        "a serializable read of a value that never existed",
         Bad,
         Good,
         "a=1",
@@ -376,10 +376,10 @@ fn each_history_gets_the_expected_verdict() {
         let places = order.clone().unwrap_or_else(|_| vec![None; operations.len()]);
         let registers = linearize::check(&operations, &places);
         if verdict(&order) != *expect_order {
-            wrong.push(format!("{name}: checker A says {order:?}"));
+            wrong.push(format!("{name}: checker A returned {order:?}"));
         }
         if verdict(&registers) != *expect_registers {
-            wrong.push(format!("{name}: checker B says {registers:?}"));
+            wrong.push(format!("{name}: checker B returned {registers:?}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
@@ -401,7 +401,7 @@ fn read_changes(changes: &str) -> Past {
                 Some((key, value)) => Request::Put(put_request(key.as_bytes(), value.as_bytes())),
                 None => delete(&part[1..]),
             };
-            model.answer(&request).expect("a change is a valid request");
+            model.answer(&request).unwrap();
         }
         states.push(model.pairs());
     }
@@ -410,14 +410,14 @@ fn read_changes(changes: &str) -> Past {
 
 fn read_operation(line: &str, past: &Past) -> Operation {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let (start, end) = words[0].split_once("..").expect("start..end");
-    let start = start.parse().expect("a time");
-    let mut end = end.parse().expect("a time");
-    let (request, said) = read_request(&words[1..]);
-    let outcome = match said {
+    let (start, end) = words[0].split_once("..").unwrap();
+    let start = start.parse().unwrap();
+    let mut end = end.parse().unwrap();
+    let (request, scripted) = read_request(&words[1..]);
+    let outcome = match scripted {
         ["?"] => Outcome::Unknown,
         ["!"] => Outcome::Refused,
-        ["->", answer @ ..] => Outcome::Answered(read_answer(&request, answer, past)),
+        ["->", answer @ ..] => Outcome::Answered(read_response(&request, answer, past)),
         other => panic!("not an outcome: {other:?}"),
     };
     if outcome == Outcome::Unknown {
@@ -445,32 +445,30 @@ fn read_request<'a>(words: &'a [&'a str]) -> (Request, &'a [&'a str]) {
 }
 
 /// Builds the response that a server would send for the outcome given in the script.
-fn read_answer(request: &Request, words: &[&str], past: &Past) -> Response {
+fn read_response(request: &Request, words: &[&str], past: &Past) -> Response {
     let revision: i64 = words
         .last()
         .and_then(|word| word.trim_start_matches('@').parse().ok())
-        .expect("a revision");
+        .unwrap();
     // Get the shape of the response from the model, on a store in which the operation has the scripted
     // outcome.
     let mut model = Model::default();
-    for (key, value) in made_up_pairs(request, words[0]) {
+    for (key, value) in scripted_pairs(request, words[0]) {
         model
             .answer(&Request::Put(put_request(key.as_bytes(), value.as_bytes())))
-            .expect("a valid put");
+            .unwrap();
     }
-    let mut response = model
-        .answer(&said_branch(request, words[0]))
-        .expect("a valid request");
+    let mut response = model.answer(&scripted_branch(request, words[0])).unwrap();
     response.set_revisions(revision);
     response.for_each_pair(&mut |kv| *kv = known_pair(kv, revision, past));
     response
 }
 
 /// Makes a compare-and-swap fail if the script marks it as failed.
-fn said_branch(request: &Request, said: &str) -> Request {
+fn scripted_branch(request: &Request, scripted: &str) -> Request {
     let mut request = request.clone();
     if let Request::Txn(txn) = &mut request
-        && said != "ok"
+        && scripted != "ok"
     {
         txn.compare
             .iter_mut()
@@ -479,21 +477,19 @@ fn said_branch(request: &Request, said: &str) -> Request {
     request
 }
 
-fn made_up_pairs(request: &Request, said: &str) -> Vec<(String, String)> {
+fn scripted_pairs(request: &Request, scripted: &str) -> Vec<(String, String)> {
     let pair = |key: &[u8], value: &str| (String::from_utf8_lossy(key).into_owned(), value.to_string());
-    match (request, said) {
+    match (request, scripted) {
         (_, "-" | "0") => Vec::new(),
         (Request::Range(range), value) if range.range_end.is_empty() => vec![pair(&range.key, value)],
         (Request::Range(_), pairs) => {
-            let split = pairs
-                .split(',')
-                .map(|text| text.split_once('=').expect("key=value"));
+            let split = pairs.split(',').map(|text| text.split_once('=').unwrap());
             split.map(|(key, value)| pair(key.as_bytes(), value)).collect()
         }
         (Request::Delete(DeleteRangeRequest { key, .. }), _) => vec![pair(key, "something")],
-        (Request::Txn(txn), said) if !txn.compare.is_empty() => {
+        (Request::Txn(txn), scripted) if !txn.compare.is_empty() => {
             let (key, old) = crate::support::workload::swapped(txn);
-            vec![pair(key, if said == "ok" { old } else { said })]
+            vec![pair(key, if scripted == "ok" { old } else { scripted })]
         }
         _ => Vec::new(),
     }

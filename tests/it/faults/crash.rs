@@ -47,7 +47,7 @@ pub const FAULTS: [Fault; 8] = [
 ];
 
 /// Injects a fault and heals it. Returns the number of processes killed.
-pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> u64 {
+pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> u64 {
     let any = rng.random_range(0..cluster.members.len());
     let down = Duration::from_millis(rng.random_range(0..1500));
     let victims = match fault {
@@ -92,7 +92,7 @@ async fn kills_under_load_lose_nothing() {
         tokio::time::sleep(Duration::from_millis(rng.random_range(300..1200))).await;
         let fault = FAULTS[round % FAULTS.len()];
         let writes = Tally::of(&workload.recorder.operations()).writes;
-        killed += strike(&mut cluster, fault, &mut rng).await;
+        killed += inject_fault(&mut cluster, fault, &mut rng).await;
         cluster.await_ready().await;
         await_progress(&workload.recorder, writes).await;
         round += 1;
@@ -100,23 +100,23 @@ async fn kills_under_load_lose_nothing() {
     let recorder = workload.finish().await;
     cluster.await_ready().await;
     println!("{killed} kills");
-    let revision = judge(&cluster.client(0), &recorder, seed).await;
-    members_are_equal(&cluster, revision).await;
+    let revision = check_history(&cluster.client(0), &recorder, seed).await;
+    assert_members_equal(&cluster, revision).await;
 }
 
 /// Waits for more writes, since a round only counts if the clients made progress in it.
 pub async fn await_progress(recorder: &Recorder, writes: usize) {
-    wait_for(PATIENCE, "writes to go on", || async {
+    wait_for(PATIENCE, "more writes", || async {
         (Tally::of(&recorder.operations()).writes > writes + 20).then_some(())
     })
     .await;
 }
 
 /// Checks the clients' history against the store's revisions, and returns the last revision.
-pub async fn judge(client: &Client, recorder: &Recorder, seed: u64) -> i64 {
+pub async fn check_history(client: &Client, recorder: &Recorder, seed: u64) -> i64 {
     let operations = recorder.operations();
     let tally = Tally::of(&operations);
-    let past = Past::read(client).await.expect("the past can be read");
+    let past = Past::read(client).await.unwrap();
     println!(
         "seed {seed}: {} writes and {} reads acknowledged, {} unknown, {} refused; \
          {} revisions; longest time without a write {:?}",
@@ -129,7 +129,7 @@ pub async fn judge(client: &Client, recorder: &Recorder, seed: u64) -> i64 {
     );
     assert!(
         tally.writes > 200 && tally.reads > 200,
-        "the clients did too little for the run to mean anything"
+        "too few operations for a meaningful check"
     );
     let places =
         order::check(&operations, &past).unwrap_or_else(|why| panic!("checker A, seed {seed}: {why}"));
@@ -138,7 +138,7 @@ pub async fn judge(client: &Client, recorder: &Recorder, seed: u64) -> i64 {
 }
 
 /// Asserts that every member's local state has the same key-value pairs at `revision`.
-pub async fn members_are_equal(cluster: &Cluster, revision: i64) {
+pub async fn assert_members_equal(cluster: &Cluster, revision: i64) {
     let mut first: Option<Response> = None;
     for member in 0..cluster.members.len() {
         let request = RangeRequest {

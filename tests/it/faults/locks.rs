@@ -1,11 +1,12 @@
 //! Locks and elections while members are paused, partitioned, killed and gracefully restarted.
 //!
-//! The participants are the Lock and Election services through Pontoon's client library, `pontoon lock`, and,
-//! if installed, etcdctl and a Python library. `support/locks.rs` checks the invariants.
+//! The participants are the Lock and Election services through Pontoon's client library, `pontoon lock`, and
+//! optionally etcdctl and a Python library. `support/locks.rs` checks the invariants.
 //!
 //! `PONTOON_LOCK_SECONDS` sets the duration (1,200 for a long run), and `PONTOON_SEED` the seed.
 
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -22,17 +23,19 @@ use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::locks::{LockHistory, client, take_part};
 use crate::support::process::kill_and_reap;
+use crate::support::programs::require;
 use crate::support::proxy::Link;
 use crate::support::rpc::put_request;
 
 const SECONDS: u64 = 20;
 /// Writes while holding the lock, with each write fenced by the lock key.
 const SCRIPT: &str = r#"for write in 1 2 3; do
-printf 'c("%s") > "0"\n\nput log/job %s\n\n\n' "$ETCD_LOCK_KEY" "$ETCD_LOCK_KEY" | "$PONTOON" txn >/dev/null 2>&1
+printf 'c("%s") > "0"\n\nput log/job %s\n\n\n' "$ETCD_LOCK_KEY" "$ETCD_LOCK_KEY" |
+  "$PONTOON" txn >/dev/null 2>&1
 done; true"#;
 
 /// Runs `program` in a loop, holding the lock while it runs [`SCRIPT`].
-fn hold_by(program: &str, endpoints: &[String]) -> Child {
+fn spawn_lock_loop(program: &Path, endpoints: &[String]) -> Child {
     let again = "while true; do \"$LOCKER\" lock job sh -c \"$SCRIPT\" >/dev/null 2>&1; done";
     let mut command = Command::new("sh");
     command
@@ -44,7 +47,7 @@ fn hold_by(program: &str, endpoints: &[String]) -> Child {
         .env("ETCDCTL_ENDPOINTS", endpoints.join(","))
         .stdin(Stdio::null())
         .process_group(0);
-    command.spawn().expect("a shell")
+    command.spawn().unwrap()
 }
 
 /// Kills a program and its process group.
@@ -55,7 +58,7 @@ fn stop(program: &mut Child) {
 }
 
 /// Injects one fault and heals it. A quorum stays available throughout.
-async fn strike(cluster: &mut Cluster, rng: &mut StdRng) {
+async fn inject_fault(cluster: &mut Cluster, rng: &mut StdRng) {
     let member = rng.random_range(0..3);
     let length = Duration::from_millis(rng.random_range(500..8000));
     match rng.random_range(0..4) {
@@ -92,14 +95,12 @@ async fn history(client: &Client) -> LockHistory {
         ..WatchCreateRequest::default()
     };
     let end = put_request(b"end", b"end");
-    client.put(end).await.expect("the cluster is well again");
-    let mut watch = client.watch(everything).await.expect("a watch");
+    client.put(end).await.unwrap();
+    let mut watch = client.watch(everything).await.unwrap();
     let mut history = LockHistory::default();
     loop {
-        let response = tokio::time::timeout(PATIENCE, watch.next())
-            .await
-            .expect("events");
-        for event in response.expect("no error").events {
+        let response = tokio::time::timeout(PATIENCE, watch.next()).await.unwrap();
+        for event in response.unwrap().events {
             if event.kv.as_ref().is_some_and(|kv| kv.key == "end") {
                 return history;
             }
@@ -108,8 +109,8 @@ async fn history(client: &Client) -> LockHistory {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lock_has_one_holder_under_member_faults() {
+/// Checks mutual exclusion between Pontoon's clients and the processes that `start_others` returns.
+async fn check_mutual_exclusion(start_others: impl FnOnce(&[String]) -> Vec<Child>) {
     let seed = from_env("PONTOON_SEED", 1);
     let seconds = from_env("PONTOON_LOCK_SECONDS", SECONDS);
     let mut rng = StdRng::seed_from_u64(seed);
@@ -128,31 +129,44 @@ async fn lock_has_one_holder_under_member_faults() {
             )
         })
         .collect();
-    let mut others = vec![hold_by(BINARY, &endpoints)];
-    if std::path::Path::new("/usr/bin/etcdctl").exists() {
-        others.push(hold_by("etcdctl", &endpoints));
-    }
-    if let Some(python) = python().await {
-        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/locks.py");
-        let mut command = Command::new(python);
-        command
-            .args([script, &endpoints.join(",")])
-            .stdin(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0);
-        others.push(command.spawn().expect("Python runs"));
-    }
+    let mut others = start_others(&endpoints);
+    others.push(spawn_lock_loop(Path::new(BINARY), &endpoints));
     let end = Instant::now() + Duration::from_secs(seconds);
     while Instant::now() < end {
         tokio::time::sleep(Duration::from_millis(rng.random_range(500..3000))).await;
-        strike(&mut cluster, &mut rng).await;
+        inject_fault(&mut cluster, &mut rng).await;
     }
     services.iter().for_each(JoinHandle::abort);
     others.iter_mut().for_each(stop);
 
     let history = history(&client(&endpoints, 0, Options::default())).await;
-    let held = history.check().expect("one holder at a time");
+    let held = history.check().unwrap();
     println!("holders: {held:?}");
-    assert!(held.len() >= 2, "somebody held the lock and the post");
-    assert!(held.values().all(|holders| *holders > 1), "nobody passed it on");
+    assert!(held.len() >= 2, "the lock or the election never had a holder");
+    assert!(
+        held.values().all(|holders| *holders > 1),
+        "the holder never changed"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_has_one_holder_under_member_faults() {
+    check_mutual_exclusion(|_| Vec::new()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcdctl and Python"]
+async fn lock_shared_with_etcd_clients_has_one_holder_under_member_faults() {
+    let etcdctl = require("etcdctl");
+    let mut python = Command::new(python().await);
+    python
+        .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/locks.py"))
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0);
+    check_mutual_exclusion(|endpoints| {
+        let library = python.arg(endpoints.join(",")).spawn().unwrap();
+        vec![library, spawn_lock_loop(&etcdctl, endpoints)]
+    })
+    .await;
 }

@@ -1,8 +1,7 @@
 //! Power cuts under load, on the real storage engine and a real file system (see `support::power`).
 //!
 //! After each cut, every member must start under its old ID, without a repair, and hold every acknowledged
-//! write. The test runs for a minute. `PONTOON_POWER_CUTS` sets a number of cuts instead, and `PONTOON_SEED`
-//! the seed.
+//! write. `PONTOON_POWER_CUTS` sets a number of cuts instead of a duration, and `PONTOON_SEED` the seed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,34 +33,46 @@ use crate::support::{from_env, http};
 const MEMBERS: usize = 3;
 const WRITERS: u64 = 4;
 const KEYS_PER_WRITER: u32 = 40;
-const DEFAULT_DURATION: Duration = Duration::from_secs(60);
 /// Timeout after which a request is retried on another member.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Once in this many cuts, a member stays down until it needs a snapshot.
 const LONG_OUTAGE_INTERVAL: u64 = 40;
 /// Megabytes of log entries after which the leader has purged its log.
 const PURGED_MEGABYTES: usize = 110;
+const FLAGS: [&str; 3] = [
+    "--snapshot-count=30",
+    "--heartbeat-interval=50",
+    "--election-timeout=500",
+];
+
+/// Without root, a cut is `kill -9` and a new boot ID, which still exercises the recovery from a power loss.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_recover_from_power_cuts() {
+    let powered = PoweredCluster::start(MEMBERS, &FLAGS).await;
+    cut_power_repeatedly(powered, Duration::from_secs(15)).await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root, mkfs.ext4 and Python"]
 async fn power_cuts_lose_no_acknowledged_write() {
+    let powered = PoweredCluster::start(MEMBERS, &FLAGS).await;
+    assert!(
+        powered.has_real_cuts(),
+        "this test needs root, loop devices, mkfs.ext4 and python3"
+    );
+    cut_power_repeatedly(powered, Duration::from_secs(60)).await;
+}
+
+async fn cut_power_repeatedly(powered: PoweredCluster, duration: Duration) {
     let seed = from_env("PONTOON_SEED", rand::random::<u32>().into());
     let wanted_cuts = from_env("PONTOON_POWER_CUTS", 0);
     println!("seed {seed}");
-    let flags = [
-        "--snapshot-count",
-        "30",
-        "--heartbeat-interval",
-        "50",
-        "--election-timeout",
-        "500",
-    ];
-    let powered = PoweredCluster::start(MEMBERS, &flags).await;
     let mut run = Run::start(powered, seed).await;
     let began = Instant::now();
     let mut cuts = 0;
     let is_finished = |cuts| match wanted_cuts {
         // A slow machine still gets each kind of cut.
-        0 => cuts >= 4 && began.elapsed() >= DEFAULT_DURATION,
+        0 => cuts >= 4 && began.elapsed() >= duration,
         wanted => cuts >= wanted,
     };
     while !is_finished(cuts) {
@@ -223,7 +234,7 @@ impl Run {
         );
         for member in &cluster.members {
             let journal = http::get(&member.client_url, "/ui/journal").await.text();
-            let log = std::fs::read(member.log_file()).expect("a log");
+            let log = std::fs::read(member.log_file()).unwrap();
             let log = String::from_utf8_lossy(&log);
             let repair = log
                 .lines()
@@ -240,7 +251,7 @@ async fn member_ids(cluster: &Cluster) -> Vec<u64> {
     for member in 0..MEMBERS {
         let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
         assert_eq!(status.errors, [""; 0], "n{} has alarms", member + 1);
-        ids.push(status.header.expect("a header").member_id);
+        ids.push(status.header.unwrap().member_id);
     }
     ids
 }

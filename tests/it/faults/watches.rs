@@ -10,7 +10,7 @@ use pontoon::pb::mvccpb::KeyValue;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use crate::faults::crash::{FAULTS, await_progress, strike};
+use crate::faults::crash::{FAULTS, await_progress, inject_fault};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::from_env;
 use crate::support::history::{Past, Tally};
@@ -48,30 +48,28 @@ async fn watchers_receive_the_full_history_through_kills_and_pauses() {
     while killed < kills {
         tokio::time::sleep(Duration::from_millis(rng.random_range(200..800))).await;
         let writes = Tally::of(&workload.recorder.operations()).writes;
-        killed += strike(&mut cluster, FAULTS[round % FAULTS.len()], &mut rng).await;
+        killed += inject_fault(&mut cluster, FAULTS[round % FAULTS.len()], &mut rng).await;
         cluster.await_ready().await;
         await_progress(&workload.recorder, writes).await;
         round += 1;
     }
     workload.finish().await;
     cluster.await_ready().await;
-    let past = Past::read(&cluster.client(0))
-        .await
-        .expect("the past can be read");
+    let past = Past::read(&cluster.client(0)).await.unwrap();
     let in_few = |kv: &KeyValue| few.key <= kv.key && kv.key < few.range_end;
     for (observer, only_few) in observers {
-        let told = observer.finish(PATIENCE, past.last()).await;
-        told.check(&past, |kv| !only_few || in_few(kv));
+        let received = observer.finish(PATIENCE, past.last()).await;
+        received.check(&past, |kv| !only_few || in_few(kv));
         println!(
-            "seed {seed}, {killed} kills: {} revisions of {} told over {} streams, {} times of the progress",
-            told.events.len(),
+            "seed {seed}, {killed} kills: {} of {} revisions on {} streams, {} progress notifications",
+            received.events.len(),
             past.last(),
-            told.streams,
-            told.progress
+            received.streams,
+            received.progress
         );
         assert!(
-            told.events.len() > 20,
-            "too little was told for the run to mean anything"
+            received.events.len() > 20,
+            "too few events for a meaningful check"
         );
     }
 }

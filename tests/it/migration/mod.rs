@@ -1,4 +1,5 @@
 //! Migration from etcd.
 
+mod cutover;
 mod import;
 mod takeover;

@@ -30,16 +30,19 @@ fn samples(answer: &Answer) -> BTreeMap<String, f64> {
     let mut described = String::new();
     for line in text.lines() {
         if let Some(rest) = line.strip_prefix("# ") {
-            described = rest.split(' ').nth(1).expect("a name").to_string();
+            described = rest.split(' ').nth(1).unwrap().to_string();
             continue;
         }
         let (name, value) = line
             .rsplit_once(' ')
             .unwrap_or_else(|| panic!("no sample: {line}"));
-        assert!(name.starts_with(&described), "{line} stands under {described}");
+        assert!(
+            name.starts_with(&described),
+            "{line} follows the description of {described}"
+        );
         let value = value.parse().unwrap_or_else(|_| panic!("no number: {line}"));
         let earlier = samples.insert(name.to_string(), value);
-        assert_eq!(earlier, None, "{name} is there twice");
+        assert_eq!(earlier, None, "{name} appears twice");
     }
     samples
 }
@@ -114,8 +117,8 @@ async fn alarm_gauge_is_set_while_the_alarm_is_raised() {
     };
     assert_eq!(alarm().await, [0.0, 0.0]);
     for (action, raised) in [("ACTIVATE", 1.0), ("DEACTIVATE", 0.0)] {
-        let asked = format!(r#"{{"action":"{action}","memberID":"1","alarm":"NOSPACE"}}"#);
-        let answer = ask(url, "POST", "/v3/maintenance/alarm", &[], asked.as_bytes()).await;
+        let request = format!(r#"{{"action":"{action}","memberID":"1","alarm":"NOSPACE"}}"#);
+        let answer = ask(url, "POST", "/v3/maintenance/alarm", &[], request.as_bytes()).await;
         assert_eq!(answer.status, 200, "{}", answer.text());
         assert_eq!(alarm().await, [raised, 0.0], "{action}");
     }
@@ -135,7 +138,7 @@ async fn metrics_have_etcd_names_and_track_requests() {
     let client = cluster.client(0);
     for n in 0..10 {
         let mut client = client.clone();
-        client.put(&format!("k{n}"), "value").await.expect("put");
+        client.put(&format!("k{n}"), "value").await.unwrap();
     }
     // The metrics port serves them too, but no client APIs.
     let after = samples(&get(&metrics_url, "/metrics").await);
@@ -200,35 +203,32 @@ async fn await_sample(cluster: &Cluster, member: usize, name: &str, wanted: impl
 fn described(page: &str) -> BTreeMap<String, String> {
     let types = page.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let pair = |line: &str| {
-        let (name, kind) = line.split_once(' ').expect("a name and a kind");
+        let (name, kind) = line.split_once(' ').unwrap();
         (name.to_string(), kind.to_string())
     };
     types.map(pair).collect()
 }
 
 /// etcd metrics that Pontoon does not export, with the reason.
-const NOT_OURS: &[(&str, &str)] = &[
-    ("etcd_server_go_version", "there is no Go here"),
-    (
-        "etcd_debugging_store_",
-        "of the store of API v2, which is not served",
-    ),
-    ("etcd_grpc_proxy_", "of etcd's gRPC proxy, another program"),
+const NOT_EXPORTED: &[(&str, &str)] = &[
+    ("etcd_server_go_version", "Pontoon is not written in Go"),
+    ("etcd_debugging_store_", "the v2 API is not served"),
+    ("etcd_grpc_proxy_", "etcd's gRPC proxy is a separate program"),
     (
         "etcd_debugging_disk_backend_commit_",
-        "steps of a commit of bbolt: ours has other steps",
+        "these are the phases of a bbolt commit",
     ),
     (
         "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-        "reclaiming goes on behind the writer, which does not pause",
+        "space is reclaimed in the background, without pausing writes",
     ),
     (
         "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds",
-        "the index is walked in slices: nobody pauses for all of it",
+        "the index is compacted incrementally",
     ),
     (
         "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-        "reclaiming takes turns with saves: its duration says nothing of its cost",
+        "reclamation is interleaved with commits, so its duration does not reflect its cost",
     ),
     (
         "etcd_debugging_mvcc_db_compaction_last",
@@ -236,11 +236,11 @@ const NOT_OURS: &[(&str, &str)] = &[
     ),
     (
         "etcd_debugging_mvcc_total_put_size_in_bytes",
-        "etcd_network_client_grpc_received_bytes_total and etcd_disk_wal_write_bytes_total tell it",
+        "etcd_network_client_grpc_received_bytes_total and etcd_disk_wal_write_bytes_total cover it",
     ),
     (
         "etcd_debugging_lease_ttl_total",
-        "no duration but what clients ask for; pontoon lease list has each",
+        "clients choose the TTLs, and pontoon lease list shows each lease",
     ),
     (
         "etcd_debugging_snap_save_marshalling_duration_seconds",
@@ -248,26 +248,27 @@ const NOT_OURS: &[(&str, &str)] = &[
     ),
     (
         "etcd_server_snapshot_apply_in_progress_total",
-        "etcd_network_snapshot_receive_success tells that one came",
+        "etcd_network_snapshot_receive_success counts received snapshots",
     ),
 ];
 
 /// Metrics whose type differs from etcd's, with the reason.
 const OTHER_KINDS: &[(&str, &str)] = &[(
     "etcd_disk_wal_write_bytes_total",
-    "it only grows: a counter, which etcd calls a gauge",
+    "it only grows, so it is a counter; etcd declares a gauge",
 )];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn every_etcd_metric_is_exported_or_has_a_listed_reason() {
     let cluster = Cluster::start(1).await;
     let ours = described(&get(&cluster.members[0].client_url, "/metrics").await.text());
     let reason = |name: &str| {
-        let known = NOT_OURS.iter().find(|(absent, _)| name.starts_with(absent));
+        let known = NOT_EXPORTED.iter().find(|(absent, _)| name.starts_with(absent));
         known.map(|(_, why)| *why)
     };
-    let there_after_all: Vec<&String> = ours.keys().filter(|name| reason(name).is_some()).collect();
-    assert!(there_after_all.is_empty(), "{there_after_all:?}");
+    let exported_anyway: Vec<&String> = ours.keys().filter(|name| reason(name).is_some()).collect();
+    assert!(exported_anyway.is_empty(), "{exported_anyway:?}");
     for etcd in Etcd::one_of_each_version().await {
         let theirs = described(&get(&etcd.endpoint, "/metrics").await.text());
         let is_etcds = |name: &&String| name.starts_with("etcd_") || name.starts_with("grpc_");
@@ -302,12 +303,12 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
     for member in 0..3 {
         for other in (0..3).filter(|other| *other != member) {
             let me = &ids[member];
-            let it = &ids[other];
+            let peer = &ids[other];
             for name in [
-                format!("etcd_network_peer_sent_bytes_total{{To=\"{it}\"}}"),
-                format!("etcd_network_peer_received_bytes_total{{From=\"{it}\"}}"),
-                format!("etcd_network_peer_round_trip_time_seconds_count{{To=\"{it}\"}}"),
-                format!("etcd_network_active_peers{{Local=\"{me}\",Remote=\"{it}\"}}"),
+                format!("etcd_network_peer_sent_bytes_total{{To=\"{peer}\"}}"),
+                format!("etcd_network_peer_received_bytes_total{{From=\"{peer}\"}}"),
+                format!("etcd_network_peer_round_trip_time_seconds_count{{To=\"{peer}\"}}"),
+                format!("etcd_network_active_peers{{Local=\"{me}\",Remote=\"{peer}\"}}"),
             ] {
                 await_sample(&cluster, member, &name, |value| value > 0.0).await;
             }
@@ -324,30 +325,30 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
     let received = page(&cluster, gone).await[&from];
     let value = "x".repeat(100_000);
     for _ in 0..5 {
-        cluster.client(leader).put("key", &value).await.expect("a put");
+        cluster.client(leader).put("key", &value).await.unwrap();
     }
     await_sample(&cluster, leader, &to, |now| now > sent + 500_000.0).await;
     await_sample(&cluster, gone, &from, |now| now > received + 500_000.0).await;
 
     cluster.kill(gone);
     let me = &ids[leader];
-    let it = &ids[gone];
-    let pair = format!("{{Local=\"{me}\",Remote=\"{it}\"}}");
+    let peer = &ids[gone];
+    let pair = format!("{{Local=\"{me}\",Remote=\"{peer}\"}}");
     let active = format!("etcd_network_active_peers{pair}");
     await_sample(&cluster, leader, &active, |active| active < 0.5).await;
     let after = page(&cluster, leader).await;
     assert!(after[&format!("etcd_network_disconnected_peers_total{pair}")] > 0.5);
-    assert!(after[&format!("etcd_network_peer_sent_failures_total{{To=\"{it}\"}}")] > 0.5);
+    assert!(after[&format!("etcd_network_peer_sent_failures_total{{To=\"{peer}\"}}")] > 0.5);
     assert!(after["etcd_server_heartbeat_send_failures_total"] > 0.5);
 
     let remove = MemberRemoveRequest {
-        id: u64::from_str_radix(it, 16).expect("an id"),
+        id: u64::from_str_radix(peer, 16).unwrap(),
     };
     let mut client = ClusterClient::new(channel(&cluster.members[leader].client_url));
-    client.member_remove(remove).await.expect("removed");
+    client.member_remove(remove).await.unwrap();
     wait_for(PATIENCE, "the removed member to leave the page", || async {
         let page = get(&cluster.members[leader].client_url, "/metrics").await.text();
-        (!page.contains(it.as_str())).then_some(())
+        (!page.contains(peer.as_str())).then_some(())
     })
     .await;
 }
@@ -356,8 +357,8 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
 async fn ids(cluster: &Cluster) -> Vec<String> {
     let mut ids = Vec::new();
     for member in 0..cluster.members.len() {
-        let status = cluster.status(member).await.expect("a status");
-        ids.push(format!("{:x}", status.header.expect("a header").member_id));
+        let status = cluster.status(member).await.unwrap();
+        ids.push(format!("{:x}", status.header.unwrap().member_id));
     }
     ids
 }
@@ -368,10 +369,10 @@ async fn lease_expiry_is_counted_only_on_the_leader() {
     let leader = cluster.leader().await;
     let mut leases = Leases::new(&cluster.members[leader].client_url);
     for (id, ttl) in [(1, 600), (2, 600), (3, 1)] {
-        leases.grant(id, ttl).await.expect("granted");
+        leases.grant(id, ttl).await.unwrap();
     }
-    leases.keep_alive(&[1, 2]).await.expect("renewed");
-    leases.revoke(1).await.expect("revoked");
+    leases.keep_alive(&[1, 2]).await.unwrap();
+    leases.revoke(1).await.unwrap();
     await_sample(
         &cluster,
         leader,
@@ -402,15 +403,15 @@ async fn deleted_keys_are_not_counted() {
     let cluster = Cluster::start(1).await;
     let mut client = cluster.client(0);
     for key in ["a", "b", "c"] {
-        client.put(key, "").await.expect("a put");
+        client.put(key, "").await.unwrap();
     }
     let delete = DeleteRangeRequest {
         key: "a".into(),
         range_end: "c".into(),
         prev_kv: false,
     };
-    client.call(Request::Delete(delete)).await.expect("deleted");
-    client.put("a", "again").await.expect("a put");
+    client.call(Request::Delete(delete)).await.unwrap();
+    client.put("a", "again").await.unwrap();
     assert_eq!(
         page(&cluster, 0).await["etcd_debugging_mvcc_keys_total"] as u64,
         2
@@ -420,11 +421,7 @@ async fn deleted_keys_are_not_counted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cache_gauges_report_cached_bytes() {
     let cluster = Cluster::start(1).await;
-    cluster
-        .client(0)
-        .put("key", &"v".repeat(100_000))
-        .await
-        .expect("a put");
+    cluster.client(0).put("key", &"v".repeat(100_000)).await.unwrap();
     let page = page(&cluster, 0).await;
     let copies = |cache| page[&format!("pontoon_cache_bytes{{cache=\"{cache}\"}}")] as u64 / 100_000;
     assert_eq!(["log", "recent", "pairs", "ranges"].map(copies), [1, 1, 0, 0]);
@@ -434,30 +431,30 @@ async fn cache_gauges_report_cached_bytes() {
 async fn store_operations_are_counted_and_timed() {
     let cluster = Cluster::start(1).await;
     let url = cluster.members[0].client_url.clone();
-    let mut stream = WatchStream::open(&url).await.expect("a stream");
+    let mut stream = WatchStream::open(&url).await.unwrap();
     stream.create(watch_all(0)).await;
     let mut client = cluster.client(0);
     let mut last = 0;
     for n in 0..20 {
-        last = client.put("key", &n.to_string()).await.expect("a put");
+        last = client.put("key", &n.to_string()).await.unwrap();
     }
     stream.events(20).await;
     let compact = CompactionRequest {
         revision: last,
         physical: false,
     };
-    client.call(Request::Compact(compact)).await.expect("compacted");
+    client.call(Request::Compact(compact)).await.unwrap();
     let mut maintenance = MaintenanceClient::new(channel(&url));
-    maintenance.hash(HashRequest {}).await.expect("a hash");
+    maintenance.hash(HashRequest {}).await.unwrap();
     let hash_kv = HashKvRequest { revision: 0 };
-    maintenance.hash_kv(hash_kv).await.expect("a hash");
-    maintenance.defragment(DefragmentRequest {}).await.expect("done");
+    maintenance.hash_kv(hash_kv).await.unwrap();
+    maintenance.defragment(DefragmentRequest {}).await.unwrap();
     let mut backup = maintenance
         .snapshot(SnapshotRequest {})
         .await
-        .expect("a backup")
+        .unwrap()
         .into_inner();
-    while backup.message().await.expect("a piece").is_some() {}
+    while backup.message().await.unwrap().is_some() {}
 
     await_sample(&cluster, 0, "etcd_debugging_mvcc_db_compaction_keys_total", |n| {
         n > 18.5
@@ -495,14 +492,14 @@ async fn snapshot_for_a_partitioned_member_is_delayed() {
                 client
                     .put(&format!("key {writer}"), &n.to_string())
                     .await
-                    .expect("a put");
+                    .unwrap();
             }
         }
     });
     futures::future::join_all(writers).await;
-    let log_of_leader = || std::fs::read_to_string(cluster.members[leader].log_file()).expect("a log");
+    let log_of_leader = || std::fs::read_to_string(cluster.members[leader].log_file()).unwrap();
     let waits = "delayed a snapshot for an unreachable member";
-    wait_for(PATIENCE, "a snapshot to wait", || async {
+    wait_for(PATIENCE, "a snapshot to be delayed", || async {
         log_of_leader().contains(waits).then_some(())
     })
     .await;
@@ -512,9 +509,9 @@ async fn snapshot_for_a_partitioned_member_is_delayed() {
     let log = log_of_leader();
     let tries = log.matches("sending a snapshot").count();
     let waited = log.matches(waits).count();
-    println!("{HEARTBEATS} heartbeats later: {tries} tries, {waited} times waited");
+    println!("{HEARTBEATS} heartbeats later: {tries} attempts, {waited} delays");
     // One attempt may be in flight when the partition starts, and the leader retries occasionally anyway.
-    assert!(tries <= 3 && waited <= 4, "{tries} tries, {waited} times waited");
+    assert!(tries <= 3 && waited <= 4, "{tries} attempts, {waited} delays");
 
     cluster.set_link(behind, Link::Up);
     let sent = format!(

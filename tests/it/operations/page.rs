@@ -1,5 +1,4 @@
-//! The page of a member, in a real browser: a cluster is watched and broken by its buttons, and the page outlives the
-//! member that served it. Where Chromium is not installed, that is said and left out.
+//! The web page: how a member serves it, and how it shows and injects faults in a real browser.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,12 +9,12 @@ use crate::support::http::{ask, get};
 use crate::support::playground::Playground;
 use crate::support::process::{free_port, spawn_logged, tail, wait_for};
 
-/// A script: the card of a member.
+/// A JavaScript expression for a member's card.
 fn card(name: &str) -> String {
     format!("document.querySelector('article[aria-label={name}]')")
 }
 
-/// A script: whether a member is shown as this.
+/// A script that returns whether a member is shown with this role.
 fn is_shown_as(name: &str, role: &str) -> String {
     format!(
         "return {}?.querySelector('.role').textContent.includes('{role}')",
@@ -25,6 +24,12 @@ fn is_shown_as(name: &str, role: &str) -> String {
 
 fn button(name: &str, act: &str) -> String {
     format!("article[aria-label={name}] button[data-act={act}]")
+}
+
+/// A script that sends a key press to an element.
+fn press(element: &str, key: &str) -> String {
+    let event = format!("new KeyboardEvent('keydown', {{key: '{key}', bubbles: true}})");
+    format!("{element}.dispatchEvent({event}); return true")
 }
 
 /// A script that chooses an option of a `<select>`.
@@ -40,28 +45,27 @@ const SHADED_SHARE: &str = "const canvas = document.getElementById('close-up'); 
     const row = canvas.getContext('2d').getImageData(0, 0, canvas.width, 1).data; \
     return row.filter((alpha, at) => at % 4 === 3 && alpha > 30 && alpha < 42).length / canvas.width";
 
-/// For a picture, lets the timeline fill without polling, which would disturb what the page measures.
+/// For a screenshot, lets the timeline fill without polling, which would disturb what the page measures.
 async fn let_page_run(seconds: u64) {
     if std::env::var_os("PONTOON_PICTURES").is_some() {
         tokio::time::sleep(std::time::Duration::from_secs(seconds)).await;
     }
 }
 
-/// Keeps a picture, if they are wanted.
-async fn picture(browser: &Browser, name: &str) {
+/// Saves a screenshot if `PONTOON_PICTURES` names a directory.
+async fn screenshot(browser: &Browser, name: &str) {
     if let Some(dir) = std::env::var_os("PONTOON_PICTURES") {
         browser.run("scrollTo(0, 0)").await;
         let file = Path::new(&dir).join(format!("{name}.png"));
-        std::fs::write(file, browser.picture().await).expect("written");
+        std::fs::write(file, browser.picture().await).unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member() {
+#[ignore = "needs Chromium"]
+async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     let _machine = machine().await;
-    let Some(browser) = Browser::open(1300, 1240).await else {
-        return;
-    };
+    let browser = Browser::open(1300, 1240).await;
     let playground = Playground::start();
     browser.go(playground.page()).await;
     browser
@@ -80,10 +84,10 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     assert_eq!(
         address,
         format!("{}/", playground.url(1)),
-        "the token is not left in the address"
+        "the token must be removed from the URL"
     );
 
-    // Keys: written, with their history, found by prefix, watched.
+    // Write a key, show its history, list it by prefix, and watch it.
     browser.fill("#prefix", "app/").await;
     browser.fill("#key", "app/colour").await;
     for (value, versions) in [("blue", 1), ("green", 2)] {
@@ -103,8 +107,8 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
         )
     };
     browser.wait("the keys to be listed", &listed("app/colour")).await;
-    // Written anew until the watch has begun.
-    wait_for(PATIENCE, "the watch to show what is written", || async {
+    // Repeat the write until the watch has started.
+    wait_for(PATIENCE, "the watch to show the write", || async {
         playground.pontoon(&["put", "app/by-another", "<b>bold</b>"]);
         (browser.run(&listed("app/by-another")).await == true).then_some(())
     })
@@ -114,16 +118,16 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
             .run("return document.querySelectorAll('#keys b').length")
             .await,
         0,
-        "text stays text"
+        "values must be escaped"
     );
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 
-    // The member that serves the page leads, and dies.
+    // Make the member that serves the page the leader, and kill it.
     if browser.run(&is_shown_as("node1", "leader")).await != true {
         browser.click(&button("node1", "lead")).await;
     }
     browser
-        .wait("node1 to lead", &is_shown_as("node1", "leader"))
+        .wait("node1 to become the leader", &is_shown_as("node1", "leader"))
         .await;
     browser
         .run("document.getElementById('explain').checked || document.getElementById('explain').click()")
@@ -135,7 +139,10 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
     browser.click(&button("node1", "kill")).await;
     let_page_run(3).await;
     browser
-        .wait("the death to be shown", &is_shown_as("node1", "no answer"))
+        .wait(
+            "node1 to be shown as unreachable",
+            &is_shown_as("node1", "no answer"),
+        )
         .await;
     browser
         .wait(
@@ -145,27 +152,28 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
         .await;
     browser
         .wait(
-            "another member to show it",
+            "the page to fail over to another member",
             "return /^node[23]$/.test(document.getElementById('through').selectedOptions[0].textContent)",
         )
         .await;
     browser
         .wait(
             "the stopwatch, and all acknowledged writes to be found",
-            "const found = document.querySelector('#failover .good'); return found !== null && found.textContent === '0'",
+            "const found = document.querySelector('#failover .good'); \
+             return found !== null && found.textContent === '0'",
         )
         .await;
-    let said = browser
+    let shown = browser
         .run("return document.getElementById('failover').textContent")
         .await;
-    let said = said.as_str().unwrap_or_default();
+    let shown = shown.as_str().unwrap_or_default();
     assert!(
-        said.contains("longest gap between writes") && !said.contains("of 0 checked"),
-        "{said}"
+        shown.contains("longest gap between writes") && !shown.contains("of 0 checked"),
+        "{shown}"
     );
     assert!(
-        said.contains(") crashed.") && said.contains("Before the failover, writes were"),
-        "{said}"
+        shown.contains(") crashed.") && shown.contains("Before the failover, writes were"),
+        "{shown}"
     );
     // However short the failover was, it takes up a good part of the close-up.
     let share = browser.run(SHADED_SHARE).await;
@@ -177,62 +185,64 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
         browser.prefer_dark(dark).await;
         let seen = format!("return matchMedia('(prefers-color-scheme: dark)').matches === {dark}");
         browser.wait("the colours", &seen).await;
-        picture(&browser, &format!("failover-{kind}")).await;
+        screenshot(&browser, &format!("failover-{kind}")).await;
     }
-    // Looked back at, the old leader still leads; and now it does not.
+    // The timeline shows the old leader in the past, and the new leader in the live view.
     let look_back = "const scrub = document.getElementById('scrub'); scrub.value = arguments_value; \
-                     scrub.dispatchEvent(new Event('input')); return document.getElementById('head-leader').textContent";
+                     scrub.dispatchEvent(new Event('input')); \
+                     return document.getElementById('head-leader').textContent";
     let leader_at = async |value: u32| {
         browser
             .run(&look_back.replace("arguments_value", &value.to_string()))
             .await
     };
-    let mut led = false;
+    let mut was_leader = false;
     for value in (0..1000).rev().step_by(20) {
-        led |= leader_at(value).await == "node1";
+        was_leader |= leader_at(value).await == "node1";
     }
-    assert!(led, "node1 led once");
+    assert!(was_leader, "the timeline never shows node1 as the leader");
     browser.click("#live").await;
     let leader = browser
         .run("return document.getElementById('head-leader').textContent")
         .await;
     assert!(leader == "node2" || leader == "node3", "{leader}");
 
-    // The watch went on through another member, too.
-    wait_for(PATIENCE, "the watch to go on", || async {
+    // The watch has failed over too.
+    wait_for(PATIENCE, "the watch to resume", || async {
         playground.pontoon(&["put", "app/after", "1"]);
         (browser.run(&listed("app/after")).await == true).then_some(())
     })
     .await;
 
-    // It comes back, without its disk.
+    // Wipe the member and restart it.
     browser.click(&button("node1", "wipe")).await;
     browser
         .wait(
-            "the disk to be gone",
+            "the member to be wiped",
             "return document.getElementById('announce').textContent.includes('wiped the data directory')",
         )
         .await;
     browser.click(&button("node1", "start")).await;
     browser
-        .wait("node1 to be back", &is_shown_as("node1", "follower"))
+        .wait("node1 to rejoin", &is_shown_as("node1", "follower"))
         .await;
-    // A way is cut, and who is at its ends says so.
-    let whole = "return document.querySelectorAll('#ring .link.up').length === 3";
-    browser.wait("all links to be up", whole).await;
+    // Partition two members, which then report the link as down.
+    let all_up = "return document.querySelectorAll('#ring .link.up').length === 3";
+    browser.wait("all links to be up", all_up).await;
     let cut = "const select = document.querySelector('#links-table select'); select.value = 'cut'; \
                select.dispatchEvent(new Event('change')); return true";
     browser.run(cut).await;
     let broken = "return document.querySelectorAll('#ring .link.down').length > 0";
-    browser.wait("the cut to be noticed", broken).await;
+    browser.wait("the partition to be detected", broken).await;
     browser.resize(420, 1800).await;
-    let drawn = "const lanes = document.getElementById('lanes'); return innerWidth === 420 && lanes.width === lanes.clientWidth";
+    let drawn = "const lanes = document.getElementById('lanes'); \
+                 return innerWidth === 420 && lanes.width === lanes.clientWidth";
     browser.wait("the narrow window to be drawn", drawn).await;
-    picture(&browser, "narrow-dark").await;
+    screenshot(&browser, "narrow-dark").await;
     let wide = browser
         .run("return document.documentElement.scrollWidth > innerWidth")
         .await;
-    assert_eq!(wide, false, "nothing sticks out of a narrow window");
+    assert_eq!(wide, false, "the page overflows a narrow window");
     let heal = cut.replace("'cut'", "'up'");
     browser.run(&heal).await;
     browser
@@ -240,46 +250,46 @@ async fn a_leader_is_killed_by_its_button_and_the_page_outlives_its_own_member()
         .await;
     browser.click(&button("node3", "pause")).await;
     browser
-        .wait("node3 to stand still", &is_shown_as("node3", "no answer"))
+        .wait("node3 to be paused", &is_shown_as("node3", "no answer"))
         .await;
     browser.click(&button("node3", "resume")).await;
     browser
         .wait(
-            "node3 to go on",
+            "node3 to resume",
             &format!("return {}.classList.contains('gone') === false", card("node3")),
         )
         .await;
-    // Without a majority there is no leader, and the page goes on.
+    // The page keeps working without a quorum.
     browser
         .run(&format!("{}.focus(); return true", card("node2")))
         .await;
-    browser.run("document.activeElement.dispatchEvent(new KeyboardEvent('keydown', {key: 'k', bubbles: true})); return true").await;
+    browser.run(&press("document.activeElement", "k")).await;
     browser.click(&button("node3", "kill")).await;
     browser
         .wait("no leader", "return document.title.startsWith('no leader')")
         .await;
     browser
         .wait(
-            "the page to go on through the last one",
+            "the page to fail over to the last member",
             "return document.getElementById('through').selectedOptions[0].textContent === 'node1' \
-             && document.getElementById('banner').hidden && document.querySelectorAll('.member').length === 3",
+             && document.getElementById('banner').hidden \
+             && document.querySelectorAll('.member').length === 3",
         )
         .await;
-    for said in browser.complaints().await {
-        // That the dead do not answer, and that without a leader writes are refused, is all that may go wrong.
+    for error in browser.complaints().await {
+        // The only expected errors are requests to dead members, and writes without a leader.
         assert!(
-            said.contains("Failed to load resource") || said.contains("net::ERR_"),
-            "{said}"
+            error.contains("Failed to load resource") || error.contains("net::ERR_"),
+            "{error}"
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium"]
 async fn faults_injected_on_the_page_are_diagnosed_and_healed() {
     let _machine = machine().await;
-    let Some(browser) = Browser::open(1300, 1240).await else {
-        return;
-    };
+    let browser = Browser::open(1300, 1240).await;
     let playground = Playground::start();
     browser.go(playground.page()).await;
     let selectors = "return document.querySelectorAll('.devices select').length === 6";
@@ -298,12 +308,11 @@ async fn faults_injected_on_the_page_are_diagnosed_and_healed() {
             card(&name)
         );
         browser.wait(label, &diagnosed).await;
-        let explained = format!(
-            r"return /{name} \(term \d+\) [a-z ]+ because {name} .+\. node\d was elected/.test(document.getElementById('failover').textContent)"
-        );
+        let summary = format!(r"/{name} \(term \d+\) [a-z ]+ because {name} .+\. node\d was elected/");
+        let explained = format!("return {summary}.test(document.getElementById('failover').textContent)");
         browser.wait("the cause of the failover", &explained).await;
         if mode == "outbound" {
-            picture(&browser, "sick-leader").await;
+            screenshot(&browser, "sick-leader").await;
         }
         browser.run(&choose(&selector, healed)).await;
         let healthy = "return document.getElementById('problems').hidden \
@@ -312,54 +321,59 @@ async fn faults_injected_on_the_page_are_diagnosed_and_healed() {
     }
 }
 
-/// Saves the incident of a leader that was killed, and ends its cluster; the old leader's name and the new one's.
+/// Saves the events of a failover, and stops the cluster. Returns the names of the old and the new leader.
 async fn save_an_incident(file: &Path) -> (String, String) {
     let mut cluster = Cluster::start(3).await;
     let old = cluster.leader().await;
     let through = cluster.members[(old + 1) % 3].client_url.clone();
     cluster.kill(old);
-    wait_for(PATIENCE, "the loss of its links to be told", || async {
-        let told = get(&through, "/ui/journal").await.text();
-        (told.matches("link-down").count() >= 2).then_some(())
+    wait_for(PATIENCE, "the link failures to be reported", || async {
+        let body = get(&through, "/ui/journal").await.text();
+        (body.matches("link-down").count() >= 2).then_some(())
     })
     .await;
     let new = cluster.leader().await;
     let names: Vec<String> = cluster.members.iter().map(|member| member.name.clone()).collect();
     let saved = events(&["--save", &file.display().to_string(), "--endpoints", &through]);
-    let text = std::fs::read_to_string(file).expect("a file");
+    let text = std::fs::read_to_string(file).unwrap();
     assert!(text.starts_with(r#"{"format":1,"saved_at":"#), "{text}");
     drop(cluster);
-    // Nobody is needed to look at it.
+    // Reading the file needs no cluster.
     assert_eq!(events(&["--from", &file.display().to_string()]), saved);
     (names[old].clone(), names[new].clone())
 }
 
-/// What `pontoon events` prints.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn saved_incident_is_readable_without_a_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    save_an_incident(&dir.path().join("incident.jsonl")).await;
+}
+
+/// Returns the output of `pontoon events`.
 fn events(args: &[&str]) -> String {
     let output = Command::new(BINARY).arg("events").args(args).output();
-    let output = output.expect("pontoon runs");
+    let output = output.unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
-    let dir = tempfile::tempdir().expect("a directory");
+#[ignore = "needs Chromium"]
+async fn saved_incident_is_replayed_on_another_cluster() {
+    let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("incident.jsonl");
     let path = file.display().to_string();
     let (old, new) = save_an_incident(&file).await;
 
     let cluster = Cluster::start(1).await;
-    let Some(browser) = Browser::open(1300, 1240).await else {
-        return;
-    };
+    let browser = Browser::open(1300, 1240).await;
     browser.go(&cluster.members[0].client_url).await;
     let live = "return document.title.startsWith('leader ') && document.getElementById('replay').hidden \
                 && document.querySelectorAll('.member').length === 1";
-    browser.wait("the cluster that lives", live).await;
+    browser.wait("the live cluster", live).await;
 
-    // What is no incident is refused, and says why.
+    // Invalid files are rejected with a reason.
     for (name, text, why) in [
         ("odd.txt", "hello", "Cannot open odd.txt: line 1 is no JSON"),
         (
@@ -370,33 +384,35 @@ async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
         ("empty.jsonl", "", "there is no event in it"),
         ("other.jsonl", r#"{"colour":"blue"}"#, "line 1 is no event"),
     ] {
-        let odd = dir.path().join(name);
-        std::fs::write(&odd, text).expect("written");
-        browser.type_into("#open", &odd.display().to_string()).await;
-        let said = format!("return document.getElementById('replay-says').textContent.includes('{why}')");
-        browser.wait(why, &said).await;
+        let invalid = dir.path().join(name);
+        std::fs::write(&invalid, text).unwrap();
+        browser.type_into("#open", &invalid.display().to_string()).await;
+        let shown = format!("return document.getElementById('replay-says').textContent.includes('{why}')");
+        browser.wait(why, &shown).await;
         browser
             .wait(
-                "the cluster behind it",
+                "the live cluster to stay visible",
                 "return document.title.startsWith('leader ')",
             )
             .await;
     }
     let large = dir.path().join("large");
     let sparse = std::fs::File::create(&large).and_then(|file| file.set_len(40 << 20));
-    sparse.expect("a large file");
+    sparse.unwrap();
     browser.type_into("#open", &large.display().to_string()).await;
-    let said = "return document.getElementById('replay-says').textContent.includes('larger than 32 MB')";
-    browser.wait("a refusal of what is too large", said).await;
+    let shown = "return document.getElementById('replay-says').textContent.includes('larger than 32 MB')";
+    browser.wait("the large file to be rejected", shown).await;
     browser.click("#replay-end").await;
-    browser.wait("the cluster that lives", live).await;
+    browser.wait("the live cluster", live).await;
 
-    // The end of the incident: the old leader is dead, another one leads, and how long that took is told.
+    // The replay opens at the end of the incident, with the new leader and the failover time.
     browser.type_into("#open", &path).await;
     let replaying = "return /^Replaying incident.jsonl, saved at .*[0-9] events of n1, n2, n3, from /\
                      .test(document.getElementById('replay-says').textContent)";
     browser.wait("the incident", replaying).await;
-    browser.wait("the dead", &is_shown_as(&old, "no answer")).await;
+    browser
+        .wait("the dead member", &is_shown_as(&old, "no answer"))
+        .await;
     browser.wait("the new leader", &is_shown_as(&new, "leader")).await;
     let text = async |id: &str| {
         let text = browser
@@ -417,16 +433,20 @@ async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
         share.as_f64().is_some_and(|share| share > 0.02 && share < 0.6),
         "{share}"
     );
-    let told = text("events").await;
+    let body = text("events").await;
     assert!(
-        told.contains("became leader in term") && told.contains("A majority voted for it"),
-        "{told}"
+        body.contains("became leader in term") && body.contains("A majority voted for it"),
+        "{body}"
     );
     let buttons = "return document.querySelectorAll('.acts button').length";
-    assert_eq!(browser.run(buttons).await, 0, "what is past can't be broken");
+    assert_eq!(
+        browser.run(buttons).await,
+        0,
+        "a replay must not offer fault injection"
+    );
     for (dark, kind) in [(false, "light"), (true, "dark")] {
         browser.prefer_dark(dark).await;
-        picture(&browser, &format!("replay-{kind}")).await;
+        screenshot(&browser, &format!("replay-{kind}")).await;
     }
     browser.resize(420, 1800).await;
     browser
@@ -436,55 +456,53 @@ async fn a_saved_incident_is_replayed_on_the_page_of_another_cluster() {
     assert_eq!(
         browser.run(wide).await,
         false,
-        "nothing sticks out of a narrow window"
+        "the page overflows a narrow window"
     );
-    picture(&browser, "replay-narrow").await;
+    screenshot(&browser, "replay-narrow").await;
     browser.resize(1300, 1240).await;
 
-    // Event by event back, by the keyboard: to the moment when the old one led, and had not been lost.
-    let press = |key: &str| {
-        format!(
-            "document.body.dispatchEvent(new KeyboardEvent('keydown', {{key: '{key}', bubbles: true}})); return true"
-        )
-    };
+    // Step back with the keyboard, one event at a time, to before the failover.
+
     let mut back = 0;
     while text("head-leader").await != old {
-        browser.run(&press(",")).await;
+        browser.run(&press("document.body", ",")).await;
         back += 1;
-        assert!(back < 200, "the old leader never led");
+        assert!(back < 200, "the replay never shows the old leader");
     }
-    browser
-        .wait("the old leader alive", &is_shown_as(&old, "leader"))
-        .await;
+    browser.wait("the old leader", &is_shown_as(&old, "leader")).await;
     assert_eq!(text("failover").await, "None up to this moment.");
     browser.click("#after").await;
-    // And by the slider.
-    let slide = "const scrub = document.getElementById('scrub'); scrub.value = 0; scrub.dispatchEvent(new Event('input')); return true";
+    // Go back to the start with the slider.
+    let slide = "const scrub = document.getElementById('scrub'); scrub.value = 0; \
+                 scrub.dispatchEvent(new Event('input')); return true";
     browser.run(slide).await;
-    assert_eq!(text("head-leader").await, "none", "nobody leads at the beginning");
+    assert_eq!(
+        text("head-leader").await,
+        "none",
+        "there is no leader at the start"
+    );
 
-    // The live cluster went on meanwhile.
+    // Return to the live cluster.
     browser.click("#replay-end").await;
-    browser.wait("the cluster that lives", live).await;
+    browser.wait("the live cluster", live).await;
     assert_eq!(browser.complaints().await, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn with_access_control_keys_are_for_those_who_log_in() {
+#[ignore = "needs Chromium"]
+async fn keys_require_a_login_when_auth_is_enabled() {
     let _machine = machine().await;
-    let Some(browser) = Browser::open(1100, 1200).await else {
-        return;
-    };
+    let browser = Browser::open(1100, 1200).await;
     let playground = Playground::start();
     playground.pontoon(&["put", "secret", "value"]);
-    for verb in [
+    for args in [
         &["user", "add", "root:word"][..],
         &["user", "grant-role", "root", "root"],
         &["auth", "enable"],
     ] {
-        playground.pontoon(verb);
+        playground.pontoon(args);
     }
-    // Without the token: to be looked at alone.
+    // Without the token, the page offers no fault injection.
     browser.go(&playground.url(2)).await;
     browser
         .wait(
@@ -500,7 +518,7 @@ async fn with_access_control_keys_are_for_those_who_log_in() {
         )
         .await;
     let shown = browser.run("return document.body.textContent").await;
-    assert!(!shown.as_str().expect("text").contains("secret"));
+    assert!(!shown.as_str().unwrap().contains("secret"));
     assert_eq!(
         browser
             .run("return document.querySelectorAll('.acts button').length")
@@ -509,7 +527,7 @@ async fn with_access_control_keys_are_for_those_who_log_in() {
     );
     browser.click("#login-open").await;
     browser.fill("#user", "root").await;
-    for (password, said) in [
+    for (password, condition) in [
         (
             "wrong",
             "return document.getElementById('login-says').textContent.includes('authentication failed')",
@@ -518,7 +536,7 @@ async fn with_access_control_keys_are_for_those_who_log_in() {
     ] {
         browser.fill("#password", password).await;
         browser.click("#login button[value=ok]").await;
-        browser.wait(said, said).await;
+        browser.wait(condition, condition).await;
     }
     browser
         .wait(
@@ -529,22 +547,19 @@ async fn with_access_control_keys_are_for_those_who_log_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn faults_are_for_whoever_has_the_token_and_comes_from_a_members_page() {
+async fn fault_injection_requires_the_token_and_a_member_origin() {
     let _machine = machine().await;
     let playground = Playground::start();
     let page = get(&playground.url(1), "/").await;
-    let policy = page
-        .header("content-security-policy")
-        .expect("a policy")
-        .to_string();
-    let control = policy.split("connect-src 'self' ").nth(1).expect("connections");
+    let policy = page.header("content-security-policy").unwrap().to_string();
+    let control = policy.split("connect-src 'self' ").nth(1).unwrap();
     let control = control
         .split([' ', ';'])
         .find(|url| (1..=3).all(|member| **url != playground.url(member)));
-    let control = control.expect("the control").to_string();
+    let control = control.unwrap().to_string();
     let host = control.trim_start_matches("http://").to_string();
-    let right = format!("Bearer {}", playground.token());
-    // The test's own client always says that it asks localhost, so the connection is made by hand.
+    let bearer = format!("Bearer {}", playground.token());
+    // The HTTP helper always sends `Host: localhost`, so write the request by hand.
     let code = |host: &str, token: &str, origin: &str| {
         let control = host_of(&control);
         let host = host.to_string();
@@ -552,37 +567,38 @@ async fn faults_are_for_whoever_has_the_token_and_comes_from_a_members_page() {
         let origin = origin.to_string();
         async move {
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
-            let mut stream = tokio::net::TcpStream::connect(control).await.expect("connected");
+            let mut stream = tokio::net::TcpStream::connect(control).await.unwrap();
             let request = format!(
-                "GET /state HTTP/1.1\r\nHost: {host}\r\nAuthorization: {token}\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n"
+                "GET /state HTTP/1.1\r\nHost: {host}\r\nAuthorization: {token}\r\n\
+                 Origin: {origin}\r\nConnection: close\r\n\r\n"
             );
-            stream.write_all(request.as_bytes()).await.expect("sent");
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.expect("an answer");
-            answer
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            response
                 .split(' ')
                 .nth(1)
                 .and_then(|code| code.parse::<u16>().ok())
-                .expect("a code")
+                .unwrap()
         }
     };
     let origin = playground.url(2);
-    assert_eq!(code(&host, &right, &origin).await, 200);
+    assert_eq!(code(&host, &bearer, &origin).await, 200);
     assert_eq!(code(&host, "Bearer 00", &origin).await, 403);
     assert_eq!(code(&host, "", &origin).await, 403);
-    assert_eq!(code(&host, &right, "http://evil.example").await, 403);
-    assert_eq!(code(&host, &right, "http://127.0.0.1:1").await, 403);
-    assert_eq!(code("evil.example", &right, &origin).await, 403);
-    // A member knows neither the token nor anything that it could break by itself.
-    let told = get(&playground.url(1), "/ui/state").await.text();
-    assert!(!told.contains(playground.token()));
+    assert_eq!(code(&host, &bearer, "http://evil.example").await, 403);
+    assert_eq!(code(&host, &bearer, "http://127.0.0.1:1").await, 403);
+    assert_eq!(code("evil.example", &bearer, &origin).await, 403);
+    // A member does not expose the token, and has no fault injection endpoint.
+    let body = get(&playground.url(1), "/ui/state").await.text();
+    assert!(!body.contains(playground.token()));
     for path in ["/do", "/ui/do", "/state"] {
         assert_eq!(
             ask(
                 &playground.url(1),
                 "POST",
                 path,
-                &[("authorization", &right)],
+                &[("authorization", &bearer)],
                 b"{}"
             )
             .await
@@ -597,8 +613,8 @@ fn host_of(url: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_others_reach_refuses_to_be_a_playground() {
-    let dir = tempfile::tempdir().expect("a directory");
+async fn fault_injection_requires_loopback_addresses() {
+    let dir = tempfile::tempdir().unwrap();
     let log = dir.path().join("log");
     for (url, control) in [
         ("http://0.0.0.0", "http://127.0.0.1:1"),
@@ -606,14 +622,14 @@ async fn a_member_that_others_reach_refuses_to_be_a_playground() {
     ] {
         let listen = format!("{url}:{}", free_port());
         let mut command = Command::new("env");
-        let told = format!("PONTOON_PLAYGROUND={{\"control\":\"{control}\",\"detours\":{{}}}}");
+        let variable = format!("PONTOON_PLAYGROUND={{\"control\":\"{control}\",\"detours\":{{}}}}");
         command
-            .arg(told)
+            .arg(variable)
             .arg(BINARY)
             .args(["serve", "--listen-client-urls", &listen, "--data-dir"]);
         let mut child = spawn_logged(command.arg(dir.path().join("data")), &log);
-        let ended = child.wait().expect("it ends");
-        assert!(!ended.success());
+        let status = child.wait().unwrap();
+        assert!(!status.success());
         assert!(
             tail(&log).contains("must use loopback addresses"),
             "{}",
@@ -623,7 +639,7 @@ async fn a_member_that_others_reach_refuses_to_be_a_playground() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_is_protected_can_be_left_out_and_may_ask_the_other_members() {
+async fn page_is_served_with_security_headers_and_can_be_disabled() {
     let mut cluster = Cluster::start_with(2, &["--cors", "http://elsewhere.example"]).await;
     let url = cluster.members[0].client_url.clone();
     let other = cluster.members[1].client_url.clone();
@@ -632,7 +648,7 @@ async fn the_page_is_protected_can_be_left_out_and_may_ask_the_other_members() {
         (page.status, page.header("content-type")),
         (200, Some("text/html; charset=utf-8"))
     );
-    let policy = page.header("content-security-policy").expect("a policy");
+    let policy = page.header("content-security-policy").unwrap();
     assert!(
         policy.starts_with("default-src 'none'; script-src 'self';"),
         "{policy}"
@@ -647,8 +663,8 @@ async fn the_page_is_protected_can_be_left_out_and_may_ask_the_other_members() {
     }
     assert_eq!(get(&url, "/ui/nothing.js").await.status, 404);
     let allowed = async |origin: &str| {
-        let answer = ask(&url, "GET", "/ui/state", &[("Origin", origin)], b"").await;
-        answer.header("access-control-allow-origin").map(str::to_string)
+        let response = ask(&url, "GET", "/ui/state", &[("Origin", origin)], b"").await;
+        response.header("access-control-allow-origin").map(str::to_string)
     };
     assert_eq!(allowed(&other).await.as_deref(), Some(other.as_str()));
     assert_eq!(
@@ -665,6 +681,6 @@ async fn the_page_is_protected_can_be_left_out_and_may_ask_the_other_members() {
     assert_eq!(
         get(&url, "/ui/state").await.status,
         200,
-        "what it shows is there for others"
+        "the state must stay available without the page"
     );
 }

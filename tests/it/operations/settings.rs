@@ -18,7 +18,7 @@ fn run(name: &str, args: &[&str]) -> Result<String, String> {
         .args(args)
         .env_clear()
         .output()
-        .expect("it runs");
+        .unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() {
         Ok(text(&output.stdout))
@@ -42,7 +42,7 @@ fn print_config_rejects_invalid_settings() {
 
 #[test]
 fn etcd_version_is_the_first_line() {
-    let version = run("etcd", &["--version"]).expect("printed");
+    let version = run("etcd", &["--version"]).unwrap();
     assert!(
         version.starts_with("etcd Version: 3.5.") && version.contains("\npontoon Version: "),
         "{version}"
@@ -62,7 +62,7 @@ fn offline_defrag_succeeds_without_client_certificates() {
 async fn del_accepts_range_flag() {
     let cluster = Cluster::start(1).await;
     for key in ["a", "b", "c"] {
-        cluster.client(0).put(key, "v").await.expect("written");
+        cluster.client(0).put(key, "v").await.unwrap();
     }
     let endpoint = &cluster.members[0].client_url;
     let deleted = run("etcdctl", &["--endpoints", endpoint, "del", "--range", "a", "c"]);
@@ -73,11 +73,11 @@ async fn del_accepts_range_flag() {
 async fn readiness_reaches_an_abstract_notify_socket_whose_queue_was_full() {
     let cluster = Cluster::prepare(1, &[]).await;
     let name = format!("pontoon-test-{}", std::process::id());
-    let address = SocketAddr::from_abstract_name(&name).expect("a valid name");
-    let systemd = UnixDatagram::bind_addr(&address).expect("bound");
-    systemd.set_read_timeout(Some(PATIENCE)).expect("set");
-    let filler = UnixDatagram::unbound().expect("a socket");
-    filler.set_nonblocking(true).expect("set");
+    let address = SocketAddr::from_abstract_name(&name).unwrap();
+    let systemd = UnixDatagram::bind_addr(&address).unwrap();
+    systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+    let filler = UnixDatagram::unbound().unwrap();
+    filler.set_nonblocking(true).unwrap();
     while filler.send_to_addr(b"STATUS=other", &address).is_ok() {}
     let mut command = cluster.command(0);
     command.env("NOTIFY_SOCKET", format!("@{name}"));
@@ -85,22 +85,19 @@ async fn readiness_reaches_an_abstract_notify_socket_whose_queue_was_full() {
     cluster.await_serving(0).await;
     let mut message = [0; 4096];
     while !message.starts_with(b"READY=1\n") {
-        tokio::task::block_in_place(|| systemd.recv(&mut message)).expect("a notification");
+        tokio::task::block_in_place(|| systemd.recv(&mut message)).unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_with_data_ignores_an_outdated_initial_cluster() {
     let mut cluster = Cluster::start(1).await;
-    cluster.client(0).put("k", "v").await.expect("written");
+    cluster.client(0).put("k", "v").await.unwrap();
     cluster.kill(0);
     let other = format!("other={}", cluster.members[0].peer_url);
     cluster.set_finds(0, &["--initial-cluster", &other]);
     cluster.restart(0).await;
-    assert_eq!(
-        cluster.client(0).get("k").await.expect("read").as_deref(),
-        Some("v")
-    );
+    assert_eq!(cluster.client(0).get("k").await.unwrap().as_deref(), Some("v"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,12 +110,12 @@ async fn leftover_force_new_cluster_flag_names_pontoon_recover() {
 
     // Bootstrap, apply the flag, and then restart with the flag still set.
     for flags in [&[][..], &["--force-new-cluster"], &["--force-new-cluster"]] {
-        std::fs::write(&log, "").expect("truncated");
+        std::fs::write(&log, "").unwrap();
         cluster.set_flags(flags);
         cluster.restart(0).await;
         cluster.kill(0);
     }
-    let log = std::fs::read_to_string(&log).expect("a log");
+    let log = std::fs::read_to_string(&log).unwrap();
     assert!(log.contains("pontoon recover"), "{log}");
 }
 
@@ -133,11 +130,11 @@ async fn public_key_is_read_from_a_utf16_file() {
         &file,
         text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>(),
     )
-    .expect("written");
-    run("pontoon", &[&endpoints, "user", "add", "alice", "--no-password"]).expect("user added");
+    .unwrap();
+    run("pontoon", &[&endpoints, "user", "add", "alice", "--no-password"]).unwrap();
     run(
         "pontoon",
         &[&endpoints, "user", "add-key", "alice", &file.to_string_lossy()],
     )
-    .expect("key added");
+    .unwrap();
 }

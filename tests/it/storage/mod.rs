@@ -1,6 +1,7 @@
 //! Data on disk: backups, repair and disk space.
 
-mod backup;
+pub mod backup;
+pub mod fixtures;
 mod rebuild;
 mod repair;
 mod rollback;

@@ -6,7 +6,7 @@
 use pontoon::pb::etcdserverpb::TxnRequest;
 use pontoon::pb::etcdserverpb::request_op::Request as Op;
 
-use crate::cluster::upgrade::unpack;
+use super::fixtures::unpack;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::{files_below, flip_bit};
 use crate::support::process::wait_for;
@@ -26,7 +26,7 @@ async fn restart(cluster: &mut Cluster) {
 
 async fn take_snapshot(cluster: &Cluster) {
     for _ in 0..25 {
-        cluster.client(0).put("small", "v").await.expect("written");
+        cluster.client(0).put("small", "v").await.unwrap();
     }
     let snapshots = cluster.members[0].data_dir().join("snapshots");
     wait_for(PATIENCE, "a snapshot", || async {
@@ -47,7 +47,7 @@ async fn start_and_collect(cluster: &mut Cluster) {
 
 async fn assert_values(cluster: &Cluster, expected: &[(&str, &str)]) {
     for (key, letter) in expected {
-        let found = cluster.client(0).get(key).await.expect("readable");
+        let found = cluster.client(0).get(key).await.unwrap();
         assert_eq!(found, Some(value(letter)), "{key}");
     }
 }
@@ -62,13 +62,13 @@ async fn rebuild_after_compaction_starts() {
         ..TxnRequest::default()
     };
     let written = cluster.client(0).call(Request::Txn(one_block)).await;
-    written.expect("written");
+    written.unwrap();
     restart(&mut cluster).await;
-    let revision = cluster.client(0).put("a", &value("A")).await.expect("written");
-    cluster.client(0).compact(revision).await.expect("compacted");
+    let revision = cluster.client(0).put("a", &value("A")).await.unwrap();
+    cluster.client(0).compact(revision).await.unwrap();
     take_snapshot(&cluster).await;
     assert!(cluster.terminate(0).await.success());
-    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).expect("removed");
+    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).unwrap();
 
     start_and_collect(&mut cluster).await;
     assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
@@ -85,10 +85,10 @@ async fn data_directory_stuck_under_0_1_0_starts() {
 #[tokio::test]
 async fn damaged_dead_record_is_ignored() {
     let mut cluster = Cluster::start_with(1, &FLAGS).await;
-    cluster.client(0).put("k", &value("d")).await.expect("written");
+    cluster.client(0).put("k", &value("d")).await.unwrap();
     restart(&mut cluster).await;
-    let revision = cluster.client(0).put("k", &value("l")).await.expect("written");
-    cluster.client(0).compact(revision).await.expect("compacted");
+    let revision = cluster.client(0).put("k", &value("l")).await.unwrap();
+    cluster.client(0).compact(revision).await.unwrap();
     take_snapshot(&cluster).await;
     assert!(cluster.terminate(0).await.success());
     // Corrupt the value length in the first record of each file.

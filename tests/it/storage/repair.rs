@@ -22,20 +22,16 @@ fn value_files(cluster: &Cluster, member: usize, dir: &str) -> Vec<PathBuf> {
 
 fn snapshot_file(cluster: &Cluster, member: usize) -> PathBuf {
     let dir = cluster.members[member].data_dir().join("snapshots");
-    files_below(&dir, "snapshot").pop().expect("a snapshot")
+    files_below(&dir, "snapshot").pop().unwrap()
 }
 
 /// Starts a cluster in which every member's snapshot links to the value of the key `precious`.
 async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
     let cluster = Cluster::start_with(size, &[&FLAGS, flags].concat()).await;
-    cluster
-        .client(0)
-        .put("precious", &value())
-        .await
-        .expect("written");
+    cluster.client(0).put("precious", &value()).await.unwrap();
     for member in 0..size {
         wait_for(PATIENCE, "a snapshot that links the value", || async {
-            cluster.client(0).put("filler", "v").await.expect("written");
+            cluster.client(0).put("filler", "v").await.unwrap();
             let holds_value = |path: PathBuf| {
                 let bytes = std::fs::read(path).unwrap_or_default();
                 String::from_utf8_lossy(&bytes).contains(NEEDLE)
@@ -53,18 +49,18 @@ async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
 
 /// Damages the value in the file that the state and the snapshot share.
 fn damage_value(cluster: &Cluster, member: usize) -> PathBuf {
-    flip_bit_of(&value_files(cluster, member, "state"), NEEDLE.as_bytes()).expect("it is in a value file")
+    flip_bit_of(&value_files(cluster, member, "state"), NEEDLE.as_bytes()).unwrap()
 }
 
 async fn assert_serves_value(cluster: &Cluster, member: usize) {
     cluster.await_serving(member).await;
-    let found = cluster.client(member).get("precious").await.expect("readable");
+    let found = cluster.client(member).get("precious").await.unwrap();
     assert_eq!(found, Some(value()));
 }
 
 async fn member_id(cluster: &Cluster, member: usize) -> u64 {
     let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
-    status.header.expect("a header").member_id
+    status.header.unwrap().member_id
 }
 
 async fn await_output(cluster: &Cluster, member: usize, subcommand: &str, expected: &str) {
@@ -72,10 +68,7 @@ async fn await_output(cluster: &Cluster, member: usize, subcommand: &str, expect
     wait_for(PATIENCE, &what, || async {
         let mut command = Command::new(BINARY);
         command.args([subcommand, "--endpoints", &cluster.members[member].client_url]);
-        let output = tokio::process::Command::from(command)
-            .output()
-            .await
-            .expect("it runs");
+        let output = tokio::process::Command::from(command).output().await.unwrap();
         String::from_utf8_lossy(&output.stdout)
             .contains(expected)
             .then_some(())
@@ -95,7 +88,11 @@ async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
         .await;
     assert_serves_value(&cluster, damaged).await;
     assert_eq!(member_id(&cluster, damaged).await, id);
-    assert_eq!(cluster.has_ended(damaged), None, "it needs no service manager");
+    assert_eq!(
+        cluster.has_ended(damaged),
+        None,
+        "the repair must not need a restart"
+    );
     let other = (damaged + 1) % 3;
     await_output(&cluster, other, "events", "repaired damaged data from n").await;
     let finding = format!(
@@ -126,13 +123,13 @@ async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_members_repair_themselves_from_the_third() {
     let mut cluster = start_with_snapshot(3, &[]).await;
-    let revision = cluster.client(2).put("last", "v").await.expect("written");
+    let revision = cluster.client(2).put("last", "v").await.unwrap();
     for member in [0, 1] {
         assert!(cluster.terminate(member).await.success());
     }
     damage_value(&cluster, 0);
     flip_bit(&snapshot_file(&cluster, 1), 20);
-    std::fs::remove_dir_all(cluster.members[1].data_dir().join("state")).expect("removed");
+    std::fs::remove_dir_all(cluster.members[1].data_dir().join("state")).unwrap();
 
     for member in [0, 1] {
         cluster.spawn(member);
@@ -141,10 +138,7 @@ async fn two_damaged_members_repair_themselves_from_the_third() {
         cluster.await_logged(member, "repaired damaged data from n").await;
         assert_serves_value(&cluster, member).await;
     }
-    assert_eq!(
-        cluster.client(0).put("next", "v").await.expect("written"),
-        revision + 1
-    );
+    assert_eq!(cluster.client(0).put("next", "v").await.unwrap(), revision + 1);
 }
 
 #[tokio::test]
@@ -159,7 +153,7 @@ async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
 
     // The member can start from the new snapshot alone.
     assert!(cluster.terminate(0).await.success());
-    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).expect("removed");
+    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).unwrap();
     cluster.spawn(0);
     assert_serves_value(&cluster, 0).await;
 }
@@ -167,11 +161,7 @@ async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
 #[tokio::test]
 async fn damage_after_the_snapshot_is_repaired_from_the_log() {
     let cluster = Cluster::start(1).await;
-    cluster
-        .client(0)
-        .put("precious", &value())
-        .await
-        .expect("written");
+    cluster.client(0).put("precious", &value()).await.unwrap();
     wait_for(PATIENCE, "the value to be persisted", || async {
         flip_bit_of(&value_files(&cluster, 0, "state"), NEEDLE.as_bytes())
     })
@@ -189,9 +179,9 @@ async fn member_without_a_healthy_copy_stops_and_keeps_its_files() {
     assert!(!cluster.ends(0).await.success());
 
     let log = cluster.members[0].log();
-    let error = log.lines().last().expect("an error");
+    let error = log.lines().last().unwrap();
     let linked = value_files(&cluster, 0, "snapshots");
-    let is_named = |path: &PathBuf| error.contains(&*path.file_name().expect("a name").to_string_lossy());
+    let is_named = |path: &PathBuf| error.contains(&*path.file_name().unwrap().to_string_lossy());
     assert!(linked.iter().any(is_named), "{error}");
     assert!(
         error.contains("no healthy copy") && error.contains("pontoon snapshot restore"),

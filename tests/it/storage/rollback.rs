@@ -11,21 +11,21 @@ async fn take_copy(cluster: &mut Cluster, member: usize) -> PathBuf {
     let copy = cluster.dir().join(format!("copy-{member}"));
     let mut cp = Command::new("cp");
     cp.arg("-a").arg(cluster.members[member].data_dir()).arg(&copy);
-    assert!(cp.status().expect("cp runs").success());
+    assert!(cp.status().unwrap().success());
     cluster.restart(member).await;
     copy
 }
 
 fn restore(cluster: &Cluster, member: usize, copy: PathBuf) {
     cluster.wipe(member);
-    std::fs::rename(copy, cluster.members[member].data_dir()).expect("moved");
+    std::fs::rename(copy, cluster.members[member].data_dir()).unwrap();
 }
 
 async fn assert_refuses_to_run(cluster: &mut Cluster, member: usize) {
     cluster.spawn(member);
     assert!(!cluster.ends(member).await.success());
     let log = cluster.members[member].log();
-    let error = log.lines().last().expect("an error");
+    let error = log.lines().last().unwrap();
     assert!(
         error.contains("is an older copy") && error.contains("Empty the directory"),
         "{error}"
@@ -38,7 +38,7 @@ async fn restored_member_refuses_to_run_until_wiped() {
     let member = cluster.follower().await;
     let copy = take_copy(&mut cluster, member).await;
     for value in ["one", "two", "three"] {
-        cluster.client(member).put("k", value).await.expect("written");
+        cluster.client(member).put("k", value).await.unwrap();
     }
     cluster.kill(member);
     restore(&cluster, member, copy);
@@ -53,7 +53,7 @@ async fn restored_member_refuses_to_run_until_wiped() {
 
     cluster.wipe(member);
     cluster.restart(member).await;
-    let found = cluster.client(member).get("k").await.expect("readable");
+    let found = cluster.client(member).get("k").await.unwrap();
     assert_eq!(found.as_deref(), Some("three"));
 }
 
@@ -64,7 +64,7 @@ async fn restored_member_is_detected_after_a_leader_change() {
     let mut cluster = Cluster::start(3).await;
     let member = cluster.follower().await;
     let copy = take_copy(&mut cluster, member).await;
-    cluster.client(member).put("k", "v").await.expect("written");
+    cluster.client(member).put("k", "v").await.unwrap();
     let leader = cluster.leader().await;
     assert_ne!(leader, member);
     // The other follower learns the member's log position from the votes in this election, or as the new

@@ -13,7 +13,7 @@ use crate::support::small_disk::SmallDisk;
 async fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
     let mut maintenance = MaintenanceClient::new(channel(&cluster.members[0].client_url));
     let listed = maintenance.alarm(AlarmRequest::default()).await;
-    listed.expect("alarms are listed").into_inner().alarms
+    listed.unwrap().into_inner().alarms
 }
 
 async fn disarm(cluster: &Cluster) {
@@ -25,7 +25,7 @@ async fn disarm(cluster: &Cluster) {
             member_id,
             alarm,
         };
-        maintenance.alarm(request).await.expect("disarmed");
+        maintenance.alarm(request).await.unwrap();
     }
 }
 
@@ -37,7 +37,7 @@ async fn delete(cluster: &Cluster, key: &str, range_end: &str) -> i64 {
         prev_kv: false,
     };
     let deleted = cluster.client(0).call(Request::Delete(request)).await;
-    deleted.expect("deleted").revision()
+    deleted.unwrap().revision()
 }
 
 /// Overwrites five keys with `mebibytes` MiB in total, and compacts after each MiB.
@@ -48,27 +48,23 @@ async fn overwrite(cluster: &Cluster, mebibytes: usize) {
         let put = client.put(&format!("key/{}", number % 5), &value).await;
         let revision = put.unwrap_or_else(|error| panic!("put {number}: {error}"));
         if number % 10 == 0 {
-            client.compact(revision).await.expect("compacted");
+            client.compact(revision).await.unwrap();
         }
     }
     assert_eq!(alarms(cluster).await, []);
 }
 
-/// Starts members on their own volumes, or returns `None` if this process may not mount any. The cluster must
-/// be dropped before the volumes.
-async fn start_on_volumes(members: usize, size: &str) -> Option<(Vec<SmallDisk>, Cluster)> {
+/// Starts members on their own volumes. The cluster must be dropped before the volumes.
+async fn start_on_volumes(members: usize, size: &str) -> (Vec<SmallDisk>, Cluster) {
     let mut cluster = Cluster::prepare(members, &[]).await;
     let disks = cluster
         .members
         .iter()
-        .map(|member| SmallDisk::at(&member.data_dir(), size));
-    let Some(disks) = disks.collect() else {
-        println!("skipped: this process may not mount a small disk");
-        return None;
-    };
+        .map(|member| SmallDisk::at(&member.data_dir(), size))
+        .collect();
     (0..members).for_each(|member| cluster.spawn(member));
     cluster.await_ready().await;
-    Some((disks, cluster))
+    (disks, cluster)
 }
 
 #[tokio::test]
@@ -81,16 +77,16 @@ async fn small_quota_is_not_used_up_by_garbage() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn small_volume_accepts_more_writes_than_its_size() {
-    if let Some((_disks, cluster)) = start_on_volumes(1, "64m").await {
-        overwrite(&cluster, 100).await;
-    }
+    let (_disks, cluster) = start_on_volumes(1, "64m").await;
+    overwrite(&cluster, 100).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
     let mut cluster = Cluster::start(3).await;
-    cluster.client(0).put("k", "v").await.expect("written");
+    cluster.client(0).put("k", "v").await.unwrap();
     for member in 0..3 {
         cluster.kill(member);
     }
@@ -98,24 +94,19 @@ async fn requests_that_add_no_data_are_served_when_all_disks_are_low() {
     (0..3).for_each(|member| cluster.spawn(member));
     cluster.await_ready().await;
 
-    let refused = cluster
-        .client(0)
-        .put("k", "w")
-        .await
-        .expect_err("there is no space");
+    let refused = cluster.client(0).put("k", "w").await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     let revision = delete(&cluster, "k", "").await;
-    cluster.client(0).compact(revision).await.expect("compacted");
+    cluster.client(0).compact(revision).await.unwrap();
     assert_ne!(alarms(&cluster).await, []);
 }
 
 /// Two thirds of the keys are deleted, so garbage collection has to copy the rest on disks that are nearly
 /// full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn space_is_reclaimed_after_all_volumes_fill_up() {
-    let Some((_disks, cluster)) = start_on_volumes(3, "96m").await else {
-        return;
-    };
+    let (_disks, cluster) = start_on_volumes(3, "96m").await;
     let value = "v".repeat(100_000);
     let key = |number: usize| format!("{}/{number}", ["kept", "lost", "lost"][number % 3]);
     let mut written = 0;
@@ -131,7 +122,7 @@ async fn space_is_reclaimed_after_all_volumes_fill_up() {
     assert!(written > 500, "only {written} values fit");
 
     let revision = delete(&cluster, "lost/", "lost0").await;
-    cluster.client(0).compact(revision).await.expect("compacted");
+    cluster.client(0).compact(revision).await.unwrap();
     let mut added = 0;
     while added < written / 4 {
         wait_for(PATIENCE, "space to come back", || async {
@@ -144,12 +135,7 @@ async fn space_is_reclaimed_after_all_volumes_fill_up() {
     for member in 0..3 {
         cluster.await_serving(member).await;
         assert_eq!(
-            cluster
-                .client(member)
-                .get(&key(0))
-                .await
-                .expect("readable")
-                .as_ref(),
+            cluster.client(member).get(&key(0)).await.unwrap().as_ref(),
             Some(&value)
         );
     }

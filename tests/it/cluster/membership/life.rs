@@ -6,7 +6,7 @@ use pontoon::pb::etcdserverpb::{AuthDisableRequest, Member, MemberAddRequest};
 use tonic::Code;
 
 use super::{add, await_list, await_local, await_put, cluster_client, existing, id_of, join, remove, update};
-use crate::faults::crash::{await_progress, judge};
+use crate::faults::crash::{await_progress, check_history};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::history::Tally;
 use crate::support::process::wait_for;
@@ -22,14 +22,14 @@ async fn learner_does_not_count_toward_the_quorum() {
     let mut cluster = Cluster::start(1).await;
     let new = cluster.one_more().await;
     let url = cluster.members[new].peer_url.clone();
-    add(&cluster, 0, &url, true).await.expect("added");
+    add(&cluster, 0, &url, true).await.unwrap();
     existing(&mut cluster, new);
     cluster.spawn(new);
     await_list(&cluster, 0, "n1 n2(learner)").await;
     await_put(&cluster, 0, "key", "1").await;
     await_local(&cluster, new, "key", "1").await;
     cluster.kill(new);
-    cluster.client(0).put("key", "2").await.expect("one of one");
+    cluster.client(0).put("key", "2").await.unwrap();
     cluster.spawn(new);
     await_local(&cluster, new, "key", "2").await;
     // On its own, the learner neither becomes the leader nor acknowledges writes.
@@ -49,9 +49,9 @@ async fn learner_does_not_count_toward_the_quorum() {
         },
     )
     .await;
-    let status = cluster.status(new).await.expect("a status");
+    let status = cluster.status(new).await.unwrap();
     assert!(status.is_learner);
-    assert_ne!(status.leader, status.header.expect("a header").member_id);
+    assert_ne!(status.leader, status.header.unwrap().member_id);
     cluster.restart(0).await;
     await_put(&cluster, 0, "key", "3").await;
     await_local(&cluster, new, "key", "3").await;
@@ -65,10 +65,10 @@ async fn join_flag_adds_restarts_and_replaces_a_member() {
             .client(0)
             .put(&format!("key {number}"), "x")
             .await
-            .expect("a put");
+            .unwrap();
     }
     // One member joins through a client URL, and the other through a peer URL.
-    for (url, then) in [
+    for (url, expected) in [
         (cluster.members[0].client_url.clone(), "n1 n2"),
         (cluster.members[0].peer_url.clone(), "n1 n2 n3"),
     ] {
@@ -76,7 +76,7 @@ async fn join_flag_adds_restarts_and_replaces_a_member() {
         join(&mut cluster, new, &url);
         cluster.spawn(new);
         cluster.await_serving(new).await;
-        await_list(&cluster, new, then).await;
+        await_list(&cluster, new, expected).await;
         await_local(&cluster, new, "key 299", "x").await;
     }
     let id = id_of(&cluster, 2).await;
@@ -97,7 +97,7 @@ async fn join_flag_adds_restarts_and_replaces_a_member() {
     join(&mut cluster, twin, &url);
     cluster.spawn(twin);
     let log = cluster.members[twin].log_file();
-    wait_for(PATIENCE, "the twin to be refused", || async {
+    wait_for(PATIENCE, "the duplicate name to be rejected", || async {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
         log.contains("another member named").then_some(())
     })
@@ -111,7 +111,7 @@ async fn member_joins_through_a_client_url_with_auth_enabled() {
     let mut cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let url = cluster.members[0].client_url.clone();
     let mut auth = enable_auth(&url, "r").await;
-    let refused = cluster.member_list(0).await.expect_err("nobody has logged in");
+    let refused = cluster.member_list(0).await.unwrap_err();
     assert_eq!(refused.message(), "etcdserver: user name is empty");
 
     // Joining does not need the initial cluster token either, which `member add` does not print.
@@ -126,9 +126,7 @@ async fn member_joins_through_a_client_url_with_auth_enabled() {
         (http::get(&joined, "/readyz").await.status == 200).then_some(())
     })
     .await;
-    auth.auth_disable(AuthDisableRequest {})
-        .await
-        .expect_err("nobody has logged in");
+    auth.auth_disable(AuthDisableRequest {}).await.unwrap_err();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,7 +145,7 @@ async fn wiped_initial_member_does_not_bootstrap_again() {
     cluster.wipe(0);
     cluster.spawn(0);
     let log = cluster.members[0].log_file();
-    wait_for(PATIENCE, "the founder to hear of its old cluster", || async {
+    wait_for(PATIENCE, "the initial member to find its old cluster", || async {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
         log.contains("expects a member at").then_some(())
     })
@@ -172,15 +170,15 @@ async fn removed_members_exit_and_log_the_reason() {
     let absent = others[1];
     let witness = others[2];
     let id = id_of(&cluster, follower).await;
-    remove(&cluster, witness, id).await.expect("removed");
+    remove(&cluster, witness, id).await.unwrap();
     assert_eq!(cluster.ends(follower).await.code(), Some(REMOVED));
     let absent_id = id_of(&cluster, absent).await;
     cluster.kill(absent);
-    wait_for(PATIENCE, "the absent one to be removed", || async {
+    wait_for(PATIENCE, "the stopped member to be removed", || async {
         remove(&cluster, witness, absent_id).await.ok()
     })
     .await;
-    let term = cluster.status(witness).await.expect("a status").raft_term;
+    let term = cluster.status(witness).await.unwrap().raft_term;
     // Start it twice, to check that the removal is persisted.
     for _ in 0..2 {
         cluster.spawn(absent);
@@ -188,15 +186,15 @@ async fn removed_members_exit_and_log_the_reason() {
     }
     cluster.spawn(follower);
     assert_eq!(cluster.ends(follower).await.code(), Some(REMOVED));
-    let log = std::fs::read_to_string(cluster.members[absent].log_file()).expect("a log");
+    let log = std::fs::read_to_string(cluster.members[absent].log_file()).unwrap();
     assert!(log.contains("was removed from its cluster"), "{log}");
-    let status = cluster.status(witness).await.expect("a status");
-    assert_eq!(status.raft_term, term, "nobody was disturbed");
+    let status = cluster.status(witness).await.unwrap();
+    assert_eq!(status.raft_term, term, "a removed member triggered an election");
     await_put(&cluster, witness, "key", "before").await;
     let start = Instant::now();
     let id = id_of(&cluster, leader).await;
-    remove(&cluster, leader, id).await.expect("the leader may go");
-    cluster.client(witness).put("key", "after").await.expect("a put");
+    remove(&cluster, leader, id).await.unwrap();
+    cluster.client(witness).put("key", "after").await.unwrap();
     println!(
         "removing the leader: the next write was acknowledged after {:?}",
         start.elapsed()
@@ -204,12 +202,7 @@ async fn removed_members_exit_and_log_the_reason() {
     assert_eq!(cluster.ends(leader).await.code(), Some(REMOVED));
     await_list(&cluster, witness, &cluster.members[witness].name.clone()).await;
     assert_eq!(
-        cluster
-            .client(witness)
-            .get("key")
-            .await
-            .expect("a get")
-            .as_deref(),
+        cluster.client(witness).get("key").await.unwrap().as_deref(),
         Some("after")
     );
 }
@@ -254,11 +247,11 @@ async fn members_reconnect_after_their_addresses_change() {
     }
     // A URL set with `member update` takes precedence over the member's flags.
     let elsewhere = cluster.members[1].listen_peer_url.clone();
-    update(&cluster, 0, ids[1], &elsewhere).await.expect("updated");
+    update(&cluster, 0, ids[1], &elsewhere).await.unwrap();
     cluster.kill(1);
     cluster.restart(1).await;
-    let list = cluster.member_list(1).await.expect("a list");
-    let listed = list.members.iter().find(|m| m.id == ids[1]).expect("it is there");
+    let list = cluster.member_list(1).await.unwrap();
+    let listed = list.members.iter().find(|m| m.id == ids[1]).unwrap();
     assert_eq!(listed.peer_ur_ls, [elsewhere]);
     // Move all members at once. Each gets the new URLs in its flags, as it would on a new machine.
     for member in 0..3 {
@@ -293,7 +286,7 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
             join(&mut cluster, new, &url);
         } else {
             let url = cluster.members[new].peer_url.clone();
-            add(&cluster, number - 2, &url, false).await.expect("added");
+            add(&cluster, number - 2, &url, false).await.unwrap();
             existing(&mut cluster, new);
         }
         cluster.spawn(new);
@@ -307,12 +300,8 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
         let writes = Tally::of(&workload.recorder.operations()).writes;
         let leader = cluster.leader().await;
         let last = (1..5).rev().find(|member| cluster.members[*member].is_running());
-        let goes = if leader == 0 {
-            last.expect("one runs")
-        } else {
-            leader
-        };
-        let id = id_of(&cluster, goes).await;
+        let removed = if leader == 0 { last.unwrap() } else { leader };
+        let id = id_of(&cluster, removed).await;
         wait_for(PATIENCE, "a member to be removed", || async {
             match remove(&cluster, 0, id).await {
                 Ok(_) => Some(()),
@@ -320,24 +309,24 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
             }
         })
         .await;
-        assert_eq!(cluster.ends(goes).await.code(), Some(REMOVED));
-        names.retain(|name| *name != cluster.members[goes].name);
+        assert_eq!(cluster.ends(removed).await.code(), Some(REMOVED));
+        names.retain(|name| *name != cluster.members[removed].name);
         await_list(&cluster, 0, &names.join(" ")).await;
         await_progress(&workload.recorder, writes).await;
     }
     let recorder = workload.finish().await;
-    judge(&cluster.client(0), &recorder, seed).await;
+    check_history(&cluster.client(0), &recorder, seed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_killed_in_the_middle_of_a_change_leaves_members_consistent() {
+async fn leader_crash_during_a_change_leaves_membership_consistent() {
     let rounds = from_env("PONTOON_CHANGES", 3);
     let mut cluster = Cluster::start(3).await;
     let mut acknowledged = 0;
     for round in 0..rounds {
         let leader = cluster.leader().await;
-        let asked = (leader + 1) % 3;
-        let client = cluster_client(&cluster, asked);
+        let through = (leader + 1) % 3;
+        let client = cluster_client(&cluster, through);
         let url = format!("http://127.0.0.1:{}", round + 1);
         let change = tokio::spawn(async move {
             let mut client = client;
@@ -350,23 +339,23 @@ async fn a_leader_killed_in_the_middle_of_a_change_leaves_members_consistent() {
         // Kill a little later each round, to hit before, during and after the change.
         tokio::time::sleep(Duration::from_millis(3 * round)).await;
         cluster.kill(leader);
-        let made = change.await.expect("no panic");
-        acknowledged += usize::from(made.is_ok());
+        let result = change.await.unwrap();
+        acknowledged += usize::from(result.is_ok());
         cluster.restart(leader).await;
         // Whatever the outcome, the members agree and the next change succeeds.
-        let list = cluster.member_list(asked).await.expect("a list").members;
+        let list = cluster.member_list(through).await.unwrap().members;
         for member in 0..3 {
-            assert_eq!(cluster.member_list(member).await.expect("a list").members, list);
+            assert_eq!(cluster.member_list(member).await.unwrap().members, list);
         }
         let extra: Vec<&Member> = list.iter().filter(|member| member.name.is_empty()).collect();
-        assert!(made.is_err() || extra.len() == 1, "{made:?} {list:#?}");
+        assert!(result.is_err() || extra.len() == 1, "{result:?} {list:#?}");
         for member in extra {
-            wait_for(PATIENCE, "the place to be removed", || async {
-                remove(&cluster, asked, member.id).await.ok()
+            wait_for(PATIENCE, "the unstarted member to be removed", || async {
+                remove(&cluster, through, member.id).await.ok()
             })
             .await;
         }
-        await_put(&cluster, asked, "key", &round.to_string()).await;
+        await_put(&cluster, through, "key", &round.to_string()).await;
     }
     println!("{acknowledged} of {rounds} changes were acknowledged");
     // The same while a wiped voter is being replaced: the next leader completes the change.
@@ -375,7 +364,7 @@ async fn a_leader_killed_in_the_middle_of_a_change_leaves_members_consistent() {
     cluster.kill(wiped);
     cluster.wipe(wiped);
     cluster.spawn(wiped);
-    wait_for(PATIENCE, "the newcomer to be added", || async {
+    wait_for(PATIENCE, "the replacement to be added", || async {
         let list = cluster.member_list(leader).await.ok()?;
         (list.members.len() == 4).then_some(())
     })

@@ -26,7 +26,7 @@ fn cluster_client(cluster: &Cluster, member: usize) -> ClusterClient<Channel> {
 
 async fn add(
     cluster: &Cluster,
-    asked: usize,
+    through: usize,
     url: &str,
     is_learner: bool,
 ) -> Result<MemberAddResponse, Status> {
@@ -34,35 +34,39 @@ async fn add(
         peer_ur_ls: vec![url.to_string()],
         is_learner,
     };
-    let response = cluster_client(cluster, asked).member_add(request).await?;
+    let response = cluster_client(cluster, through).member_add(request).await?;
     Ok(response.into_inner())
 }
 
-async fn remove(cluster: &Cluster, asked: usize, id: u64) -> Result<Vec<Member>, Status> {
-    let response = cluster_client(cluster, asked)
+async fn remove(cluster: &Cluster, through: usize, id: u64) -> Result<Vec<Member>, Status> {
+    let response = cluster_client(cluster, through)
         .member_remove(MemberRemoveRequest { id })
         .await?;
     Ok(response.into_inner().members)
 }
 
-async fn promote(cluster: &Cluster, asked: usize, id: u64) -> Result<Vec<Member>, Status> {
-    let response = cluster_client(cluster, asked)
+async fn promote(cluster: &Cluster, through: usize, id: u64) -> Result<Vec<Member>, Status> {
+    let response = cluster_client(cluster, through)
         .member_promote(MemberPromoteRequest { id })
         .await?;
     Ok(response.into_inner().members)
 }
 
-async fn update(cluster: &Cluster, asked: usize, id: u64, url: &str) -> Result<Vec<Member>, Status> {
+async fn update(cluster: &Cluster, through: usize, id: u64, url: &str) -> Result<Vec<Member>, Status> {
     let request = MemberUpdateRequest {
         id,
         peer_ur_ls: vec![url.to_string()],
     };
-    let response = cluster_client(cluster, asked).member_update(request).await?;
+    let response = cluster_client(cluster, through).member_update(request).await?;
     Ok(response.into_inner().members)
 }
 
-async fn move_leader(cluster: &Cluster, asked: usize, target_id: u64) -> Result<MoveLeaderResponse, Status> {
-    let mut client = MaintenanceClient::new(channel(&cluster.members[asked].client_url));
+async fn move_leader(
+    cluster: &Cluster,
+    through: usize,
+    target_id: u64,
+) -> Result<MoveLeaderResponse, Status> {
+    let mut client = MaintenanceClient::new(channel(&cluster.members[through].client_url));
     let response = client.move_leader(MoveLeaderRequest { target_id }).await?;
     Ok(response.into_inner())
 }
@@ -75,7 +79,7 @@ async fn list(cluster: &Cluster, member: usize, linearizable: bool) -> Result<St
         .member_list(request)
         .await?
         .into_inner();
-    let header = list.header.expect("a header");
+    let header = list.header.unwrap();
     assert!(header.cluster_id != 0 && header.revision == 0, "{header:?}");
     let mut words: Vec<String> = list.members.iter().map(word).collect();
     words.sort();
@@ -101,13 +105,13 @@ async fn await_list(cluster: &Cluster, member: usize, expected: &str) {
 
 async fn id_of(cluster: &Cluster, member: usize) -> u64 {
     let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
-    status.header.expect("a header").member_id
+    status.header.unwrap().member_id
 }
 
 /// Asserts that a request failed with this code and text.
 #[track_caller]
 fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str) {
-    let status = result.expect_err("must be refused");
+    let status = result.unwrap_err();
     assert_eq!((status.code(), status.message()), (code, text));
 }
 
@@ -184,10 +188,10 @@ async fn invalid_changes_fail_with_etcd_errors() {
         "etcdserver: can only promote a learner member",
     );
     // No member ever starts at these URLs, so the first member keeps serving alone.
-    let learner = add(&cluster, 0, "http://127.0.0.1:1", true).await.expect("added");
-    let learner = learner.member.expect("the member");
+    let learner = add(&cluster, 0, "http://127.0.0.1:1", true).await.unwrap();
+    let learner = learner.member.unwrap();
     assert!(learner.is_learner && learner.name.is_empty() && learner.client_ur_ls.is_empty());
-    assert_eq!(list(&cluster, 0, true).await.expect("a list"), "?(learner) n1");
+    assert_eq!(list(&cluster, 0, true).await.unwrap(), "?(learner) n1");
     refused(
         add(&cluster, 0, "http://127.0.0.1:2", true).await,
         Code::FailedPrecondition,
@@ -198,11 +202,9 @@ async fn invalid_changes_fail_with_etcd_errors() {
         Code::FailedPrecondition,
         "etcdserver: can only promote a learner member which is in sync with leader",
     );
-    let voter = add(&cluster, 0, "http://127.0.0.1:3", false)
-        .await
-        .expect("added");
+    let voter = add(&cluster, 0, "http://127.0.0.1:3", false).await.unwrap();
     assert_eq!(voter.members.len(), 3);
-    let voter = voter.member.expect("the member");
+    let voter = voter.member.unwrap();
     assert!(!voter.is_learner && voter.name.is_empty());
     refused(
         add(&cluster, 0, "http://127.0.0.1:4", false).await,
@@ -218,12 +220,12 @@ async fn invalid_changes_fail_with_etcd_errors() {
         .client(0)
         .put("key", "while two have not started")
         .await
-        .expect("a put");
+        .unwrap();
     for id in [learner.id, voter.id] {
-        remove(&cluster, 0, id).await.expect("removed");
+        remove(&cluster, 0, id).await.unwrap();
         refused(remove(&cluster, 0, id).await, Code::NotFound, NOT_FOUND);
     }
-    assert_eq!(list(&cluster, 0, false).await.expect("a list"), "n1");
+    assert_eq!(list(&cluster, 0, false).await.unwrap(), "n1");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,21 +250,19 @@ async fn change_that_risks_the_quorum_is_rejected() {
         "etcdserver: bad leader transferee",
     );
     assert_eq!(
-        move_leader(&cluster, leader, ids[leader]).await.expect("leads"),
+        move_leader(&cluster, leader, ids[leader]).await.unwrap(),
         MoveLeaderResponse::default()
     );
     let start = Instant::now();
-    move_leader(&cluster, leader, ids[up]).await.expect("moved");
+    move_leader(&cluster, leader, ids[up]).await.unwrap();
     println!("moving the leader took {:?}", start.elapsed());
     assert_eq!(cluster.leader().await, up);
     cluster.kill(down);
     // The leader takes a moment to detect the dead member.
-    wait_for(PATIENCE, "the dead member to be missed", || async {
+    wait_for(PATIENCE, "the leader to detect the dead member", || async {
         let added = add(&cluster, leader, "http://127.0.0.1:1", false).await;
         let Ok(added) = added else { return Some(()) };
-        remove(&cluster, leader, added.member.expect("a member").id)
-            .await
-            .expect("removed");
+        remove(&cluster, leader, added.member.unwrap().id).await.unwrap();
         None
     })
     .await;
@@ -277,9 +277,7 @@ async fn change_that_risks_the_quorum_is_rejected() {
         Code::Unavailable,
         "etcdserver: unhealthy cluster",
     );
-    let left = remove(&cluster, leader, ids[down])
-        .await
-        .expect("a dead one may go");
+    let left = remove(&cluster, leader, ids[down]).await.unwrap();
     assert_eq!(left.len(), 2);
     await_put(&cluster, leader, "key", "two of two").await;
 }
@@ -292,14 +290,14 @@ async fn max_learners_and_strict_reconfig_check_are_configurable() {
     for (port, is_learner) in [(1, true), (2, true), (3, false), (4, false)] {
         let url = format!("http://127.0.0.1:{port}");
         let answer = add(&cluster, 0, &url, is_learner).await;
-        added.push(answer.expect("added").member.expect("the member").id);
+        added.push(answer.unwrap().member.unwrap().id);
     }
     refused(
         add(&cluster, 0, "http://127.0.0.1:5", true).await,
         Code::FailedPrecondition,
         "etcdserver: too many learner members in cluster",
     );
-    let listed = list(&cluster, 0, true).await.expect("a list");
+    let listed = list(&cluster, 0, true).await.unwrap();
     assert_eq!(listed, "? ? ?(learner) ?(learner) n1");
     // These checks apply even without `--strict-reconfig-check`.
     let me = id_of(&cluster, 0).await;
@@ -313,9 +311,9 @@ async fn max_learners_and_strict_reconfig_check_are_configurable() {
         Code::FailedPrecondition,
         "etcdserver: can only promote a learner member which is in sync with leader",
     );
-    await_put(&cluster, 0, "key", "nobody of them votes yet").await;
+    await_put(&cluster, 0, "key", "no added member votes yet").await;
     for id in added {
-        remove(&cluster, 0, id).await.expect("removed");
+        remove(&cluster, 0, id).await.unwrap();
     }
-    assert_eq!(list(&cluster, 0, true).await.expect("a list"), "n1");
+    assert_eq!(list(&cluster, 0, true).await.unwrap(), "n1");
 }

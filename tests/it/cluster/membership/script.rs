@@ -14,100 +14,98 @@ use super::{await_list, await_local, await_put, id_of, list, move_leader, promot
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
 use crate::support::process::wait_for;
+use crate::support::programs::require;
 use crate::support::rpc::channel;
 
 /// The target of a request in the script.
 #[derive(Debug, Clone, Copy)]
-enum Whom {
-    Me,
+enum Target {
+    Own,
     Learner,
-    Nobody,
+    Unknown,
 }
 
 /// A request in the script. A URL of `None` means the server's own peer URL.
 #[derive(Debug, Clone, Copy)]
-enum Ask {
+enum Step {
     AddLearner(Option<&'static str>),
-    Remove(Whom),
-    Promote(Whom),
-    Update(Whom, Option<&'static str>),
-    MoveLeader(Whom),
+    Remove(Target),
+    Promote(Target),
+    Update(Target, Option<&'static str>),
+    MoveLeader(Target),
 }
 
 // Two updates are omitted: one to an invalid URL, which crashes etcd 3.4, and one of a learner, which etcd
 // 3.4 then lists as a voter.
-const SCRIPT: &[Ask] = &[
-    Ask::AddLearner(Some("")),
-    Ask::AddLearner(Some("127.0.0.1:1")),
-    Ask::AddLearner(Some("http://127.0.0.1")),
-    Ask::AddLearner(Some("http://127.0.0.1:1/path")),
-    Ask::AddLearner(Some("ftp://127.0.0.1:1")),
-    Ask::AddLearner(None),
-    Ask::Remove(Whom::Nobody),
-    Ask::Promote(Whom::Nobody),
-    Ask::Update(Whom::Nobody, Some("http://127.0.0.1:1")),
-    Ask::Remove(Whom::Me),
-    Ask::Promote(Whom::Me),
-    Ask::MoveLeader(Whom::Me),
-    Ask::MoveLeader(Whom::Nobody),
-    Ask::AddLearner(Some("http://127.0.0.1:1")),
-    Ask::AddLearner(Some("http://127.0.0.1:2")),
-    Ask::Promote(Whom::Learner),
-    Ask::MoveLeader(Whom::Learner),
-    Ask::Update(Whom::Learner, None),
-    Ask::Update(Whom::Me, Some("http://127.0.0.1:3")),
-    Ask::Remove(Whom::Learner),
-    Ask::Remove(Whom::Learner),
-    Ask::Promote(Whom::Learner),
+const SCRIPT: &[Step] = &[
+    Step::AddLearner(Some("")),
+    Step::AddLearner(Some("127.0.0.1:1")),
+    Step::AddLearner(Some("http://127.0.0.1")),
+    Step::AddLearner(Some("http://127.0.0.1:1/path")),
+    Step::AddLearner(Some("ftp://127.0.0.1:1")),
+    Step::AddLearner(None),
+    Step::Remove(Target::Unknown),
+    Step::Promote(Target::Unknown),
+    Step::Update(Target::Unknown, Some("http://127.0.0.1:1")),
+    Step::Remove(Target::Own),
+    Step::Promote(Target::Own),
+    Step::MoveLeader(Target::Own),
+    Step::MoveLeader(Target::Unknown),
+    Step::AddLearner(Some("http://127.0.0.1:1")),
+    Step::AddLearner(Some("http://127.0.0.1:2")),
+    Step::Promote(Target::Learner),
+    Step::MoveLeader(Target::Learner),
+    Step::Update(Target::Learner, None),
+    Step::Update(Target::Own, Some("http://127.0.0.1:3")),
+    Step::Remove(Target::Learner),
+    Step::Remove(Target::Learner),
+    Step::Promote(Target::Learner),
 ];
 
 /// Runs the script against a single-member cluster. Returns the member list or the error for each request.
 async fn follow_script(endpoint: &str) -> Vec<Result<Vec<String>, (Code, String)>> {
     let mut cluster = ClusterClient::new(channel(endpoint));
     let mut maintenance = MaintenanceClient::new(channel(endpoint));
-    let list = cluster
-        .member_list(MemberListRequest::default())
-        .await
-        .expect("a list");
+    let list = cluster.member_list(MemberListRequest::default()).await.unwrap();
     let me = list.into_inner().members.remove(0);
     let mut learner = 0;
-    let mut answers = Vec::new();
-    for ask in SCRIPT {
-        let id = |whom: Whom| match whom {
-            Whom::Me => me.id,
-            Whom::Learner => learner,
-            Whom::Nobody => 7,
+    let mut results = Vec::new();
+    for step in SCRIPT {
+        let id = |target: Target| match target {
+            Target::Own => me.id,
+            Target::Learner => learner,
+            Target::Unknown => 7,
         };
         let urls = |url: Option<&str>| url.map_or(me.peer_ur_ls.clone(), |url| vec![url.to_string()]);
-        let members = match *ask {
-            Ask::AddLearner(url) => {
+        let members = match *step {
+            Step::AddLearner(url) => {
                 let request = MemberAddRequest {
                     peer_ur_ls: urls(url),
                     is_learner: true,
                 };
                 cluster.member_add(request).await.map(|added| {
                     let added = added.into_inner();
-                    learner = added.member.expect("a member").id;
+                    learner = added.member.unwrap().id;
                     added.members
                 })
             }
-            Ask::Remove(whom) => {
-                let request = MemberRemoveRequest { id: id(whom) };
+            Step::Remove(target) => {
+                let request = MemberRemoveRequest { id: id(target) };
                 cluster
                     .member_remove(request)
                     .await
                     .map(|r| r.into_inner().members)
             }
-            Ask::Promote(whom) => {
-                let request = MemberPromoteRequest { id: id(whom) };
+            Step::Promote(target) => {
+                let request = MemberPromoteRequest { id: id(target) };
                 cluster
                     .member_promote(request)
                     .await
                     .map(|r| r.into_inner().members)
             }
-            Ask::Update(whom, url) => {
+            Step::Update(target, url) => {
                 let request = MemberUpdateRequest {
-                    id: id(whom),
+                    id: id(target),
                     peer_ur_ls: urls(url),
                 };
                 cluster
@@ -115,8 +113,10 @@ async fn follow_script(endpoint: &str) -> Vec<Result<Vec<String>, (Code, String)
                     .await
                     .map(|r| r.into_inner().members)
             }
-            Ask::MoveLeader(whom) => {
-                let request = MoveLeaderRequest { target_id: id(whom) };
+            Step::MoveLeader(target) => {
+                let request = MoveLeaderRequest {
+                    target_id: id(target),
+                };
                 maintenance.move_leader(request).await.map(|_| Vec::new())
             }
         };
@@ -132,7 +132,7 @@ async fn follow_script(endpoint: &str) -> Vec<Result<Vec<String>, (Code, String)
                 !member.name.is_empty()
             )
         };
-        answers.push(match members {
+        results.push(match members {
             Ok(members) => {
                 let mut lines: Vec<String> = members.iter().map(listed).collect();
                 lines.sort();
@@ -141,31 +141,28 @@ async fn follow_script(endpoint: &str) -> Vec<Result<Vec<String>, (Code, String)
             Err(status) => Err((status.code(), status.message().to_string())),
         });
     }
-    answers
+    results
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn single_member_responses_match_etcd() {
-    let Some(binary) = Etcd::find() else {
-        println!("skipped: no etcd on this machine");
-        return;
-    };
     let cluster = Cluster::start(1).await;
     let ours = follow_script(&cluster.members[0].client_url).await;
-    let etcd = Etcd::start(&binary).await;
+    let etcd = Etcd::start(&Etcd::binary()).await;
     let theirs = follow_script(&etcd.endpoint).await;
-    for ((ask, ours), theirs) in SCRIPT.iter().zip(&ours).zip(&theirs) {
+    for ((step, ours), theirs) in SCRIPT.iter().zip(&ours).zip(&theirs) {
         match (ours, theirs) {
             // Older versions lose the status code of some errors.
-            (Err((_, ours)), Err((Code::Unknown, theirs))) => assert_eq!(ours, theirs, "{ask:?}"),
-            _ => assert_eq!(ours, theirs, "{ask:?}"),
+            (Err((_, ours)), Err((Code::Unknown, theirs))) => assert_eq!(ours, theirs, "{step:?}"),
+            _ => assert_eq!(ours, theirs, "{step:?}"),
         }
     }
 }
 
 /// Runs `etcdctl member add`, and returns the new ID and the printed settings as flags.
-fn etcdctl_member_add(cluster: &Cluster, name: &str, url: &str, learner: bool) -> Option<(u64, Vec<String>)> {
-    let mut command = Command::new("etcdctl");
+fn etcdctl_member_add(cluster: &Cluster, name: &str, url: &str, learner: bool) -> (u64, Vec<String>) {
+    let mut command = Command::new(require("etcdctl"));
     command
         .env("ETCDCTL_API", "3")
         .arg("--endpoints")
@@ -174,53 +171,48 @@ fn etcdctl_member_add(cluster: &Cluster, name: &str, url: &str, learner: bool) -
     if learner {
         command.arg("--learner");
     }
-    let Ok(output) = command.output() else {
-        println!("skipped: no etcdctl on this machine");
-        return None;
-    };
-    let text = String::from_utf8(output.stdout).expect("text");
+    let output = command.output().unwrap();
+    let text = String::from_utf8(output.stdout).unwrap();
     assert!(
         output.status.success(),
         "{}",
         String::from_utf8_lossy(&output.stderr)
     );
-    let id = text.split_whitespace().nth(1).expect("Member ID added to …");
-    let id = u64::from_str_radix(id, 16).expect("an id");
+    let id = text.split_whitespace().nth(1).unwrap();
+    let id = u64::from_str_radix(id, 16).unwrap();
     let variables = text.lines().filter_map(|line| line.strip_prefix("ETCD_"));
     let flags = variables.flat_map(|line| {
-        let (name, value) = line.split_once('=').expect("NAME=\"value\"");
+        let (name, value) = line.split_once('=').unwrap();
         let flag = format!("--{}", name.to_lowercase().replace('_', "-"));
         [flag, value.trim_matches('"').to_string()]
     });
-    let flags: Vec<String> = flags.collect();
-    Some((id, flags))
+    (id, flags.collect())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcdctl"]
 async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
     let mut cluster = Cluster::start(1).await;
-    cluster.client(0).put("key", "before").await.expect("a put");
-    for (learner, then) in [(false, "n1 n2"), (true, "n1 n2 n3(learner)")] {
+    cluster.client(0).put("key", "before").await.unwrap();
+    for (learner, expected) in [(false, "n1 n2"), (true, "n1 n2 n3(learner)")] {
         let new = cluster.one_more().await;
         let name = cluster.members[new].name.clone();
         let url = cluster.members[new].peer_url.clone();
-        let Some((id, flags)) = etcdctl_member_add(&cluster, &name, &url, learner) else {
-            return;
-        };
+        let (id, flags) = etcdctl_member_add(&cluster, &name, &url, learner);
         // The member's flags already include its name and advertised URL.
-        let told = flags
+        let cluster_flags = flags
             .chunks(2)
             .filter(|flag| flag[0].starts_with("--initial-cluster"));
-        let told: Vec<&str> = told.flatten().map(String::as_str).collect();
-        assert_eq!(told.len(), 4, "{flags:?}");
-        cluster.set_finds(new, &told);
+        let cluster_flags: Vec<&str> = cluster_flags.flatten().map(String::as_str).collect();
+        assert_eq!(cluster_flags.len(), 4, "{flags:?}");
+        cluster.set_finds(new, &cluster_flags);
         cluster.spawn(new);
         assert_eq!(
             id_of(&cluster, new).await,
             id,
-            "it lives under the id that was announced"
+            "the member must use the ID that etcdctl printed"
         );
-        await_list(&cluster, 0, then).await;
+        await_list(&cluster, 0, expected).await;
         await_local(&cluster, new, "key", "before").await;
     }
     let learner = 2;
@@ -240,7 +232,7 @@ async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
         Code::FailedPrecondition,
         NOT_FOR_LEARNERS,
     );
-    assert!(cluster.status(learner).await.expect("a status").is_learner);
+    assert!(cluster.status(learner).await.unwrap().is_learner);
     // The leader considers the learner to be lagging.
     let id = id_of(&cluster, learner).await;
     let leader = cluster.leader().await;

@@ -13,7 +13,7 @@ use crate::support::proxy::Link;
 async fn await_links(cluster: &Cluster) {
     for member in 0..cluster.members.len() {
         await_status(cluster, member, "links in both directions", |status| {
-            let links = status["links"].as_object().expect("links");
+            let links = status["links"].as_object().unwrap();
             let is_up = |link: &serde_json::Value| link["up"] == true && link["inbound"] == true;
             links.len() == cluster.members.len() - 1 && links.values().all(is_up)
         })
@@ -38,9 +38,9 @@ async fn kill_leader(cluster: &mut Cluster) -> usize {
                 reader.get("key"),
                 holder.lease_keep_alive_once(lease)
             );
-            put.expect("a put");
-            get.expect("a get");
-            assert_eq!(renewal.expect("a renewal").ttl, 600);
+            put.unwrap();
+            get.unwrap();
+            assert_eq!(renewal.unwrap().ttl, 600);
         }
     });
     let served = tokio::time::timeout(PATIENCE, futures::future::join_all(requests));
@@ -113,10 +113,10 @@ async fn most_up_to_date_survivor_wins_in_one_round() {
         let behind = (leader + offset) % 3;
         let ahead = (leader + 3 - offset) % 3;
         cluster.set_link(behind, Link::Late(Duration::from_millis(300)));
-        cluster.client(leader).put("key", "value").await.expect("a put");
+        cluster.client(leader).put("key", "value").await.unwrap();
         cluster.kill(leader);
         cluster.set_link(behind, Link::Up);
-        cluster.client(behind).put("key", "value").await.expect("a put");
+        cluster.client(behind).put("key", "value").await.unwrap();
         assert_eq!(term(&cluster, ahead).await, before + 1);
         cluster.restart(leader).await;
     }

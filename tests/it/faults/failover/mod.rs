@@ -68,13 +68,13 @@ async fn grant_lease(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
     library_client(cluster, member)
         .lease_grant(request)
         .await
-        .expect("a lease")
+        .unwrap()
         .id
 }
 
 fn library_client(cluster: &Cluster, member: usize) -> pontoon::client::Client {
     let endpoint = [cluster.members[member].client_url.clone()];
-    pontoon::client::Client::new(&endpoint, PATIENCE, PATIENCE).expect("a client")
+    pontoon::client::Client::new(&endpoint, PATIENCE, PATIENCE).unwrap()
 }
 
 /// Reads the member's local state with a serializable get.
@@ -103,11 +103,11 @@ async fn every_member_serves_writes_and_reads() {
     let cluster = Cluster::start(3).await;
     for writer in 0..3 {
         let value = format!("by member {writer}");
-        let revision = cluster.client(writer).put("key", &value).await.expect("a put");
+        let revision = cluster.client(writer).put("key", &value).await.unwrap();
         assert_eq!(revision, 2 + writer as i64);
         for reader in 0..3 {
             // Reads are linearizable, so every member returns the new value immediately.
-            let found = cluster.client(reader).get("key").await.expect("a get");
+            let found = cluster.client(reader).get("key").await.unwrap();
             assert_eq!(
                 found.as_deref(),
                 Some(value.as_str()),
@@ -125,12 +125,12 @@ async fn serializable_read_sees_writes_made_through_the_same_member() {
         let mut client = cluster.client(member);
         for number in 0..300 {
             let value = number.to_string();
-            client.put("key", &value).await.expect("a put");
+            client.put("key", &value).await.unwrap();
             let answer = client.call(get("key", true)).await;
             let Ok(Response::Range(range)) = answer else {
                 panic!("no range: {answer:?}");
             };
-            assert_eq!(range.kvs[0].value, value, "by itself, member {member}");
+            assert_eq!(range.kvs[0].value, value, "member {member}");
         }
     }
 }
@@ -141,8 +141,8 @@ async fn members_agree_on_the_member_list() {
     let lists = futures::future::join_all((0..3).map(|member| cluster.member_list(member))).await;
     let mut ids = Vec::new();
     for list in lists {
-        let list = list.expect("a member list");
-        let cluster_id = list.header.expect("a header").cluster_id;
+        let list = list.unwrap();
+        let cluster_id = list.header.unwrap().cluster_id;
         let mut members: Vec<_> = list
             .members
             .iter()
@@ -175,7 +175,7 @@ async fn restarted_cluster_does_not_wait_for_the_election_timeout() {
             (0..size).for_each(|member| cluster.kill(member));
             (0..size).for_each(|member| cluster.spawn(member));
             let gap = put_somewhere(&cluster, "after", "2").await;
-            println!("{size} started again: the next write was acknowledged after {gap:?}");
+            println!("{size} members restarted: the next write was acknowledged after {gap:?}");
             assert!(gap < TIMER, "{size} members: the gap was {gap:?}");
         }
     }
@@ -186,17 +186,14 @@ async fn restarted_follower_does_not_depose_the_leader() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
-    let term = cluster.status(leader).await.expect("its status").raft_term;
+    let term = cluster.status(leader).await.unwrap().raft_term;
     for _ in 0..3 {
         cluster.kill(follower);
         put_somewhere(&cluster, "while it is gone", "1").await;
         cluster.restart(follower).await;
         await_local(&cluster, follower, "while it is gone", "1").await;
-        let now = cluster.status(leader).await.expect("its status");
-        assert_eq!(
-            (now.leader, now.raft_term),
-            (now.header.expect("a header").member_id, term)
-        );
+        let now = cluster.status(leader).await.unwrap();
+        assert_eq!((now.leader, now.raft_term), (now.header.unwrap().member_id, term));
     }
 }
 
@@ -222,13 +219,13 @@ async fn leader_transfers_leadership_on_graceful_shutdown() {
     put_somewhere(&cluster, "before", "1").await;
     let start = Instant::now();
     let status = cluster.terminate(leader).await;
-    assert_eq!(status.code(), Some(0), "SIGTERM is an order, not an accident");
-    println!("SIGTERM: the process ended after {:?}", start.elapsed());
+    assert_eq!(status.code(), Some(0), "a graceful shutdown must exit with 0");
+    println!("SIGTERM: the process exited after {:?}", start.elapsed());
     let gap = put_somewhere(&cluster, "after", "2").await;
     println!("the next write was acknowledged {gap:?} later");
     assert!(
         gap < Duration::from_millis(900),
-        "leadership was not handed over: the gap was {gap:?}"
+        "leadership was not transferred: the gap was {gap:?}"
     );
     cluster.restart(leader).await;
     await_local(&cluster, leader, "after", "2").await;
@@ -242,7 +239,7 @@ async fn killing_all_members_at_once_loses_nothing() {
         client
             .put(&format!("key {number}"), &format!("value {number}"))
             .await
-            .expect("a put");
+            .unwrap();
     }
     for member in 0..3 {
         cluster.kill(member);
@@ -256,12 +253,12 @@ async fn killing_all_members_at_once_loses_nothing() {
             .client(member)
             .call(Request::Range(everything()))
             .await
-            .expect("a range");
+            .unwrap();
         let Response::Range(range) = answer else {
-            unreachable!("a range answers a range")
+            unreachable!("not a range response")
         };
         assert_eq!(range.count, 200);
-        assert_eq!(range.header.expect("a header").revision, 201);
+        assert_eq!(range.header.unwrap().revision, 201);
         for kv in &range.kvs {
             let number = String::from_utf8_lossy(&kv.key).replace("key ", "");
             assert_eq!(kv.value, format!("value {number}").as_bytes());
@@ -270,7 +267,7 @@ async fn killing_all_members_at_once_loses_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_quorum_nothing_is_acknowledged() {
+async fn minority_rejects_writes_and_linearizable_reads() {
     let mut cluster = Cluster::start(3).await;
     put_somewhere(&cluster, "key", "1").await;
     cluster.kill(1);
@@ -279,12 +276,12 @@ async fn without_a_quorum_nothing_is_acknowledged() {
     let put = tokio::time::timeout(Duration::from_secs(3), client.put("key", "2")).await;
     assert!(
         !matches!(put, Ok(Ok(_))),
-        "one of three acknowledged a write: {put:?}"
+        "a minority acknowledged a write: {put:?}"
     );
     let read = tokio::time::timeout(Duration::from_secs(3), client.get("key")).await;
     assert!(
         !matches!(read, Ok(Ok(_))),
-        "one of three answered a linearizable read: {read:?}"
+        "a minority served a linearizable read: {read:?}"
     );
     assert!(
         local(&cluster, 0, "key").await.is_some(),
@@ -301,7 +298,7 @@ async fn paused_leader_serves_no_stale_read() {
     let leader = cluster.leader().await;
     // Connect before the pause, so that the request waits in the paused process's socket buffer.
     let mut waiting = cluster.client(leader);
-    waiting.get("key").await.expect("a get");
+    waiting.get("key").await.unwrap();
     cluster.pause(leader);
     let read = tokio::spawn(async move {
         let answer = waiting
@@ -328,7 +325,7 @@ async fn paused_leader_serves_no_stale_read() {
             "the resumed leader served a stale read"
         );
     }
-    if let Ok(value) = read.await.expect("the read ends") {
+    if let Ok(value) = read.await.unwrap() {
         assert!(value == "new" || value == "old", "{value:?}");
     }
     await_local(&cluster, leader, "key", "new").await;
@@ -337,7 +334,7 @@ async fn paused_leader_serves_no_stale_read() {
 /// Puts through every member, so that all are connected and have a leader.
 async fn put_through_each(cluster: &Cluster) {
     for member in 0..3 {
-        cluster.client(member).put("warm", "1").await.expect("a put");
+        cluster.client(member).put("warm", "1").await.unwrap();
     }
 }
 
@@ -350,7 +347,7 @@ fn put_through_followers(cluster: &Cluster, leader: usize, count: usize) -> Join
             let answer = client
                 .call_within(Duration::from_secs(5), Request::Put(put))
                 .await;
-            answer.expect("a put");
+            answer.unwrap();
         }
     });
     let puts: Vec<_> = puts.collect();
@@ -361,7 +358,7 @@ fn put_through_followers(cluster: &Cluster, leader: usize, count: usize) -> Join
 
 /// Waits until a member has `count` pending proposals.
 async fn await_proposals(cluster: &Cluster, member: usize, count: usize) {
-    wait_for(PATIENCE, "proposals to be under way", || async {
+    wait_for(PATIENCE, "pending proposals", || async {
         let page = http::get(&cluster.members[member].client_url, "/metrics")
             .await
             .text();
@@ -392,7 +389,7 @@ async fn writes_forwarded_to_a_paused_leader_apply_once() {
     put_through_each(&cluster).await;
     cluster.pause(leader);
     let puts = put_through_followers(&cluster, leader, KEYS);
-    puts.await.expect("all are put");
+    puts.await.unwrap();
     // The old leader resumes with all the forwarded writes in its socket buffers.
     cluster.resume(leader);
     await_local(&cluster, leader, "key 0", "once").await;
@@ -409,7 +406,7 @@ async fn writes_forwarded_to_a_killed_leader_apply_once() {
     // The writes have reached the leader's sockets, or are about to.
     await_proposals(&cluster, (leader + 1) % 3, KEYS / 2).await;
     cluster.kill(leader);
-    puts.await.expect("all are put");
+    puts.await.unwrap();
     cluster.restart(leader).await;
     await_local(&cluster, leader, "key 0", "once").await;
     assert_put_once(&cluster, KEYS).await;
@@ -423,30 +420,18 @@ async fn wiped_member_rejoins_under_a_new_id() {
         client
             .put(&format!("key {}", number % 50), &number.to_string())
             .await
-            .expect("a put");
+            .unwrap();
     }
     let wiped = 2;
-    let id_before = cluster
-        .status(wiped)
-        .await
-        .expect("a status")
-        .header
-        .expect("a header")
-        .member_id;
+    let id_before = cluster.status(wiped).await.unwrap().header.unwrap().member_id;
     cluster.kill(wiped);
     cluster.wipe(wiped);
     cluster.restart(wiped).await;
     await_local(&cluster, wiped, "key 49", "599").await;
-    let id = cluster
-        .status(wiped)
-        .await
-        .expect("a status")
-        .header
-        .expect("a header")
-        .member_id;
+    let id = cluster.status(wiped).await.unwrap().header.unwrap().member_id;
     assert_ne!(
         id, id_before,
-        "an id whose votes are forgotten must not vote again"
+        "a member that lost its votes must not reuse its ID"
     );
     // The member already serves requests during the two steps in which it replaces its old ID.
     wait_for(PATIENCE, "the old member to leave the list", || async {

@@ -21,20 +21,20 @@ async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests
     for link in [Link::Hold, Link::Cut] {
         let cluster = Cluster::start(3).await;
         put_through_each(&cluster).await;
-        let sick = cluster.leader().await;
-        let url = &cluster.members[sick].client_url;
-        cluster.set_link(sick, link);
-        for healthy in [(sick + 1) % 3, (sick + 2) % 3] {
-            cluster.client(healthy).put("key", "value").await.expect("a put");
-            cluster.client(healthy).get("key").await.expect("a get");
+        let faulty = cluster.leader().await;
+        let url = &cluster.members[faulty].client_url;
+        cluster.set_link(faulty, link);
+        for healthy in [(faulty + 1) % 3, (faulty + 2) % 3] {
+            cluster.client(healthy).put("key", "value").await.unwrap();
+            cluster.client(healthy).get("key").await.unwrap();
         }
         cluster
-            .await_logged(sick, "the successor is connected to more voters")
+            .await_logged(faulty, "the successor is connected to more voters")
             .await;
-        let problem = format!("{} receives no connections from", cluster.members[sick].name);
-        cluster.await_logged((sick + 1) % 3, &problem).await;
+        let problem = format!("{} receives no connections from", cluster.members[faulty].name);
+        cluster.await_logged((faulty + 1) % 3, &problem).await;
 
-        await_status(&cluster, sick, "unavailable", |status| {
+        await_status(&cluster, faulty, "unavailable", |status| {
             status["unavailable"].is_string()
         })
         .await;
@@ -48,29 +48,22 @@ async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests
             ready.text()
         );
         // Not "request timed out", which would come after seven seconds.
-        let put = cluster
-            .client(sick)
-            .put("key", "other")
-            .await
-            .expect_err("no put");
-        let get = cluster.client(sick).get("key").await.expect_err("no get");
+        let put = cluster.client(faulty).put("key", "other").await.unwrap_err();
+        let get = cluster.client(faulty).get("key").await.unwrap_err();
         for refusal in [put, get] {
             assert_eq!(
                 (refusal.code(), refusal.message()),
                 (Code::Unavailable, "etcdserver: no leader")
             );
         }
-        let endpoints = [url.clone(), cluster.members[(sick + 1) % 3].client_url.clone()];
-        let client = Client::new(&endpoints, PATIENCE, PATIENCE).expect("a client");
-        client
-            .put(put_request(b"key", b"other"))
-            .await
-            .expect("the client moves on");
+        let endpoints = [url.clone(), cluster.members[(faulty + 1) % 3].client_url.clone()];
+        let client = Client::new(&endpoints, PATIENCE, PATIENCE).unwrap();
+        client.put(put_request(b"key", b"other")).await.unwrap();
 
         let leader = cluster.leader().await;
-        cluster.set_link(sick, Link::Up);
-        cluster.await_logged(sick, "can serve requests again").await;
-        cluster.await_serving(sick).await;
+        cluster.set_link(faulty, Link::Up);
+        cluster.await_logged(faulty, "can serve requests again").await;
+        cluster.await_serving(faulty).await;
         assert_eq!(cluster.leader().await, leader, "leadership does not move back");
     }
 }
@@ -129,17 +122,10 @@ async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
     let mut request = tonic::Request::new(tokio_stream::once(create).chain(tokio_stream::pending()));
     request
         .metadata_mut()
-        .insert("hasleader", "true".parse().expect("text"));
+        .insert("hasleader", "true".parse().unwrap());
     let mut client = WatchClient::new(channel(&cluster.members[paused].client_url));
-    let mut responses = client.watch(request).await.expect("a stream").into_inner();
-    assert!(
-        responses
-            .message()
-            .await
-            .expect("a response")
-            .expect("open")
-            .created
-    );
+    let mut responses = client.watch(request).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
 
     cluster.pause(paused);
     // The duration of the fault. Streams are closed after three seconds without a leader.
@@ -148,12 +134,8 @@ async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
         .client((paused + 1) % 3)
         .put("key", "value")
         .await
-        .expect("a put");
+        .unwrap();
     cluster.resume(paused);
-    let response = responses
-        .message()
-        .await
-        .expect("the watch goes on")
-        .expect("open");
+    let response = responses.message().await.unwrap().unwrap();
     assert_eq!(response.events.len(), 1);
 }

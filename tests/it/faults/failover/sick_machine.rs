@@ -44,15 +44,17 @@ async fn await_leader_among(playground: &Playground, members: [u16; 2]) -> u16 {
 async fn leader_that_cannot_dial_out_is_replaced_while_followers_read() {
     let _machine = machine().await;
     let playground = Playground::start();
-    let sick = playground.leader().await;
-    let [behind, ahead] = others(sick);
-    let link = |mode| json!({"act": "link", "from": format!("node{sick}"), "to": format!("node{behind}"), "mode": mode});
+    let faulty = playground.leader().await;
+    let [behind, ahead] = others(faulty);
+    let from = format!("node{faulty}");
+    let to = format!("node{behind}");
+    let link = |mode| json!({"act": "link", "from": from, "to": to, "mode": mode});
     playground.act(link("cut")).await;
     Client::new(&playground.url(ahead))
         .put("key", "old")
         .await
-        .expect("a put");
-    playground.set(sick, "firewall", "outbound").await;
+        .unwrap();
+    playground.set(faulty, "firewall", "outbound").await;
     playground.act(link("up")).await;
     // Each read index from the leader refers to an entry that this member lacks.
     let mut reader = Client::new(&playground.url(behind));
@@ -63,7 +65,7 @@ async fn leader_that_cannot_dial_out_is_replaced_while_followers_read() {
     };
     tokio::select! {
         () = reads => {}
-        _ = await_leader_among(&playground, others(sick)) => {}
+        _ = await_leader_among(&playground, others(faulty)) => {}
     }
 }
 
@@ -86,44 +88,41 @@ async fn partition_between_leader_and_follower_makes_the_third_member_the_leader
 async fn leader_with_a_hung_disk_is_replaced_and_fails_requests() {
     let _machine = machine().await;
     let playground = Playground::start();
-    let sick = playground.leader().await;
-    playground.set(sick, "disk", "hung").await;
+    let faulty = playground.leader().await;
+    playground.set(faulty, "disk", "hung").await;
     // More than the log's backlog can hold.
-    let mut client = Client::new(&playground.url(others(sick)[0]));
+    let mut client = Client::new(&playground.url(others(faulty)[0]));
     for number in 0..48 {
         let put = PutRequest {
             key: format!("large {number}").into(),
             value: vec![b'x'; 1 << 20].into(),
             ..PutRequest::default()
         };
-        client
-            .call_within(PATIENCE, Request::Put(put))
-            .await
-            .expect("a put");
+        client.call_within(PATIENCE, Request::Put(put)).await.unwrap();
     }
-    await_leader_among(&playground, others(sick)).await;
+    await_leader_among(&playground, others(faulty)).await;
 
     let ready = wait_for(PATIENCE, "the member to fail /readyz", || async {
-        let ready = http::get(&playground.url(sick), "/readyz").await;
+        let ready = http::get(&playground.url(faulty), "/readyz").await;
         (ready.status == 503).then(|| ready.text())
     });
     assert!(ready.await.contains("writes to its log do not complete"));
-    let refusal = Client::new(&playground.url(sick))
+    let refusal = Client::new(&playground.url(faulty))
         .put("key", "other")
         .await
-        .expect_err("no put");
+        .unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: no leader");
-    playground.set(sick, "disk", "ok").await;
-    await_service(&playground, [sick, others(sick)[0]]).await;
+    playground.set(faulty, "disk", "ok").await;
+    await_service(&playground, [faulty, others(faulty)[0]]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_with_a_slow_disk_transfers_leadership() {
     let _machine = machine().await;
     let playground = Playground::start();
-    let sick = playground.leader().await;
-    playground.set(sick, "disk", "slow").await;
-    await_leader_among(&playground, others(sick)).await;
+    let faulty = playground.leader().await;
+    playground.set(faulty, "disk", "slow").await;
+    await_leader_among(&playground, others(faulty)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -24,11 +24,9 @@ const STEPS: usize = 12;
 const MAX_MEMBERS: usize = 4;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn random_history_is_taken_over_unchanged() {
     let binaries: Vec<_> = Etcd::binaries_by_version().into_iter().collect();
-    if binaries.is_empty() {
-        return;
-    }
     let first = from_env("PONTOON_SEED", 1);
     for seed in first..first + from_env("PONTOON_HISTORIES", 1) {
         let (version, etcd) = &binaries[seed as usize % binaries.len()];
@@ -41,7 +39,7 @@ async fn take_over(etcd: &Path, seed: u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut site = Site::new(etcd.to_path_buf(), rng.random_range(1..=3)).await;
     // The members come from the WAL alone, from a .snap file alone, or from both.
-    let snapshot_count = [2, 15, 100_000].choose(&mut rng).expect("not empty");
+    let snapshot_count = [2, 15, 100_000].choose(&mut rng).unwrap();
     site.etcd_flags = vec![format!("--snapshot-count={snapshot_count}")];
     site.start_all_etcd();
     site.put("k", "etcd").await;
@@ -67,7 +65,7 @@ async fn take_over(etcd: &Path, seed: u64) {
             .nodes
             .iter()
             .find(|node| member.peer_ur_ls == [node.peer_url.clone()]);
-        member.is_learner = node.expect("etcd lists only its members").is_learner;
+        member.is_learner = node.unwrap().is_learner;
     }
     let running = site.running();
     site.stop_all().await;
@@ -142,7 +140,7 @@ impl History {
         let rng = &mut self.rng;
         let size = site.nodes.len();
         let learner = site.nodes.iter().position(|node| node.is_learner);
-        let voter = *site.running_voters().choose(rng).expect("a voter");
+        let voter = *site.running_voters().choose(rng).unwrap();
         match (rng.random_range(0..12), learner) {
             (0..=3, None) if size < MAX_MEMBERS => {
                 let is_learner = rng.random_bool(0.6);
@@ -170,7 +168,7 @@ impl History {
                     peer_ur_ls: vec![site.nodes[voter].peer_url.clone()],
                     is_learner: false,
                 };
-                site.cluster().member_add(request).await.expect_err("rejected");
+                site.cluster().member_add(request).await.unwrap_err();
             }
             (9, _) => self.compact().await,
             _ => self.add_user().await,

@@ -5,7 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::site::{Site, retry, run, text};
+use crate::storage::fixtures::unpack;
 use crate::support::cluster::BINARY;
+use crate::support::etcd::Etcd;
 
 /// Starts a Pontoon cluster in which `k` is `first`. This does not need etcd.
 async fn pontoon(size: usize) -> Site {
@@ -21,21 +23,11 @@ async fn restart_serves(site: &mut Site, value: &str) {
     site.stop_all().await;
 }
 
-fn unpack(fixture: &str, data_dir: &Path) {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/fixtures")
-        .join(fixture);
-    fs::create_dir(data_dir).expect("a new directory");
-    let mut tar = std::process::Command::new("tar");
-    tar.arg("-xzf").arg(archive).arg("-C").arg(data_dir);
-    assert!(tar.status().expect("tar runs").success());
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_member_joins_again_after_member_dir_is_wiped() {
     let mut site = pontoon(2).await;
     let removed = site.remove(1).await;
-    fs::remove_dir_all(removed.data_dir.join("member")).expect("removed");
+    fs::remove_dir_all(removed.data_dir.join("member")).unwrap();
     let at = site.add(true).await;
     site.nodes[at].data_dir = removed.data_dir.clone();
     site.start_pontoon(at);
@@ -48,43 +40,60 @@ async fn member_dir_carries_the_data_when_it_is_moved() {
     site.kill(0);
     let member = site.nodes[0].data_dir.join("member");
     let aside = site.path("aside");
-    fs::rename(&member, &aside).expect("moved");
+    fs::rename(&member, &aside).unwrap();
     site.start_pontoon(0);
     site.all_serve("k", "").await;
     site.put("k", "second").await;
     site.stop_all().await;
 
-    fs::create_dir(site.path("other")).expect("made");
-    fs::rename(&member, site.path("other/member")).expect("moved");
-    fs::rename(&aside, &member).expect("moved");
+    fs::create_dir(site.path("other")).unwrap();
+    fs::rename(&member, site.path("other/member")).unwrap();
+    fs::rename(&aside, &member).unwrap();
     restart_serves(&mut site, "first").await;
     site.nodes[0].data_dir = site.path("other");
     restart_serves(&mut site, "second").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_into_member_dir_replaces_the_data() {
-    let Some(mut site) = Site::without_processes(1).await else {
-        return;
-    };
+/// Restores a backup with `tool`, both in place and through another directory.
+async fn check_restore_into_member_dir(mut site: Site, tool: &Path) {
     site.start_pontoon(0);
     site.put("k", "backed up").await;
     let file = site.save();
     let root = site.nodes[0].data_dir.clone();
     site.stop_all().await;
-    site.start_etcd(0);
-    site.fails_with(0, "not a directory").await;
-    let ours = PathBuf::from(BINARY);
-    let etcds = site.etcdutl();
-    for (tool, into) in [(&ours, ""), (&etcds, ""), (&ours, "new"), (&etcds, "new")] {
+    for into in ["", "new"] {
         site.start_pontoon(0);
         site.put("k", "spoiled").await;
         site.stop_all().await;
-        fs::remove_dir_all(root.join("member")).expect("removed");
+        fs::remove_dir_all(root.join("member")).unwrap();
         site.restore(tool, &file, 0, &root.join(into));
-        fs::rename(root.join(into).join("member"), root.join("member")).expect("moved");
+        fs::rename(root.join(into).join("member"), root.join("member")).unwrap();
         restart_serves(&mut site, "backed up").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_into_member_dir_replaces_the_data() {
+    check_restore_into_member_dir(Site::new(PathBuf::new(), 1).await, Path::new(BINARY)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcdutl_restore_into_member_dir_replaces_the_data() {
+    let site = Site::new(Etcd::binary(), 1).await;
+    let tool = site.etcdutl();
+    check_restore_into_member_dir(site, &tool).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcd_does_not_start_in_a_pontoon_data_directory() {
+    let mut site = Site::new(Etcd::binary(), 1).await;
+    site.start_pontoon(0);
+    site.put("k", "pontoon").await;
+    site.stop_all().await;
+    site.start_etcd(0);
+    site.fails_with(0, "not a directory").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,12 +134,12 @@ async fn renamed_member_keeps_its_id_and_publishes_the_new_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_save_does_not_write_through_a_part_link() {
     let site = pontoon(1).await;
-    fs::write(site.path("other"), "kept").expect("written");
+    fs::write(site.path("other"), "kept").unwrap();
     for target in ["other", "missing"] {
-        std::os::unix::fs::symlink(target, site.path("backup.db.part")).expect("linked");
+        std::os::unix::fs::symlink(target, site.path("backup.db.part")).unwrap();
         run(BINARY, &["snapshot", "status", text(&site.save())]);
     }
-    assert_eq!(fs::read(site.path("other")).expect("read"), b"kept");
+    assert_eq!(fs::read(site.path("other")).unwrap(), b"kept");
     assert!(!site.path("missing").exists());
 }
 
@@ -147,26 +156,36 @@ async fn earlier_takeovers_still_open_and_are_fenced() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_alongside_a_0_1_0_member_is_rejected() {
-    let Some(mut site) = Site::with_etcd(1).await else {
-        return;
-    };
+/// Restores a backup of the running site with each tool, into a directory that 0.1.0 took over.
+async fn check_restore_alongside_a_0_1_0_member(mut site: Site, tools: &[PathBuf]) {
     site.put("k", "backed up").await;
     let file = site.save();
     site.stop_all().await;
     let root = site.path("upgraded");
     unpack("takeover-0.1.0.tar.gz", &root);
     site.nodes[0].data_dir = root.clone();
-    for tool in [site.etcdutl(), BINARY.into()] {
-        fs::remove_dir_all(root.join("member")).expect("removed");
-        site.restore(&tool, &file, 0, &site.path("new"));
-        fs::rename(site.path("new/member"), root.join("member")).expect("moved");
+    for tool in tools {
+        fs::remove_dir_all(root.join("member")).unwrap();
+        site.restore(tool, &file, 0, &site.path("new"));
+        fs::rename(site.path("new/member"), root.join("member")).unwrap();
         site.start_pontoon(0);
         site.fails_with(0, "holds two members").await;
     }
-    fs::remove_dir_all(root.join("member")).expect("removed");
+    fs::remove_dir_all(root.join("member")).unwrap();
     restart_serves(&mut site, "pontoon").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_alongside_a_0_1_0_member_is_rejected() {
+    check_restore_alongside_a_0_1_0_member(pontoon(1).await, &[BINARY.into()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn restore_of_an_etcd_snapshot_alongside_a_0_1_0_member_is_rejected() {
+    let site = Site::with_etcd(1).await;
+    let tools = [site.etcdutl(), BINARY.into()];
+    check_restore_alongside_a_0_1_0_member(site, &tools).await;
 }
 
 /// Pontoon 0.1.0 took over `k=etcd` and failed to start. Then etcd wrote `k=later`.

@@ -9,6 +9,7 @@ use std::fs;
 use pontoon::pb::etcdserverpb::{CompactionRequest, MemberAddRequest};
 
 use self::site::{Site, retry};
+use crate::support::etcd::Etcd;
 use crate::support::rpc::{Client, Request};
 
 /// Stops etcd, starts Pontoon on all nodes, and checks that they are one cluster with etcd's data.
@@ -21,10 +22,9 @@ async fn take_over(site: &mut Site, value: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn running_or_crashed_etcd_is_rejected() {
-    let Some(mut site) = Site::without_processes(1).await else {
-        return;
-    };
+    let mut site = Site::new(Etcd::binary(), 1).await;
     // Keep etcd from committing to its database before a graceful shutdown.
     site.etcd_flags = ["--backend-batch-interval=1h", "--backend-batch-limit=1000000"]
         .map(String::from)
@@ -49,10 +49,9 @@ async fn running_or_crashed_etcd_is_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn second_attempt_serves_what_etcd_wrote_in_between() {
-    let Some(mut site) = Site::with_etcd(2).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(2).await;
     site.stop_all().await;
     site.start_pontoon(0);
     site.logs(0, "waiting for etcd's voters").await;
@@ -64,10 +63,9 @@ async fn second_attempt_serves_what_etcd_wrote_in_between() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn etcd_starts_again_only_after_the_documented_steps() {
-    let Some(mut site) = Site::with_etcd(1).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(1).await;
     take_over(&mut site, "etcd").await;
     site.stop_all().await;
     site.start_etcd(0);
@@ -78,12 +76,12 @@ async fn etcd_starts_again_only_after_the_documented_steps() {
     site.stop_all().await;
 
     let member = site.nodes[0].data_dir.join("member");
-    fs::remove_file(member.join("snap")).expect("removed");
-    fs::rename(member.join("snap.etcd"), member.join("snap")).expect("moved");
+    fs::remove_file(member.join("snap")).unwrap();
+    fs::rename(member.join("snap.etcd"), member.join("snap")).unwrap();
     site.start_pontoon(0);
     site.fails_with(0, "holds two members").await;
     site.is_explained(0, "holds two members", "two-members");
-    fs::rename(member.join("pontoon"), site.path("pontoon.old")).expect("moved");
+    fs::rename(member.join("pontoon"), site.path("pontoon.old")).unwrap();
     site.start_etcd(0);
     site.all_serve("k", "etcd").await;
     site.put("k", "etcd again").await;
@@ -91,33 +89,28 @@ async fn etcd_starts_again_only_after_the_documented_steps() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn member_that_lost_its_own_files_rejoins_without_a_second_takeover() {
-    let Some(mut site) = Site::with_etcd(3).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(3).await;
     take_over(&mut site, "etcd").await;
     site.kill(2);
-    fs::remove_dir_all(site.nodes[2].data_dir.join("member/pontoon")).expect("removed");
+    fs::remove_dir_all(site.nodes[2].data_dir.join("member/pontoon")).unwrap();
     site.start_pontoon(2);
     site.all_serve("k", "pontoon").await;
     assert!(!site.log(2).contains("took over"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn voters_and_learner_with_one_name_and_no_flags_form_one_cluster() {
-    let Some(mut site) = Site::with_etcd(2).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(2).await;
     let learner = site.add(true).await;
     // etcd appends the second learner to its log, and then rejects it.
     let rejected = MemberAddRequest {
         peer_ur_ls: vec!["http://127.0.0.1:1".to_string()],
         is_learner: true,
     };
-    site.cluster()
-        .member_add(rejected)
-        .await
-        .expect_err("too many learners");
+    site.cluster().member_add(rejected).await.unwrap_err();
     site.start_etcd(learner);
     site.put("k", "etcd").await;
     site.stop_all().await;
@@ -141,10 +134,9 @@ async fn voters_and_learner_with_one_name_and_no_flags_form_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn added_promoted_and_updated_members_form_one_cluster() {
-    let Some(mut site) = Site::with_etcd(1).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(1).await;
     for is_learner in [true, false] {
         let at = site.add(is_learner).await;
         site.start_etcd(at);
@@ -166,10 +158,9 @@ async fn added_promoted_and_updated_members_form_one_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn lagging_voter_gets_the_newest_data_and_removed_voter_stays_out() {
-    let Some(mut site) = Site::with_etcd(4).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(4).await;
     // Stop this member first, so that it never learns of its removal.
     site.stop(3).await;
     let removed = site.remove(3).await;
@@ -185,22 +176,20 @@ async fn lagging_voter_gets_the_newest_data_and_removed_voter_stays_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn empty_directory_replaces_a_lost_voter() {
-    let Some(mut site) = Site::with_etcd(3).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(3).await;
     site.stop_all().await;
-    fs::remove_dir_all(&site.nodes[0].data_dir).expect("removed");
+    fs::remove_dir_all(&site.nodes[0].data_dir).unwrap();
     take_over(&mut site, "etcd").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn members_restored_from_different_snapshots_do_not_serve() {
-    let Some(mut site) = Site::with_etcd(1).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(1).await;
     let old = site.path("old.db");
-    fs::rename(site.save(), &old).expect("moved");
+    fs::rename(site.save(), &old).unwrap();
     site.put("k", "new").await;
     let new = site.save();
     site.replace_nodes(2);
@@ -211,17 +200,16 @@ async fn members_restored_from_different_snapshots_do_not_serve() {
     site.logs(0, "inconsistent data").await;
     site.is_explained(0, "inconsistent data", "members-differ");
     site.stop_all().await;
-    fs::remove_dir_all(site.nodes[0].data_dir.join("member")).expect("removed");
+    fs::remove_dir_all(site.nodes[0].data_dir.join("member")).unwrap();
     site.restore(&site.etcdutl(), &new, 0, &site.nodes[0].data_dir);
     take_over(&mut site, "new").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
     for wal_dir in ["wal", "n1/wal", "n1/member/wal"] {
-        let Some(mut site) = Site::without_processes(1).await else {
-            return;
-        };
+        let mut site = Site::new(Etcd::binary(), 1).await;
         let flag = format!("--wal-dir={}", site.path(wal_dir).display());
         site.nodes[0].flags.push(flag.clone());
         // The failed start leaves a member without a cluster, whose log is linked to the directory that etcd
@@ -237,7 +225,7 @@ async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
         };
         let mut client = Client::new(site.endpoint());
         retry("get", async || client.get("k").await).await;
-        client.call(Request::Compact(compact)).await.expect("compacted");
+        client.call(Request::Compact(compact)).await.unwrap();
         site.put("k", "etcd").await;
         if wal_dir == "wal" {
             site.stop_all().await;
@@ -257,10 +245,9 @@ async fn etcd_with_wal_dir_and_compaction_at_zero_is_taken_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn leftover_force_new_cluster_is_rejected_and_etcd_still_starts() {
-    let Some(mut site) = Site::with_etcd(1).await else {
-        return;
-    };
+    let mut site = Site::with_etcd(1).await;
     site.stop_all().await;
     site.nodes[0].flags.push("--force-new-cluster".to_string());
     site.start_pontoon(0);

@@ -61,13 +61,13 @@ pub async fn retry<T, E: std::fmt::Debug>(what: &str, mut attempt: impl AsyncFnM
 
 pub fn run(program: impl AsRef<Path>, args: &[&str]) {
     let mut command = Command::new(program.as_ref());
-    let output = tokio::task::block_in_place(|| command.args(args).env_clear().output()).expect("it runs");
+    let output = tokio::task::block_in_place(|| command.args(args).env_clear().output()).unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?}: {errors}");
 }
 
 pub fn text(path: &Path) -> &str {
-    path.to_str().expect("UTF-8")
+    path.to_str().unwrap()
 }
 
 impl Site {
@@ -85,21 +85,12 @@ impl Site {
         site
     }
 
-    /// Starts an etcd cluster in which `k` is `etcd`. Returns `None` if etcd is not installed.
-    pub async fn with_etcd(size: usize) -> Option<Site> {
-        let mut site = Site::without_processes(size).await?;
+    /// Starts an etcd cluster in which `k` is `etcd`.
+    pub async fn with_etcd(size: usize) -> Site {
+        let mut site = Site::new(Etcd::binary(), size).await;
         site.start_all_etcd();
         site.put("k", "etcd").await;
-        Some(site)
-    }
-
-    /// Returns `None` if etcd is not installed.
-    pub async fn without_processes(size: usize) -> Option<Site> {
-        let Some(etcd) = Etcd::find() else {
-            println!("skipped: no etcd on this machine");
-            return None;
-        };
-        Some(Site::new(etcd, size).await)
+        site
     }
 
     /// Replaces all nodes, which must be stopped.
@@ -153,7 +144,7 @@ impl Site {
             .args(["--listen-peer-urls", listen_peer_urls])
             .args(["--initial-advertise-peer-urls", &node.peer_urls[0]])
             .args(&node.flags);
-        std::fs::write(&node.log, "").expect("written");
+        std::fs::write(&node.log, "").unwrap();
         node.child = Some(spawn_logged(&mut command, &node.log));
     }
 
@@ -196,16 +187,16 @@ impl Site {
     }
 
     pub async fn stop(&mut self, at: usize) {
-        signal(self.nodes[at].child.as_ref().expect("it runs"), "TERM");
+        signal(self.nodes[at].child.as_ref().unwrap(), "TERM");
         self.exited(at).await;
     }
 
     /// Waits for a node to exit, and returns whether it exited successfully.
     async fn exited(&mut self, at: usize) -> bool {
-        let child = self.nodes[at].child.as_mut().expect("it runs");
+        let child = self.nodes[at].child.as_mut().unwrap();
         let status = tokio::time::timeout(PATIENCE, await_exit(child)).await;
         self.kill(at);
-        status.expect("it exits").success()
+        status.unwrap().success()
     }
 
     /// Waits until a node fails with this text in its log.
@@ -216,17 +207,14 @@ impl Site {
     }
 
     pub fn log(&self, at: usize) -> String {
-        std::fs::read_to_string(&self.nodes[at].log).expect("a log")
+        std::fs::read_to_string(&self.nodes[at].log).unwrap()
     }
 
     /// Asserts that `pontoon explain` returns `code` for the last line of a node's log that contains `part`.
     pub fn is_explained(&self, at: usize, part: &str, code: &str) {
         let log = self.log(at);
-        let line = log.lines().rfind(|line| line.contains(part)).expect("logged");
-        let output = Command::new(BINARY)
-            .args(["explain", line])
-            .output()
-            .expect("it runs");
+        let line = log.lines().rfind(|line| line.contains(part)).unwrap();
+        let output = Command::new(BINARY).args(["explain", line]).output().unwrap();
         let explanation = String::from_utf8_lossy(&output.stdout);
         assert!(explanation.starts_with(code), "{line}: {explanation}");
     }
@@ -311,10 +299,7 @@ impl Site {
     }
 
     async fn id(&self, at: usize) -> u64 {
-        self.member_at(&self.nodes[at].peer_url)
-            .await
-            .expect("a member")
-            .id
+        self.member_at(&self.nodes[at].peer_url).await.unwrap().id
     }
 
     /// Adds a member with the flags that `member add` prints, which have no token. Does not start it.
@@ -381,7 +366,7 @@ impl Site {
             id: self.id(at).await,
         };
         let other = self.running_voters().into_iter().find(|other| *other != at);
-        let mut cluster = ClusterClient::new(channel(&self.nodes[other.expect("a voter")].client_url));
+        let mut cluster = ClusterClient::new(channel(&self.nodes[other.unwrap()].client_url));
         retry("member remove", async || {
             match cluster.member_remove(request).await {
                 Err(status) if !status.message().contains("not found") => Err(status),
@@ -420,10 +405,7 @@ impl Site {
     /// Returns etcd's restore tool.
     pub fn etcdutl(&self) -> PathBuf {
         let tools = ["etcdutl", "etcdctl"].map(|name| self.etcd.with_file_name(name));
-        tools
-            .into_iter()
-            .find(|tool| tool.exists())
-            .expect("etcd has a tool")
+        tools.into_iter().find(|tool| tool.exists()).unwrap()
     }
 
     /// Restores a backup for a node into `dir`.

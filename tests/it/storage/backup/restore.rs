@@ -1,0 +1,194 @@
+//! `pontoon snapshot restore`.
+
+use super::{all, compare, fails, fill, hash, leases, pontoon_as_etcd, restore, restored, save, text};
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::etcd::Etcd;
+use crate::support::memory::memory_dir;
+use crate::support::process::{tail, wait_for};
+
+/// Restores a snapshot of `source` into clusters of one and three members, and compares their histories.
+async fn check_restore_from(source: Etcd) {
+    let dir = memory_dir();
+    let file = dir.path().join("snapshot");
+    let compacted = fill(&source.endpoint).await;
+    save(&source.endpoint, &file);
+    let mut theirs = source.client();
+    let revision = all(&mut theirs, 0).await.unwrap().1;
+    for size in [1, 3] {
+        let mut cluster = restored(size, &file, &[]).await;
+        for member in 0..size {
+            let mut client = cluster.client(member);
+            let now = all(&mut client, 0).await.unwrap().1;
+            assert_eq!(
+                now,
+                revision + member as i64,
+                "each earlier iteration wrote one revision"
+            );
+            compare(&mut theirs, &mut client, compacted, revision).await;
+            assert!(all(&mut client, compacted - 1).await.is_err());
+            let endpoint = &cluster.members[member].client_url;
+            assert_eq!(leases(endpoint).await, leases(&source.endpoint).await);
+            let next = client.put("after", "restore").await.unwrap();
+            assert_eq!(next, revision + 1 + member as i64);
+        }
+        let last = size - 1;
+        // The restored cluster behaves like any other: a killed member restarts, and a wiped member catches
+        // up.
+        cluster.kill(last);
+        cluster.restart(last).await;
+        if size > 1 {
+            cluster.kill(last);
+            cluster.wipe(last);
+            cluster.restart(last).await;
+        }
+        let mut client = cluster.client(last);
+        compare(&mut theirs, &mut client, compacted, revision).await;
+        let now = all(&mut client, 0).await.unwrap().1;
+        let first = hash(&cluster.members[0].client_url, now).await;
+        for member in &cluster.members {
+            assert_eq!(hash(&member.client_url, now).await, first, "{}", member.name);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_restores_into_a_cluster_unchanged() {
+    check_restore_from(pontoon_as_etcd().await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn etcd_snapshot_restores_into_a_cluster_unchanged() {
+    check_restore_from(Etcd::start(&Etcd::binary()).await).await;
+}
+
+/// A Pontoon backup restores unchanged, and members that were not restored receive the data from those that
+/// were.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_restored_member_suffices_and_different_backups_are_rejected() {
+    let dir = memory_dir();
+    let file = dir.path().join("backup");
+    let later = dir.path().join("later");
+    let revision = {
+        let cluster = Cluster::start(1).await;
+        let endpoint = &cluster.members[0].client_url;
+        fill(endpoint).await;
+        save(endpoint, &file);
+        let revision = all(&mut cluster.client(0), 0).await.unwrap().1;
+        cluster.client(0).put("one", "more").await.unwrap();
+        save(endpoint, &later);
+        revision
+    };
+    let mut cluster = Cluster::prepare(3, &[]).await;
+    restore(&cluster, [1], &file, &[]);
+    restore(&cluster, [2], &later, &[]);
+    for member in 0..3 {
+        cluster.spawn(member);
+    }
+    let log = cluster.members[0].log_file();
+    wait_for(PATIENCE, "the members to detect different backups", || {
+        let found = tail(&log).contains("restored from different backups");
+        async move { found.then_some(()) }
+    })
+    .await;
+    cluster.kill(2);
+    cluster.wipe(2);
+    cluster.restart(2).await;
+    cluster.await_ready().await;
+    for member in 0..3 {
+        let mut client = cluster.client(member);
+        assert_eq!(all(&mut client, 0).await.unwrap().1, revision);
+        assert!(
+            !cluster.members[member]
+                .data_dir()
+                .join("member/pontoon/restored.snapshot")
+                .exists()
+        );
+    }
+    let hashes = [0, 1, 2].map(|member: usize| cluster.members[member].client_url.clone());
+    assert_eq!(hash(&hashes[0], revision).await, hash(&hashes[1], revision).await);
+    assert_eq!(hash(&hashes[0], revision).await, hash(&hashes[2], revision).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bump_revision_raises_and_compacts_the_revision() {
+    let dir = memory_dir();
+    let file = dir.path().join("backup");
+    let (pairs, revision) = {
+        let cluster = Cluster::start(1).await;
+        let endpoint = &cluster.members[0].client_url;
+        fill(endpoint).await;
+        save(endpoint, &file);
+        all(&mut cluster.client(0), 0).await.unwrap()
+    };
+    let bumped = revision + 1_000_000;
+    let flags = ["--bump-revision", "1000000", "--mark-compacted"];
+    let cluster = restored(1, &file, &flags).await;
+    let mut client = cluster.client(0);
+    assert_eq!(all(&mut client, 0).await.unwrap(), (pairs.clone(), bumped));
+    let compacted = all(&mut client, revision).await.unwrap_err();
+    assert_eq!(
+        compacted.message(),
+        "etcdserver: mvcc: required revision has been compacted"
+    );
+    assert_eq!(client.put("next", "").await.unwrap(), bumped + 1);
+    let half = fails(&["snapshot", "restore", text(&file), "--bump-revision", "5"]);
+    assert!(half.contains("must be used together"), "{half}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_files_and_used_directories_are_rejected() {
+    let mut cluster = Cluster::start(1).await;
+    let endpoint = cluster.members[0].client_url.clone();
+    fill(&endpoint).await;
+    let file = cluster.dir().join("backup");
+    save(&endpoint, &file);
+    let whole = std::fs::read(&file).unwrap();
+    assert_eq!(
+        whole.len() % 512,
+        32,
+        "etcdctl detects the checksum by the file size"
+    );
+    let damaged = cluster.dir().join("damaged");
+    let target = cluster.dir().join("new");
+    let refused = |bytes: &[u8], flags: &[&str]| {
+        std::fs::write(&damaged, bytes).unwrap();
+        let args = ["snapshot", "restore", text(&damaged), "--data-dir", text(&target)];
+        let stderr = fails(&[&args, flags].concat());
+        assert!(
+            !target.join("member").exists(),
+            "a failed restore left a member directory"
+        );
+        assert!(stderr.contains(text(&damaged)), "{stderr}");
+        stderr
+    };
+    let mut flipped = whole.clone();
+    flipped[whole.len() / 2] ^= 1;
+    assert!(refused(&flipped, &[]).contains("its checksum is wrong"));
+    assert!(refused(&whole[..whole.len() / 1024 * 512 + 32], &[]).contains("its checksum is wrong"));
+    assert!(refused(&whole[..whole.len() - 32], &[]).contains("--skip-hash-check"));
+    assert!(refused(&whole[..8192], &["--skip-hash-check"]).contains("truncated"));
+    assert!(refused(b"PK\x03\x04", &["--skip-hash-check"]).contains("has no valid bbolt header"));
+    let stderr = fails(&["snapshot", "status", text(&damaged)]);
+    assert!(stderr.contains("has no valid bbolt header"), "{stderr}");
+    let stderr = fails(&["snapshot", "restore", "/no/such/file"]);
+    assert!(stderr.contains("No such file"), "{stderr}");
+
+    let used = cluster.members[0].data_dir();
+    let stderr = fails(&["snapshot", "restore", text(&file), "--data-dir", text(&used)]);
+    assert!(stderr.contains("is not empty"), "{stderr}");
+    // A directory that was restored for another cluster, or only partly restored, fails startup.
+    cluster.kill(0);
+    cluster.wipe(0);
+    restore(&cluster, [0], &file, &["--initial-cluster-token", "another"]);
+    let startup_error = |cluster: &Cluster| {
+        let output = cluster.command(0).output().unwrap();
+        assert!(!output.status.success());
+        String::from_utf8_lossy(&output.stderr).into_owned()
+    };
+    let stderr = startup_error(&cluster);
+    assert!(stderr.contains("was restored with"), "{stderr}");
+    std::fs::write(used.join("member/pontoon/restoring"), "").unwrap();
+    let stderr = startup_error(&cluster);
+    assert!(stderr.contains("a restore was interrupted"), "{stderr}");
+}

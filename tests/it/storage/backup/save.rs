@@ -1,0 +1,128 @@
+//! `pontoon snapshot save` and the snapshot stream.
+
+use std::process::Command;
+use std::time::Duration;
+
+use pontoon::pb::etcdserverpb::SnapshotRequest;
+use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+
+use super::{all, call, fails, fill, save, save_under_load, status, text};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::process::{kill_and_reap, spawn_logged, wait_for};
+use crate::support::proxy::{Link, Proxy};
+use crate::support::rpc::{Request, channel, put_request};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_under_load_has_the_hash_of_its_member() {
+    let cluster = Cluster::start(3).await;
+    save_under_load(&cluster, &cluster.dir().join("backup")).await;
+}
+
+/// Whenever the command is killed or its connection drops, the file is either absent or complete.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_save_leaves_no_partial_file() {
+    let cluster = Cluster::start(1).await;
+    let endpoint = &cluster.members[0].client_url;
+    for key in 0..16 {
+        let put = put_request(format!("{key}").as_bytes(), &vec![key; 1 << 20]);
+        call(&mut cluster.client(0), Request::Put(put)).await;
+    }
+    let port = endpoint.rsplit_once(':').unwrap().1.parse().unwrap();
+    let proxy = Proxy::start(port).await;
+    let through = format!("http://127.0.0.1:{}", proxy.port());
+    let file = cluster.dir().join("backup");
+    let part = cluster.dir().join("backup.part");
+    let command = || {
+        let mut command = Command::new(BINARY);
+        command.args(["snapshot", "save", text(&file), "--endpoints", &through]);
+        spawn_logged(&mut command, &cluster.dir().join("save.log"))
+    };
+    for _ in 0..5 {
+        let mut saving = command();
+        let begun = wait_for(PATIENCE, "the transfer to start", || {
+            let length = std::fs::metadata(&part).map_or(0, |meta| meta.len());
+            let ended = file.exists();
+            async move { (length > 0 || ended).then_some(length) }
+        })
+        .await;
+        proxy.set(Link::Hold);
+        kill_and_reap(&mut saving);
+        println!("killed after {begun} bytes");
+        if file.exists() {
+            status(&file);
+            std::fs::remove_file(&file).unwrap();
+        }
+        proxy.set(Link::Up);
+    }
+    // Losing the server is an error, and leaves no partial file either.
+    let mut saving = command();
+    wait_for(PATIENCE, "the transfer to start", || {
+        let begun = part.exists();
+        async move { begun.then_some(()) }
+    })
+    .await;
+    proxy.set(Link::Cut);
+    let ended = saving.wait().unwrap();
+    assert_eq!(ended.success(), file.exists());
+    if file.exists() {
+        status(&file);
+    }
+    assert!(!part.exists(), "the partial file was not removed");
+}
+
+/// Only the owner can read a backup file, and saving fails rather than use the disk reserve.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_is_private_and_respects_the_disk_reserve() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup");
+    let cluster = Cluster::start(1).await;
+    save(&cluster.members[0].client_url, &file);
+    let mode = std::fs::metadata(&file).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+    drop(cluster);
+    let full = Cluster::start_with(1, &["--disk-reserve-bytes", "9000000000000000"]).await;
+    let url = &full.members[0].client_url;
+    let stderr = fails(&["snapshot", "save", text(&file), "--endpoints", url]);
+    assert!(stderr.contains("--disk-reserve-bytes"), "{stderr}");
+}
+
+/// Clients rely on this order: `remaining_bytes` counts down to zero, and the checksum follows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_stream_counts_down_and_ends_with_the_checksum() {
+    let cluster = Cluster::start(1).await;
+    let endpoint = &cluster.members[0].client_url;
+    fill(endpoint).await;
+    for key in 0..3 {
+        let put = put_request(&[key], &vec![key; 1 << 20]);
+        call(&mut cluster.client(0), Request::Put(put)).await;
+    }
+    let mut client = MaintenanceClient::new(channel(endpoint));
+    let stream = client.snapshot(SnapshotRequest {}).await.unwrap();
+    let mut stream = stream.into_inner();
+    let mut messages = Vec::new();
+    while let Some(message) = stream.message().await.unwrap() {
+        messages.push(message);
+    }
+    let checksum = messages.pop().unwrap();
+    assert_eq!((checksum.blob.len(), checksum.remaining_bytes), (32, 0));
+    let total: u64 = messages.iter().map(|message| message.blob.len() as u64).sum();
+    assert_eq!(total % 512, 0);
+    assert!(messages.len() > 2);
+    let mut sent = 0;
+    for message in &messages {
+        sent += message.blob.len() as u64;
+        assert_eq!(message.remaining_bytes, total - sent);
+    }
+    let revision = all(&mut cluster.client(0), 0).await.unwrap().1;
+    let header = messages[0].header.as_ref().unwrap();
+    assert_eq!(header.revision, revision);
+    // The spool file is removed some time after it has been sent.
+    let spool = cluster.members[0].data_dir().join("member/pontoon/spool");
+    wait_for(Duration::from_secs(30), "the spool to be empty", || {
+        let files = std::fs::read_dir(&spool).unwrap().count();
+        async move { (files == 0).then_some(()) }
+    })
+    .await;
+}
