@@ -2,19 +2,19 @@
 
 use std::path::{Path, PathBuf};
 
-/// Returns the path and contents of every source file.
-fn sources() -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+/// Returns the relative path and the contents of every source file under `dir`.
+fn sources(dir: &str) -> Vec<(PathBuf, String)> {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
     let mut found = Vec::new();
     let mut dirs = vec![root.clone()];
     while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(dir).expect("a directory") {
-            let path = entry.expect("an entry").path();
+        for entry in std::fs::read_dir(dir).unwrap() {
+            let path = entry.unwrap().path();
             if path.is_dir() {
                 dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
-                let text = std::fs::read_to_string(&path).expect("text");
-                let name = path.strip_prefix(&root).expect("below the root").to_path_buf();
+                let text = std::fs::read_to_string(&path).unwrap();
+                let name = path.strip_prefix(&root).unwrap().to_path_buf();
                 found.push((name, text));
             }
         }
@@ -32,75 +32,37 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Modules that any module may import.
-const COMMON: [&str; 5] = ["pb", "error", "threads", "known_faults", "fuzz"];
+const COMMON: [&str; 2] = ["tasks", "testing"];
 
 /// The modules that each module may import, in addition to `COMMON` and itself.
-const IMPORTS: [(&str, &[&str]); 18] = [
-    ("batch", &[]),
-    ("lock_queue", &[]),
-    ("login_proof", &[]),
-    ("transport", &[]),
+const IMPORTS: [(&str, &[&str]); 12] = [
     ("journal", &[]),
     ("metrics", &["journal"]),
-    ("config", &["transport"]),
+    ("config", &[]),
     ("storage", &[]),
     ("mvcc", &["storage"]),
     ("state", &["mvcc", "storage"]),
     ("backup", &["mvcc", "storage"]),
-    (
-        "raft",
-        &[
-            "backup",
-            "state",
-            "storage",
-            "batch",
-            "transport",
-            "journal",
-            "metrics",
-        ],
-    ),
-    // `server` starts the API and HTTP services, which in turn hold a handle to the server.
+    ("raft", &["backup", "state", "storage", "journal", "metrics"]),
     (
         "server",
         &[
-            "raft",
-            "backup",
-            "state",
-            "mvcc",
-            "storage",
-            "batch",
-            "transport",
-            "journal",
-            "metrics",
-            "config",
-            "login_proof",
-            "api",
-            "http",
+            "raft", "backup", "state", "mvcc", "storage", "journal", "metrics", "config",
         ],
     ),
-    (
-        "api",
-        &["server", "raft", "state", "transport", "metrics", "lock_queue"],
-    ),
+    ("api", &["server", "raft", "state", "metrics"]),
     (
         "http",
-        &[
-            "api",
-            "server",
-            "state",
-            "transport",
-            "journal",
-            "metrics",
-            "config",
-        ],
+        &["api", "server", "state", "journal", "metrics", "config"],
     ),
-    ("client", &["transport", "login_proof"]),
-    ("terminal", &["client", "transport", "config"]),
-    ("tools", &["terminal", "client", "transport", "journal", "config"]),
+    (
+        "lifecycle",
+        &["http", "api", "server", "raft", "journal", "config"],
+    ),
 ];
 
 /// Returns the modules of this crate that a file refers to.
-fn named(text: &str) -> Vec<String> {
+fn imports(text: &str) -> Vec<String> {
     let mut modules = Vec::new();
     for line in code(text) {
         for part in line.split("crate::").skip(1) {
@@ -117,13 +79,8 @@ fn named(text: &str) -> Vec<String> {
 #[test]
 fn imports_point_one_way() {
     let mut wrong = Vec::new();
-    for (file, text) in sources() {
-        let module = file
-            .iter()
-            .next()
-            .expect("a name")
-            .to_string_lossy()
-            .replace(".rs", "");
+    for (file, text) in sources("src") {
+        let module = file.iter().next().unwrap().to_string_lossy().replace(".rs", "");
         // The CLI starts every component, and the simulator inspects every component.
         if ["cli", "lib", "main", "simulation"].contains(&&module[..]) {
             continue;
@@ -132,12 +89,12 @@ fn imports_point_one_way() {
         let allowed = match IMPORTS.iter().find(|(name, _)| *name == module) {
             Some((_, allowed)) => *allowed,
             None if is_common => &[],
-            None => panic!("what may {module} import?"),
+            None => panic!("{module} is missing from IMPORTS"),
         };
-        for other in named(&text) {
-            let is_known = other == module || COMMON.contains(&&other[..]) || allowed.contains(&&other[..]);
-            if !is_known {
-                wrong.push(format!("{} names crate::{other}", file.display()));
+        for other in imports(&text) {
+            let is_allowed = other == module || COMMON.contains(&&other[..]) || allowed.contains(&&other[..]);
+            if !is_allowed {
+                wrong.push(format!("{} imports crate::{other}", file.display()));
             }
         }
     }
@@ -147,37 +104,51 @@ fn imports_point_one_way() {
 #[test]
 fn libraries_are_used_only_in_permitted_modules() {
     let mut wrong = Vec::new();
-    for (file, text) in sources() {
+    for (file, text) in sources("src") {
         let name = file.to_string_lossy().into_owned();
         let pure = ["storage", "mvcc", "state"]
             .iter()
-            .any(|ring| file.starts_with(ring));
+            .any(|layer| file.starts_with(layer));
         let is_test =
             name.ends_with("sim.rs") || name.ends_with("tests.rs") || name.starts_with("state/tests/");
         for line in code(&text) {
-            let says = |word: &str| line.contains(word);
-            let openraft = says("openraft::") && !file.starts_with("raft");
+            let has = |word: &str| line.contains(word);
+            let openraft = has("openraft::") && !file.starts_with("raft");
             let sled =
-                says("sled::") && !["storage/engine/sled.rs", "storage/mod.rs"].contains(&name.as_str());
+                has("sled::") && !["storage/engine/sled.rs", "storage/mod.rs"].contains(&name.as_str());
             let outside = ["tokio::", "tonic::", "std::env", "Instant::now", "SystemTime"]
                 .iter()
-                .any(|w| says(w));
-            let random = says("rand::") && pure && !is_test;
+                .any(|w| has(w));
+            let random = has("rand::") && pure && !is_test;
             let blocks = ["spawn_blocking", "thread::Builder", "thread::spawn"]
                 .iter()
                 .any(|word| {
                     line.contains(&format!("tokio::task::{word}")) || line.contains(&format!("std::{word}"))
                 });
             let blocks = blocks
-                && !["threads.rs", "cli", "tools", "simulation"]
+                && !["tasks/threads.rs", "cli", "simulation"]
                     .iter()
                     .any(|own| name.starts_with(own));
-            let left_over = ["dbg!", "todo!", "unimplemented!", "unsafe "]
-                .iter()
-                .any(|word| says(word));
-            if openraft || sled || blocks || (pure && outside) || random || left_over {
+            let tools = has("pontoon_cli::")
+                && !["cli", "config", "simulation"]
+                    .iter()
+                    .any(|module| file.starts_with(module));
+            if openraft || sled || blocks || (pure && outside) || random || tools {
                 wrong.push(format!("{name}: {line}"));
             }
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn source_has_no_debugging_leftovers_or_unsafe_code() {
+    let mut wrong = Vec::new();
+    for dir in ["src", "crates"] {
+        for (file, text) in sources(dir) {
+            let forbidden = ["dbg!", "todo!", "unimplemented!", "unsafe "];
+            let lines = code(&text).filter(|line| forbidden.iter().any(|word| line.contains(word)));
+            wrong.extend(lines.map(|line| format!("{dir}/{}: {line}", file.display())));
         }
     }
     assert!(wrong.is_empty(), "{wrong:#?}");

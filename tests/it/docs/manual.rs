@@ -1,11 +1,13 @@
-//! Runs the shell blocks of README.md and docs/operating as a newcomer would, and checks the links in all
-//! documents.
+//! Runs the shell blocks of README.md, the tutorial and docs/operating as a newcomer would, and checks the
+//! links in all documents.
 //!
-//! The word after `sh` in a block's opening fence is its kind. The blocks in README.md run in sequence
-//! against the cluster that the first one starts, and the kind selects the expected output. Each page of
-//! docs/operating runs in one shell, after the blocks of deploy.md have started the members. There, the kind
-//! is either a program that must be installed or one of [`ELSEWHERE`]. A `text` block directly after a shell
-//! block is its expected output, in which `…` matches anything.
+//! The word after `sh` in a block's opening fence is its kind: a third-party program that the block needs, or
+//! one of [`ELSEWHERE`]. Blocks that need a program run only in the ignored tests, so no other block may
+//! depend on them.
+//!
+//! The blocks in README.md run in sequence against the cluster that the first one starts. Every other page
+//! starts its own members, and runs in one shell. A `text` block directly after a shell block is its expected
+//! output, in which `…` matches anything.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -13,9 +15,14 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::sync::Mutex;
 
 use crate::support::cluster::machine;
 use crate::support::memory::memory_dir;
+use crate::support::programs::require;
+
+/// Held while a document runs, because its ports are free whenever its members are stopped.
+static PORTS: Mutex<()> = Mutex::const_new(());
 
 /// The client ports of the README's cluster. Each member's peer port is one higher.
 const CLIENT_PORTS: [u16; 3] = [2379, 22379, 32379];
@@ -40,11 +47,11 @@ impl Ports {
             .chain(elsewhere)
             .find(|ports| ports.iter().all(free))
             .map(Ports)
-            .expect("somewhere there are six free ports")
+            .unwrap()
     }
 
     /// Returns the block with its addresses replaced by this run's.
-    fn put_in(&self, block: &str) -> String {
+    fn substitute(&self, block: &str) -> String {
         let block = block.replace(
             "pontoon cluster",
             &format!("pontoon cluster --base-port {}", self.0[0]),
@@ -72,14 +79,34 @@ struct Block {
     output: Option<String>,
 }
 
-fn blocks(document: &Path) -> Vec<Block> {
+impl Block {
+    /// Returns the third-party program that the block needs. `break` marks the README's failover.
+    fn program(&self) -> Option<&str> {
+        let kind = self.kind.as_str();
+        (!["", "break"].contains(&kind)).then_some(kind)
+    }
+}
+
+/// Returns the blocks to run. With `with_programs`, fails if a program that one of them needs is missing.
+fn runnable_blocks(document: &Path, with_programs: bool) -> Vec<Block> {
+    let mut blocks = parse_blocks(document);
+    blocks.retain(|block| {
+        !ELSEWHERE.contains(&block.kind.as_str()) && (with_programs || block.program().is_none())
+    });
+    for program in blocks.iter().filter_map(Block::program) {
+        require(program);
+    }
+    blocks
+}
+
+fn parse_blocks(document: &Path) -> Vec<Block> {
     let text = read(document);
     let mut blocks: Vec<Block> = Vec::new();
-    let mut is_right_behind = false;
+    let mut follows_shell_block = false;
     let mut lines = text.lines();
     while let Some(line) = lines.next() {
         let Some(kind) = line.strip_prefix("```") else {
-            is_right_behind &= line.is_empty();
+            follows_shell_block &= line.is_empty();
             continue;
         };
         let within: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
@@ -90,10 +117,10 @@ fn blocks(document: &Path) -> Vec<Block> {
                 text,
                 output: None,
             }),
-            (None, Some(block)) if is_right_behind && kind == "text" => block.output = Some(text),
+            (None, Some(block)) if follows_shell_block && kind == "text" => block.output = Some(text),
             _ => {}
         }
-        is_right_behind = kind.starts_with("sh");
+        follows_shell_block = kind.starts_with("sh");
     }
     blocks
 }
@@ -103,10 +130,10 @@ fn blocks(document: &Path) -> Vec<Block> {
 fn shell(dir: &Path, ports: &Ports, block: &str) -> Command {
     let binary = Path::new(env!("CARGO_BIN_EXE_pontoon"));
     let path = std::env::var("PATH").unwrap_or_default();
-    let path = format!("{}:{path}", binary.parent().expect("a directory").display());
-    let mut command = Command::new("bash");
+    let path = format!("{}:{path}", binary.parent().unwrap().display());
+    let mut command = Command::new("sh");
     command
-        .args(["-euc", &ports.put_in(block)])
+        .args(["-euc", &ports.substitute(block)])
         .current_dir(dir)
         .env("PATH", path)
         .env("PONTOONCTL_ENDPOINTS", format!("127.0.0.1:{}", ports.0[0]))
@@ -121,21 +148,21 @@ struct Cluster(Child);
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let _ = Command::new("kill").arg(self.0.id().to_string()).status();
+        let _ = kill_process(Pid::from_child(&self.0), Signal::TERM);
         let _ = self.0.wait();
     }
 }
 
 fn start(dir: &Path, ports: &Ports, block: &str) -> Cluster {
     // Cargo has built the binary already.
-    let script = format!("exec {}", block.replace("cargo run --release --", "pontoon"));
-    let output = std::fs::File::create(dir.join("banner")).expect("a file");
-    let errors = output.try_clone().expect("a file");
+    let script = format!("exec {}", block.replace("cargo run --", "pontoon"));
+    let output = std::fs::File::create(dir.join("banner")).unwrap();
+    let errors = output.try_clone().unwrap();
     let child = shell(dir, ports, &script)
         .stdout(output)
         .stderr(errors)
         .spawn()
-        .expect("started");
+        .unwrap();
     let cluster = Cluster(child);
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
@@ -148,66 +175,51 @@ fn start(dir: &Path, ports: &Ports, block: &str) -> Cluster {
     }
 }
 
-#[tokio::test]
-async fn readme_shell_blocks_produce_the_expected_output() {
+/// Runs the README's blocks, with or without those that need a third-party program.
+async fn follow_readme(with_programs: bool) {
+    let _ports = PORTS.lock().await;
     let _machine = machine().await;
     let ports = Ports::choose();
     let dir = memory_dir();
     let mut cluster = None;
-    let mut ran = Vec::new();
-    for Block {
-        kind, text: block, ..
-    } in blocks(&root().join("README.md"))
-    {
-        match kind.as_str() {
-            // These blocks are run by scripts/compose-test.sh and by cargo.
-            "docker" => continue,
-            "" if block == "cargo test" => continue,
-            "" if block.contains("cargo run") => cluster = Some(start(dir.path(), &ports, &block)),
-            "etcdctl" if Command::new("etcdctl").arg("version").output().is_err() => {
-                println!("etcdctl is not installed: its block is left out");
+    let mut has_failed_over = false;
+    for Block { kind, text, .. } in runnable_blocks(&root().join("README.md"), with_programs) {
+        let expected = match kind.as_str() {
+            "" if text == "cargo test" => continue,
+            "" if text.starts_with("cargo run") => {
+                cluster = Some(start(dir.path(), &ports, &text));
+                continue;
             }
-            "curl" if Command::new("curl").arg("--version").output().is_err() => {
-                println!("curl is not installed: its block is left out");
-            }
-            _ => {
-                let output = shell(dir.path(), &ports, &block).output().expect("a shell");
-                let said = String::from_utf8_lossy(&output.stdout).into_owned();
-                let errors = String::from_utf8_lossy(&output.stderr);
-                assert!(output.status.success(), "{block}\n{said}{errors}");
-                if kind == "events" {
-                    for part in [
-                        "node3",
-                        "started for the first time",
-                        "started serving clients",
-                        " became leader in term ",
-                    ] {
-                        assert!(said.contains(part), "no {part}: {said}");
-                    }
-                    ran.push(kind);
-                    continue;
-                }
-                let expected = match kind.as_str() {
-                    "" => "OK\nhello\nworld\n",
-                    "etcdctl" => "OK\nhello\nagain\n",
-                    "curl" => "OK\nblue\ncolour\tblue\n{\"header\":{\"cluster_id\":",
-                    "cli" => "OK\nOK\napp/\n├── db/\n│   └── host\n└── name\nno port\n",
-                    "lock" => "nobody else makes a backup now\n",
-                    "break" => "OK\nhello\nstill here\n",
-                    "bench" => "+-",
-                    "chaos" => "round  fault",
-                    "backup" => "Snapshot saved at backup.db\n",
-                    other => panic!("a block of unknown kind {other}"),
-                };
-                assert!(said.starts_with(expected), "{block}\n{said}");
-            }
-        }
-        ran.push(kind);
+            "" => "OK\nhello\nworld\n",
+            "break" => "OK\nhello\nstill here\n",
+            "etcdctl" => "OK\nhello\nagain\n",
+            "curl" => "OK\nblue\ncolour\tblue\n{\"header\":{\"cluster_id\":",
+            other => panic!("unknown block kind {other}"),
+        };
+        let output = shell(dir.path(), &ports, &text).output().unwrap();
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && stdout.starts_with(expected),
+            "{text}\n{stdout}{stderr}"
+        );
+        has_failed_over |= kind == "break";
     }
     assert!(
-        cluster.is_some() && ran.iter().any(|kind| kind == "break"),
-        "ran only {ran:?}"
+        cluster.is_some() && has_failed_over,
+        "the README lacks the cluster or the failover block"
     );
+}
+
+#[tokio::test]
+async fn readme_shell_blocks_produce_the_expected_output() {
+    follow_readme(false).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcdctl and curl"]
+async fn readme_blocks_with_other_programs_produce_the_expected_output() {
+    follow_readme(true).await;
 }
 
 /// Block kinds that need more than a shell: root and a running systemd, containers, or Kubernetes.
@@ -226,12 +238,12 @@ fn free_ports() -> u16 {
             (1..=ADDRESSES).flat_map(|last| (*base..*base + 3).map(move |port| ([127, 0, 0, last], port)));
         all.all(|address| TcpListener::bind(std::net::SocketAddr::from(address)).is_ok())
     };
-    // Below the ports that the README's cluster may use.
-    let found = (10_000..10_990).step_by(3).find(is_free);
-    found.expect("somewhere there are three free ports")
+    // Below the ports of the README's cluster and of other tests.
+    let found = (9_000..9_990).step_by(3).find(is_free);
+    found.unwrap()
 }
 
-fn moved(text: &str, base: u16) -> String {
+fn with_ports(text: &str, base: u16) -> String {
     let ports = MEMBER_PORTS.iter().zip(base..);
     ports.fold(text.to_string(), |text, (from, to)| {
         text.replace(&format!(":{from}"), &format!(":{to}"))
@@ -245,10 +257,10 @@ struct Session {
 }
 
 impl Session {
-    fn ended(&mut self, limit: Duration) -> Option<ExitStatus> {
+    fn exit_status(&mut self, limit: Duration) -> Option<ExitStatus> {
         let start = Instant::now();
         while start.elapsed() < limit {
-            if let Some(status) = self.shell.try_wait().expect("a child can be waited for") {
+            if let Some(status) = self.shell.try_wait().unwrap() {
                 return Some(status);
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -284,36 +296,36 @@ impl Drop for Session {
 }
 
 /// Returns whether the output matches. A line containing only `…` matches any number of lines.
-fn fits(said: &str, expected: &str) -> bool {
-    let said: Vec<&str> = said.trim_end().lines().collect();
+fn output_matches(actual: &str, expected: &str) -> bool {
+    let actual: Vec<&str> = actual.trim_end().lines().collect();
     let expected: Vec<&str> = expected.trim_end().lines().collect();
-    all_fit(&said, &expected)
+    lines_match(&actual, &expected)
 }
 
-fn all_fit(said: &[&str], expected: &[&str]) -> bool {
+fn lines_match(actual: &[&str], expected: &[&str]) -> bool {
     match expected.split_first() {
-        None => said.is_empty(),
-        Some((&"…", rest)) => (0..=said.len()).any(|skipped| all_fit(&said[skipped..], rest)),
-        Some((line, rest)) => said
+        None => actual.is_empty(),
+        Some((&"…", rest)) => (0..=actual.len()).any(|skipped| lines_match(&actual[skipped..], rest)),
+        Some((line, rest)) => actual
             .split_first()
-            .is_some_and(|(first, others)| line_fits(first, line) && all_fit(others, rest)),
+            .is_some_and(|(first, others)| line_matches(first, line) && lines_match(others, rest)),
     }
 }
 
-fn line_fits(said: &str, expected: &str) -> bool {
+fn line_matches(actual: &str, expected: &str) -> bool {
     let Some((start, rest)) = expected.split_once('…') else {
-        return said == expected;
+        return actual == expected;
     };
-    let Some(said) = said.strip_prefix(start) else {
+    let Some(actual) = actual.strip_prefix(start) else {
         return false;
     };
-    let mut ends = said.char_indices().map(|(at, _)| at).chain([said.len()]);
-    ends.any(|at| line_fits(&said[at..], rest))
+    let mut ends = actual.char_indices().map(|(at, _)| at).chain([actual.len()]);
+    ends.any(|at| line_matches(&actual[at..], rest))
 }
 
 #[test]
 fn ellipsis_in_expected_output_matches_anything() {
-    for (said, expected, does) in [
+    for (actual, expected, is_match) in [
         ("OK\n", "OK", true),
         ("OK\nOK\n", "OK", false),
         ("took 12 ms, of 3\n", "took … ms, of …", true),
@@ -322,89 +334,89 @@ fn ellipsis_in_expected_output_matches_anything() {
         ("a\nb\nc\n", "a\n…", true),
         ("a\nb\nc\n", "…\nb", false),
     ] {
-        assert_eq!(fits(said, expected), does, "{said:?} {expected:?}");
-    }
-}
-
-/// Returns the blocks that start the members, followed by the page's runnable blocks. Stops at the first
-/// block whose program is missing, since later blocks may depend on it.
-fn steps(page: &Path) -> Vec<Block> {
-    let first = page.with_file_name("deploy.md");
-    let mut steps = blocks(&first);
-    if page != first {
-        steps.extend(blocks(page));
-    }
-    steps.retain(|step| !ELSEWHERE.contains(&step.kind.as_str()));
-    let is_missing = |step: &Block| {
-        let has = Command::new("sh")
-            .args(["-c", "command -v \"$0\"", &step.kind])
-            .output();
-        !step.kind.is_empty() && !has.is_ok_and(|found| found.status.success())
-    };
-    if let Some(at) = steps.iter().position(is_missing) {
-        println!(
-            "{}: {} is not installed: left out from there on",
-            page.display(),
-            steps[at].kind
+        assert_eq!(
+            output_matches(actual, expected),
+            is_match,
+            "{actual:?} {expected:?}"
         );
-        steps.truncate(at);
     }
-    steps
 }
 
 /// Runs a page's blocks in one shell, in a directory that links to the repository's `deploy`.
-fn follow(page: &Path) {
+fn follow(page: &Path, steps: &[Block]) {
     let dir = memory_dir();
-    std::os::unix::fs::symlink(root().join("deploy"), dir.path().join("deploy")).expect("a link");
+    std::os::unix::fs::symlink(root().join("deploy"), dir.path().join("deploy")).unwrap();
     let ports = free_ports();
-    let steps = steps(page);
     let printed = |number: usize| dir.path().join(format!("printed.{number}"));
-    let typed = steps
-        .iter()
-        .enumerate()
-        .map(|(number, step)| format!("exec > printed.{number} 2>&1\n{}\n", moved(&step.text, ports)));
-    // The final `:` keeps bash from exec'ing the last command, which would leave no parent to reap exited
-    // members.
+    let typed = steps.iter().enumerate().map(|(number, step)| {
+        format!(
+            "exec > printed.{number} 2>&1\n{}\n",
+            with_ports(&step.text, ports)
+        )
+    });
+    // The final `:` keeps the shell from exec'ing the last command, which would leave no parent to reap
+    // exited members.
     let script = typed.collect::<String>() + ":";
     let mut command = shell(dir.path(), &Ports(CLIENT_PORTS), &script);
     for endpoints in ["PONTOONCTL_ENDPOINTS", "ETCDCTL_ENDPOINTS"] {
         command.env(endpoints, format!("127.0.0.1:{ports}"));
     }
     let mut session = Session {
-        shell: command.spawn().expect("a shell"),
-        dir: dir.path().canonicalize().expect("a directory"),
+        shell: command.spawn().unwrap(),
+        dir: dir.path().canonicalize().unwrap(),
     };
-    let ended = session.ended(PAGE);
+    let exit_status = session.exit_status(PAGE);
     let page = page.display();
     for (number, step) in steps.iter().enumerate() {
-        let Ok(said) = std::fs::read(printed(number)) else {
+        let Ok(actual) = std::fs::read(printed(number)) else {
             break;
         };
-        let said = String::from_utf8_lossy(&said);
+        let actual = String::from_utf8_lossy(&actual);
         let text = &step.text;
         let is_last = !printed(number + 1).exists();
-        let went_on = !is_last || ended.is_some_and(|status| status.success());
-        assert!(went_on, "{page}: {ended:?}\n{text}\n{said}");
+        let has_succeeded = !is_last || exit_status.is_some_and(|status| status.success());
+        assert!(has_succeeded, "{page}: {exit_status:?}\n{text}\n{actual}");
         if let Some(expected) = &step.output {
             assert!(
-                fits(&said, &moved(expected, ports)),
-                "{page}:\n{text}\n{said}\nand not\n{expected}"
+                output_matches(&actual, &with_ports(expected, ports)),
+                "{page}:\n{text}\n{actual}\nexpected:\n{expected}"
             );
         }
     }
-    assert!(ended.is_some_and(|status| status.success()), "{page}: {ended:?}");
+    assert!(
+        exit_status.is_some_and(|status| status.success()),
+        "{page}: {exit_status:?}"
+    );
+}
+
+/// Returns the tutorial and the operating pages.
+fn pages() -> Vec<PathBuf> {
+    let mut pages = documents();
+    pages.retain(|page| page.starts_with(root().join("docs/operating")));
+    assert!(pages.len() > 5, "only {pages:?}");
+    pages.push(root().join("docs/tutorial.md"));
+    pages
 }
 
 #[tokio::test]
 async fn manual_pages_produce_the_documented_output() {
+    let _ports = PORTS.lock().await;
     let _machine = machine().await;
-    let pages: Vec<PathBuf> = documents()
-        .into_iter()
-        .filter(|page| page.parent() == Some(&root().join("docs/operating")))
-        .collect();
-    assert!(pages.len() > 5, "only {pages:?}");
-    for page in pages {
-        follow(&page);
+    for page in pages() {
+        follow(&page, &runnable_blocks(&page, false));
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs etcd, etcdctl, curl, openssl and ssh-keygen"]
+async fn manual_pages_with_other_programs_produce_the_documented_output() {
+    let _ports = PORTS.lock().await;
+    let _machine = machine().await;
+    for page in pages() {
+        let blocks = runnable_blocks(&page, true);
+        if blocks.iter().any(|block| block.program().is_some()) {
+            follow(&page, &blocks);
+        }
     }
 }
 
@@ -413,13 +425,13 @@ fn documents() -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut dirs = vec![root().to_path_buf()];
     while let Some(dir) = dirs.pop() {
-        for entry in std::fs::read_dir(&dir).expect("a directory") {
-            let entry = entry.expect("an entry");
+        for entry in std::fs::read_dir(&dir).unwrap() {
+            let entry = entry.unwrap();
             let path = entry.path();
             let name = entry.file_name();
             // Skip build output and hidden tool directories.
             let is_ours = name != "target" && !name.to_string_lossy().starts_with('.');
-            if is_ours && entry.file_type().expect("a type").is_dir() {
+            if is_ours && entry.file_type().unwrap().is_dir() {
                 dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "md") {
                 found.push(path);
@@ -467,7 +479,7 @@ fn broken_links(document: &Path) -> Vec<String> {
         quoted?.split('"').next()
     });
     let own = targets.chain(named.map(|(_, target)| target)).chain(images);
-    let leads_nowhere = |target: &&str| {
+    let is_broken = |target: &&str| {
         let (file, heading) = target.split_once('#').unwrap_or((target, ""));
         let linked = match file {
             "" => document.to_path_buf(),
@@ -481,7 +493,7 @@ fn broken_links(document: &Path) -> Vec<String> {
         !linked.exists() || (!heading.is_empty() && !has_heading())
     };
     let own = own.filter(|target| !target.starts_with("http"));
-    own.filter(leads_nowhere).map(str::to_string).collect()
+    own.filter(is_broken).map(str::to_string).collect()
 }
 
 #[test]

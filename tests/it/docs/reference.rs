@@ -24,7 +24,7 @@ const LIMITS: &str = "docs/reference/limits.md";
 const SETTINGS: &str = "docs/reference/settings.md";
 
 /// Timeout for one method call.
-const ANSWER: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn read(path: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
@@ -71,16 +71,16 @@ fn table(file: &str, head: &str) -> Vec<Vec<String>> {
 }
 
 /// Returns the methods in the table, and whether each is listed as served.
-fn claims() -> BTreeMap<String, bool> {
-    let mut claims = BTreeMap::new();
+fn documented_methods() -> BTreeMap<String, bool> {
+    let mut documented_methods = BTreeMap::new();
     for row in table(API, "| service |") {
         let is_served = !row[3].starts_with("UNIMPLEMENTED");
         for method in row[1].split(", ") {
-            let earlier = claims.insert(format!("{}/{method}", row[0]), is_served);
+            let earlier = documented_methods.insert(format!("{}/{method}", row[0]), is_served);
             assert_eq!(earlier, None, "{}/{method} is in the table twice", row[0]);
         }
     }
-    claims
+    documented_methods
 }
 
 #[test]
@@ -88,8 +88,11 @@ fn tests_named_in_the_reference_exist() {
     for row in table(API, "| service |") {
         for test in row[2].split(", ") {
             let name = test.trim_matches('`');
-            let path = format!("{}/tests/it/{name}.rs", env!("CARGO_MANIFEST_DIR"));
-            assert!(Path::new(&path).is_file(), "{}: {name}", row[1]);
+            let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("tests/it")
+                .join(name.replace("::", "/"));
+            let exists = path.with_extension("rs").is_file() || path.join("mod.rs").is_file();
+            assert!(exists, "{}: there is no test module {name}", row[1]);
         }
     }
 }
@@ -97,15 +100,15 @@ fn tests_named_in_the_reference_exist() {
 /// Calls a method with an empty request. A served method may reject it, but not as unimplemented. The
 /// response is read as a stream, because some never end. Only the lock request has a name, or it would queue
 /// behind Campaign's unnamed candidate.
-pub async fn ask(
+pub async fn call_method(
     cluster: &Cluster,
     member: usize,
     method: &str,
     path: &str,
 ) -> Result<tonic::Response<tonic::Streaming<()>>, tonic::Status> {
     let mut client = Grpc::new(channel(&cluster.members[member].client_url));
-    client.ready().await.expect("connected");
-    let path_and_query = PathAndQuery::try_from(path).expect("a path");
+    client.ready().await.unwrap();
+    let path_and_query = PathAndQuery::try_from(path).unwrap();
     let name = if method == "Lock/Lock" { "served" } else { "" };
     let request = LockRequest {
         name: name.into(),
@@ -116,8 +119,8 @@ pub async fn ask(
         path_and_query,
         ProstCodec::<LockRequest, ()>::default(),
     );
-    let answer = tokio::time::timeout(ANSWER, call).await;
-    answer.unwrap_or_else(|_| panic!("{path} did not answer"))
+    let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
+    answer.unwrap_or_else(|_| panic!("{path} did not respond"))
 }
 
 /// Methods that need no token: the auth status, and the watch stream, which checks each watch when it is
@@ -128,40 +131,40 @@ const OPEN_TO_ALL: [&str; 2] = ["Auth/AuthStatus", "Watch/Watch"];
 async fn methods_require_a_token_when_auth_is_enabled() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     enable_auth(&cluster.members[0].client_url, "r").await;
-    let mut let_in = Vec::new();
+    let mut unprotected = Vec::new();
     for (method, path) in methods() {
-        let answered = match ask(&cluster, 0, &method, &path).await {
+        let is_served = match call_method(&cluster, 0, &method, &path).await {
             Err(_) => false,
             Ok(mut stream) => matches!(
-                tokio::time::timeout(ANSWER, stream.get_mut().message()).await,
+                tokio::time::timeout(CALL_TIMEOUT, stream.get_mut().message()).await,
                 Ok(Ok(_))
             ),
         };
-        if answered && !OPEN_TO_ALL.contains(&method.as_str()) {
-            let_in.push(method);
+        if is_served && !OPEN_TO_ALL.contains(&method.as_str()) {
+            unprotected.push(method);
         }
     }
-    assert!(let_in.is_empty(), "answered without a token: {let_in:?}");
+    assert!(unprotected.is_empty(), "served without a token: {unprotected:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_method_is_served_as_documented() {
     let methods = methods();
-    let claims = claims();
-    let named: BTreeSet<_> = claims.keys().collect();
+    let documented_methods = documented_methods();
+    let named: BTreeSet<_> = documented_methods.keys().collect();
     assert_eq!(named, methods.keys().collect(), "the table (left) and the protos");
     let cluster = Cluster::start(1).await;
-    for (method, is_served) in claims {
+    for (method, is_served) in documented_methods {
         let path = &methods[&method];
-        match ask(&cluster, 0, &method, path).await {
+        match call_method(&cluster, 0, &method, path).await {
             Err(status) if status.code() == Code::Unimplemented => {
-                assert!(!is_served, "{path} is said to be served: {status}");
+                assert!(!is_served, "{path} is documented as served: {status}");
                 assert!(
                     status.message().contains(path.as_str()),
-                    "{path} does not name itself: {status}"
+                    "the error does not name {path}: {status}"
                 );
             }
-            answer => assert!(is_served, "{path} is said not to be served: {answer:?}"),
+            answer => assert!(is_served, "{path} is documented as unimplemented: {answer:?}"),
         }
     }
 }
@@ -172,8 +175,8 @@ fn defaults() -> BTreeMap<String, String> {
         .args(["serve", "--print-config"])
         .env_clear()
         .output()
-        .expect("ran");
-    let printed = String::from_utf8(output.stdout).expect("text");
+        .unwrap();
+    let printed = String::from_utf8(output.stdout).unwrap();
     let settings: BTreeMap<String, String> = printed
         .lines()
         .filter_map(|line| {
@@ -266,7 +269,7 @@ const CONSTANTS: [(&str, &str, &str); 18] = [
     ),
     (
         "Connections to `--listen-metrics-urls`",
-        "server/ports.rs",
+        "lifecycle/ports.rs",
         "MAX_METRICS_CONNECTIONS",
     ),
     ("Web pages", "server/cluster_monitor.rs", "MAX_SUBSCRIBERS"),
@@ -290,8 +293,8 @@ fn constant(file: &str, name: &str) -> u64 {
     let (_, rest) = text
         .split_once(&head)
         .unwrap_or_else(|| panic!("{file} has no {name}"));
-    let (_, value) = rest.split_once("= ").expect("a value");
-    let value = value.split(';').next().expect("an end").replace('_', "");
+    let (_, value) = rest.split_once("= ").unwrap();
+    let value = value.split(';').next().unwrap().replace('_', "");
     let value = value
         .trim_start_matches("Duration::fromsecs(")
         .trim_end_matches(')')
@@ -308,21 +311,21 @@ fn constant(file: &str, name: &str) -> u64 {
 }
 
 /// Returns the forms in which a table may write a number.
-fn written(number: u64) -> Vec<String> {
+fn number_forms(number: u64) -> Vec<String> {
     let digits = number.to_string();
     let groups: Vec<&str> = digits
         .as_bytes()
         .rchunks(3)
         .rev()
-        .map(|group| std::str::from_utf8(group).expect("digits"))
+        .map(|group| std::str::from_utf8(group).unwrap())
         .collect();
-    let mut ways = vec![groups.join(",")];
+    let mut forms = vec![groups.join(",")];
     for (power, unit) in [(10, "KiB"), (20, "MiB")] {
         if number >> power > 0 && number.is_multiple_of(1 << power) {
-            ways.push(format!("{} {unit}", number >> power));
+            forms.push(format!("{} {unit}", number >> power));
         }
     }
-    ways
+    forms
 }
 
 #[test]
@@ -331,10 +334,10 @@ fn documented_fixed_limits_match_the_code() {
     for (what, file, name) in CONSTANTS {
         let row = rows.iter().find(|row| row[0].starts_with(what));
         let row = row.unwrap_or_else(|| panic!("{LIMITS} has no row {what:?}"));
-        let ways = written(constant(file, name));
+        let forms = number_forms(constant(file, name));
         assert!(
-            ways.iter().any(|way| row[1].contains(way)),
-            "{LIMITS}: {what} is {ways:?}, not {}",
+            forms.iter().any(|way| row[1].contains(way)),
+            "{LIMITS}: {what} is {forms:?}, not {}",
             row[1]
         );
     }
@@ -347,12 +350,12 @@ fn printed(page: &str, input: &str) -> String {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("started");
+        .unwrap();
     // For pages that take no input, the process may exit before this write.
-    let _ = program.stdin.take().expect("a pipe").write_all(input.as_bytes());
-    let output = program.wait_with_output().expect("ran");
+    let _ = program.stdin.take().unwrap().write_all(input.as_bytes());
+    let output = program.wait_with_output().unwrap();
     assert!(output.status.success(), "pontoon reference {page}");
-    String::from_utf8(output.stdout).expect("text")
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// If `PONTOON_REFERENCE` is set, this test regenerates the pages instead.
@@ -373,7 +376,7 @@ async fn pages_of_the_reference_match_the_generated_output() {
     cluster.set_flags(&[]);
     cluster.spawn(1);
     cluster.await_ready().await;
-    let metrics = wait_for(PATIENCE, "the other member to be counted", || async {
+    let metrics = wait_for(PATIENCE, "the peer metrics", || async {
         let page = get(&cluster.members[0].client_url, "/metrics").await.text();
         page.contains("Remote=").then_some(page)
     })
@@ -383,7 +386,7 @@ async fn pages_of_the_reference_match_the_generated_output() {
         let printed = printed(page, input);
         if std::env::var_os("PONTOON_REFERENCE").is_some() {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&name);
-            std::fs::write(path, &printed).expect("written");
+            std::fs::write(path, &printed).unwrap();
         }
         let kept = read(&name);
         let differs = kept
@@ -392,8 +395,9 @@ async fn pages_of_the_reference_match_the_generated_output() {
             .find(|(kept, printed)| kept != printed);
         assert!(
             kept == printed,
-            "{name} is not what the program prints. It is written anew by\n\n    \
-             PONTOON_REFERENCE=write cargo test pages_of_the_reference\n\nThe first lines that differ, old and new: {differs:#?}"
+            "{name} is out of date. Regenerate it with\n\n    \
+             PONTOON_REFERENCE=write cargo test pages_of_the_reference\n\n\
+             The first lines that differ, old and new: {differs:#?}"
         );
     }
 }
@@ -442,15 +446,15 @@ async fn every_documented_http_path_responds() {
     for row in rows {
         for path in paths(&row[0]) {
             // For a prefix, request a path that exists under it.
-            let asked = match path.as_str() {
+            let target = match path.as_str() {
                 "/kv/" => "/kv/a?prefix",
                 "/v3/" => "/v3/kv/range",
                 "/ui/events" => continue,
                 path => path,
             };
-            let status = get(client_url, asked).await.status;
+            let status = get(client_url, target).await.status;
             assert!([200, 405].contains(&status), "{path}: {status}");
-            let on_metrics_port = get(&metrics_url, asked).await.status == 200;
+            let on_metrics_port = get(&metrics_url, target).await.status == 200;
             assert_eq!(on_metrics_port, row[1] == "yes", "{path} on the metrics port");
         }
     }
