@@ -179,7 +179,7 @@ mod tests {
     }
 
     fn open(engine: Arc<dyn Engine>) -> (Arc<Store>, Persister) {
-        let (store, _) = Store::open(engine, options()).expect("opened");
+        let (store, _) = Store::open(engine, options()).unwrap();
         let persister = store.persister();
         (store, persister)
     }
@@ -243,7 +243,7 @@ mod tests {
         }
 
         fn restart(&mut self) {
-            self.persister.save().expect("saved");
+            self.persister.save().unwrap();
             (self.store, self.persister) = open(self.engine.clone());
         }
 
@@ -252,11 +252,10 @@ mod tests {
                 .store
                 .snapshot()
                 .records()
-                .map(|record| Ok(record.expect("read")))
+                .map(|record| Ok(record.unwrap()))
                 .collect();
             self.engine = Arc::new(MemoryEngine::default());
-            let (store, _) =
-                Store::restore(self.engine.clone(), options(), records.into_iter()).expect("restored");
+            let (store, _) = Store::restore(self.engine.clone(), options(), records.into_iter()).unwrap();
             self.persister = store.persister();
             self.store = store;
         }
@@ -266,7 +265,7 @@ mod tests {
             let view = self.store.view();
             let from = rng.random_range(view.compacted().max(0)..=view.revision() + 1);
             let enough = rng.random_range(1..8000);
-            let changes = view.changes(from, enough).expect("read");
+            let changes = view.changes(from, enough).unwrap();
             let main = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             let expected = |last| -> Vec<Event> {
                 let within = |event: &&Event| (from..=last).contains(&main(event));
@@ -280,8 +279,8 @@ mod tests {
             let is_all = changes.last == view.revision();
             assert!(is_all || changes.last >= from, "at least one revision");
             for event in &changes.events {
-                let kv = event.kv.as_ref().expect("an event has a pair");
-                let prev_kv = view.prev_kv(&kv.key, kv.mod_revision).expect("read");
+                let kv = event.kv.as_ref().unwrap();
+                let prev_kv = view.prev_kv(&kv.key, kv.mod_revision).unwrap();
                 let state = self.states.get(&(kv.mod_revision - 1));
                 if kv.mod_revision > view.compacted() {
                     assert_eq!(prev_kv.as_ref(), state.and_then(|state| state.get(&kv.key)))
@@ -302,12 +301,8 @@ mod tests {
                 match rng.random_range(0..20) {
                     0..12 => test.command(&mut rng),
                     12 => test.compact(&mut rng),
-                    13 | 14 => drop(test.persister.save().expect("saved")),
-                    15..18 => drop(
-                        test.persister
-                            .gc_step(rng.random_range(1..10))
-                            .expect("collected"),
-                    ),
+                    13 | 14 => drop(test.persister.save().unwrap()),
+                    15..18 => drop(test.persister.gc_step(rng.random_range(1..10)).unwrap()),
                     18 => test.restart(),
                     _ => test.restore_snapshot(),
                 }
@@ -315,28 +310,5 @@ mod tests {
             }
             assert!(test.events.len() > 200);
         }
-    }
-
-    #[test]
-    fn delete_at_the_compacted_revision_is_returned() {
-        let mut test = TestStore::new();
-        let key = Bytes::from_static(b"k");
-        for step in 0..3 {
-            let mut write = test.store.write();
-            match step {
-                0 => write.put(key.clone(), Bytes::new(), 0),
-                1 => write.delete(&key),
-                _ => write.compact(3),
-            }
-            write.finish();
-            test.store.publish(Bytes::from_static(b"mark"));
-        }
-        test.persister.save().expect("saved");
-        while test.persister.gc_step(10).expect("collected") {}
-        assert_eq!(test.store.gc_revision(), 3);
-        let returned = |test: &TestStore| test.store.view().changes(3, 1).expect("read").events.len();
-        assert_eq!(returned(&test), 1);
-        test.restart();
-        assert_eq!(returned(&test), 1);
     }
 }

@@ -21,13 +21,15 @@
 //! |---|---|
 //! | `revision`, `key_range` | the basic types: a revision (main.sub), and a range of keys |
 //! | [`index`] | key → metadata of its versions; in memory, rebuilt at startup |
-//! | [`versions`] | the versions with their values: recent ones in memory, the rest in the engine, and caches |
+//! | [`versions`] | versions and their values: recent ones in memory, the rest in the engine; caches |
 //! | `lease_index` | lease → its keys |
 //! | `write`, `write_budget` | the changes of one command, and a limit on its work |
 //! | `view`, `changes`, `version_reader` | reads at a revision, events for watches, loading of values |
 //! | `read_budget` | limits on the work of one read, and how a read is sliced |
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
+//!
+//! The scripts in `testscripts/` show these semantics by example.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod changes;
@@ -40,6 +42,8 @@ mod open;
 mod persist;
 mod read_budget;
 mod revision;
+#[cfg(test)]
+mod scripts;
 mod scrub;
 mod snapshot;
 mod version_reader;

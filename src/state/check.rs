@@ -133,10 +133,10 @@ fn add_nested<'a>(
         add_put(writes, key)?;
     }
     for key in failure.puts {
-        match success.puts.contains(key) {
-            true if writes.deletes.contains(key) => return Err(Error::DuplicateKey),
-            true => {}
-            false => add_put(writes, key)?,
+        if !success.puts.contains(key) {
+            add_put(writes, key)?;
+        } else if writes.deletes.contains(key) {
+            return Err(Error::DuplicateKey);
         }
     }
     writes.deletes.merge(success.deletes);
@@ -254,17 +254,6 @@ mod tests {
         }
     }
 
-    fn check(success: Vec<RequestOp>) -> Result<(), Error> {
-        check_txn(
-            &TxnRequest {
-                compare: vec![],
-                success,
-                failure: vec![],
-            },
-            128,
-        )
-    }
-
     #[test]
     fn transaction_is_serializable_if_all_ranges_are() {
         let range = |serializable| RequestOp {
@@ -279,66 +268,10 @@ mod tests {
         };
         assert!(all_serializable(&of(vec![range(true), range(true)])));
         assert!(!all_serializable(&of(vec![range(true), range(false)])));
-        assert!(!all_serializable(&of(vec![])), "it only compares");
-    }
-
-    #[test]
-    fn duplicate_puts_are_rejected() {
-        let duplicate = Err(Error::DuplicateKey);
-        assert_eq!(check(vec![put("a"), put("b")]), Ok(()));
-        assert_eq!(check(vec![put("a"), put("a")]), duplicate);
-        assert_eq!(check(vec![put("a"), nested(vec![put("a")], vec![])]), duplicate);
-        assert_eq!(check(vec![nested(vec![put("a")], vec![put("a")])]), Ok(()));
-        assert_eq!(
-            check(vec![
-                nested(vec![put("a")], vec![]),
-                nested(vec![], vec![put("a")])
-            ]),
-            duplicate
+        assert!(
+            !all_serializable(&of(vec![])),
+            "a compare-only transaction is linearizable"
         );
-    }
-
-    #[test]
-    fn put_in_a_deleted_range_is_rejected() {
-        let duplicate = Err(Error::DuplicateKey);
-        assert_eq!(check(vec![delete("a", "c"), put("b")]), duplicate);
-        assert_eq!(check(vec![put("b"), delete("b", "")]), duplicate);
-        assert_eq!(check(vec![delete("a", "c"), put("c")]), Ok(()));
-        assert_eq!(check(vec![delete("a", "c"), delete("b", "d")]), Ok(()));
-        assert_eq!(
-            check(vec![delete("a", "c"), nested(vec![put("b")], vec![])]),
-            duplicate
-        );
-        assert_eq!(
-            check(vec![nested(vec![delete("a", "c")], vec![]), put("b")]),
-            duplicate
-        );
-        // With two nested transactions, the first may put a key that the second deletes, but not the reverse.
-        let puts = nested(vec![put("b")], vec![]);
-        let deletes = nested(vec![], vec![delete("a", "c")]);
-        assert_eq!(check(vec![puts.clone(), deletes.clone()]), Ok(()));
-        assert_eq!(check(vec![deletes, puts]), duplicate);
-        // This matches a quirk of etcd.
-        assert_eq!(check(vec![delete("a", "\0"), put("b")]), Ok(()));
-    }
-
-    #[test]
-    fn nested_transactions_share_the_limit() {
-        let ops = |count: usize| (0..count).map(|_| delete("a", "")).collect::<Vec<_>>();
-        let txn = |outer: usize, inner: usize| {
-            let mut success = ops(outer - 1);
-            success.push(nested(ops(inner), vec![]));
-            check_txn(
-                &TxnRequest {
-                    compare: vec![],
-                    success,
-                    failure: vec![],
-                },
-                10,
-            )
-        };
-        assert_eq!(txn(6, 4), Ok(()));
-        assert_eq!(txn(6, 5), Err(Error::TooManyOps));
     }
 
     #[test]
@@ -358,19 +291,5 @@ mod tests {
         );
         assert_eq!(txn(vec![delete("a", "c")], vec![]), 0);
         assert_eq!(quota_cost(&Op::DeleteRange(DeleteRangeRequest::default())), 0);
-    }
-
-    #[test]
-    fn malformed_operations_are_rejected() {
-        assert_eq!(check(vec![RequestOp { request: None }]), Err(Error::KeyNotFound));
-        assert_eq!(check(vec![put("")]), Err(Error::EmptyKey));
-        let mut range = RangeRequest {
-            key: Bytes::from_static(b"a"),
-            sort_target: 9,
-            ..RangeRequest::default()
-        };
-        assert_eq!(check_range(&range), Err(Error::InvalidSortOption));
-        range.sort_target = 4;
-        assert_eq!(check_range(&range), Ok(()));
     }
 }

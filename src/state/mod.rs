@@ -5,8 +5,8 @@
 //! this member has persisted or collected garbage. All members therefore reach the same result. (etcd rejects
 //! some transactions only on the member that received them, and members then diverge: etcd-io/etcd#18667.)
 //!
-//! There are two kinds of failure. An [`Error`](pontoon_proto::error::Error) is the command's response and is the
-//! same on every member. A [`storage::Error`] is local and stops the member.
+//! There are two kinds of failure. An [`Error`](pontoon_proto::error::Error) is the command's response and
+//! is the same on every member. A [`storage::Error`] is local and stops the member.
 //!
 //! A [`Reader`] sees changes once they are published, together with the log position that they belong to
 //! (`raft/apply/state_machine.rs`).
@@ -22,6 +22,8 @@
 //! | `lease`, `alarm`, `cluster`, [`auth`] | leases, alarms, members, users and roles |
 //! | `feature_level` | the command types that all members support |
 //! | `counts` | operation counts for metrics |
+//!
+//! The scripts in `testscripts/` show the semantics of the commands by example.
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod alarm;

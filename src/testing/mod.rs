@@ -3,3 +3,5 @@
 #[cfg(test)]
 pub mod fuzz;
 pub mod injected_bugs;
+#[cfg(test)]
+pub mod script;

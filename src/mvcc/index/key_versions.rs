@@ -86,14 +86,14 @@ impl From<&Version> for VersionMeta {
             tombstone,
             kv,
         } = version;
-        match tombstone {
-            true => VersionMeta::tombstone(*revision),
-            false => VersionMeta {
-                revision: *revision,
-                create_revision: kv.create_revision,
-                version: kv.version,
-                lease: kv.lease,
-            },
+        if *tombstone {
+            return VersionMeta::tombstone(*revision);
+        }
+        VersionMeta {
+            revision: *revision,
+            create_revision: kv.create_revision,
+            version: kv.version,
+            lease: kv.lease,
         }
     }
 }
@@ -114,7 +114,7 @@ enum Repr {
     },
     #[expect(
         clippy::box_collection,
-        reason = "a vector in place would make every `KeyVersions` larger"
+        reason = "an unboxed vector would make every `KeyVersions` larger"
     )]
     Many(Box<Vec<VersionMeta>>),
 }
@@ -166,7 +166,7 @@ impl KeyVersions {
     pub fn push(&mut self, meta: VersionMeta) {
         assert!(
             self.with_versions(|versions| versions.last().is_none_or(|last| last.revision < meta.revision)),
-            "versions come in order"
+            "versions must be added in revision order"
         );
         match &mut self.0 {
             Repr::Many(versions) => versions.push(meta),
@@ -259,47 +259,6 @@ mod tests {
             version,
             lease: 0,
         }
-    }
-
-    /// The example from the module documentation.
-    fn example() -> KeyVersions {
-        let mut versions = KeyVersions::new(meta(2, 2, 1));
-        for version in [meta(4, 2, 2), meta(5, 0, 0), meta(7, 7, 1)] {
-            versions.push(version);
-        }
-        versions
-    }
-
-    #[test]
-    fn key_is_visible_from_put_to_delete() {
-        let at = |main| example().at(main).map(|meta| (meta.revision.main, meta.version));
-        assert_eq!(
-            [at(1), at(2), at(3), at(4)],
-            [None, Some((2, 1)), Some((2, 1)), Some((4, 2))]
-        );
-        assert_eq!(
-            [at(5), at(6), at(7), at(9)],
-            [None, None, Some((7, 1)), Some((7, 1))]
-        );
-    }
-
-    #[test]
-    fn compaction_retains_visible_and_later_versions() {
-        let left = |compacted| {
-            let mut versions = example();
-            let mut removed = Vec::new();
-            versions.compact(compacted, &mut removed);
-            let left: Vec<i64> =
-                versions.with_versions(|versions| versions.iter().map(|meta| meta.revision.main).collect());
-            assert_eq!(removed.len() + left.len(), 4);
-            left
-        };
-        assert_eq!(left(1), [2, 4, 5, 7]);
-        assert_eq!(left(3), [2, 4, 5, 7]);
-        assert_eq!(left(4), [4, 5, 7]);
-        assert_eq!(left(5), [5, 7]);
-        assert_eq!(left(6), [7]);
-        assert_eq!(left(7), [7]);
     }
 
     #[test]

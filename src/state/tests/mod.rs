@@ -5,6 +5,7 @@ mod budget;
 mod commands;
 mod determinism;
 mod reads;
+mod scripts;
 
 use std::sync::Arc;
 
@@ -14,8 +15,8 @@ use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::range_request::SortOrder;
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest,
-    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    AlarmRequest, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
 use pontoon_proto::pb::mvccpb::Event;
 use pontoon_proto::pb::pontoon::command::command::Op;
@@ -28,8 +29,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{
-    ApplyOutcome, EntryPosition, FIRST_LEVEL, Lease, LeaseChange, Options, Persister, ReadError, ReadSize,
-    Reader, Revision, State, WriteBudget,
+    ApplyOutcome, EntryPosition, FIRST_LEVEL, Lease, Options, Persister, ReadError, ReadSize, Reader,
+    Revision, State, WriteBudget,
 };
 use crate::storage::{Engine, MemoryEngine};
 
@@ -58,7 +59,7 @@ impl Member {
 
     fn blank() -> Member {
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
-        let (state, _) = State::open(engine.clone(), options()).expect("opened");
+        let (state, _) = State::open(engine.clone(), options()).unwrap();
         Member::new(engine, state)
     }
 
@@ -67,7 +68,7 @@ impl Member {
             term: term(index),
             index,
         };
-        let outcome = self.state.apply(position, command).expect("nothing local fails");
+        let outcome = self.state.apply(position, command).unwrap();
         self.publish(index, outcome)
     }
 
@@ -93,7 +94,7 @@ impl Member {
             return Vec::new();
         }
         let changes = self.state.reader().view().changes(revision, usize::MAX);
-        let events = changes.expect("nothing local fails").events;
+        let events = changes.unwrap().events;
         assert_eq!(events.len(), change_count);
         events
     }
@@ -101,13 +102,10 @@ impl Member {
     /// Kills and restarts the member, and replays the log entries that the engine lacks.
     fn restart(self, log: &[Command]) -> Member {
         let engine = self.engine;
-        let (state, raft_meta) = State::open(engine.clone(), options()).expect("opened");
+        let (state, raft_meta) = State::open(engine.clone(), options()).unwrap();
         let mut member = Member::new(engine, state);
         let saved = raft_meta.map_or(0, |raft_meta| {
-            std::str::from_utf8(&raft_meta)
-                .expect("a number")
-                .parse()
-                .expect("a number")
+            std::str::from_utf8(&raft_meta).unwrap().parse().unwrap()
         });
         for (at, command) in log.iter().enumerate().skip(saved) {
             member.apply(at as u64 + 1, command);
@@ -119,22 +117,17 @@ impl Member {
     fn defragment(&mut self) {
         if !self.persister.is_defragmenting() {
             self.copy = Arc::new(MemoryEngine::default());
-            self.persister.defragment(self.copy.clone()).expect("begun");
-        } else if self.persister.defragment_step().expect("copied").is_some() {
+            self.persister.defragment(self.copy.clone()).unwrap();
+        } else if self.persister.defragment_step().unwrap().is_some() {
             self.engine = self.copy.clone();
         }
     }
 
     /// Simulates losing the disk and installing a snapshot of the same state.
     fn reinstall(mut self) -> Member {
-        let records: Vec<_> = self
-            .state
-            .snapshot()
-            .records()
-            .map(|r| Ok(r.expect("readable")))
-            .collect();
+        let records: Vec<_> = self.state.snapshot().records().map(|r| Ok(r.unwrap())).collect();
         let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
-        let (state, _) = State::restore(engine.clone(), options(), records.into_iter()).expect("restored");
+        let (state, _) = State::restore(engine.clone(), options(), records.into_iter()).unwrap();
         let persister = state.persister();
         self.state.replace(state);
         Member {
@@ -166,10 +159,7 @@ fn applied(member: &mut Member, ops: Vec<Op>) -> Vec<Result<Response, pontoon_pr
             header: None,
             op: Some(op),
         };
-        let outcome = member
-            .state
-            .apply(position, &command)
-            .expect("nothing local fails");
+        let outcome = member.state.apply(position, &command).unwrap();
         member.state.publish(Bytes::new());
         outcome.response
     };
