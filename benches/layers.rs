@@ -58,7 +58,7 @@ struct Store {
 impl Store {
     fn open() -> Store {
         let engine = Arc::new(MemoryEngine::default());
-        let (state, _) = State::open(engine, Options::default()).expect("an empty engine opens");
+        let (state, _) = State::open(engine, Options::default()).unwrap();
         Store { state, index: 0 }
     }
 
@@ -70,7 +70,7 @@ impl Store {
                 index: self.index,
             };
             let outcome = self.state.apply(position, command);
-            black_box(outcome.expect("memory does not fail"));
+            black_box(outcome.unwrap());
         }
         self.state.publish(Bytes::new());
     }
@@ -78,7 +78,7 @@ impl Store {
     /// Does the work of a member's persist thread: saves the published state, and periodically compacts and
     /// collects garbage.
     fn persist(&mut self, persister: &Persister) {
-        persister.save().expect("memory does not fail");
+        persister.save().unwrap();
         if self.index % KEYS < BATCH {
             let revision = self.state.reader().revision();
             let compact = CompactionRequest {
@@ -90,7 +90,7 @@ impl Store {
                 ..Command::default()
             };
             self.apply(&[compact]);
-            while persister.gc_step(1000).expect("memory does not fail") {}
+            while persister.gc_step(1000).unwrap() {}
         }
     }
 
@@ -104,13 +104,13 @@ impl Store {
                 commands.clear();
             }
         }
-        store.state.persister().save().expect("memory does not fail");
+        store.state.persister().save().unwrap();
         store
     }
 }
 
 #[divan::bench]
-fn encode_an_entry(bencher: Bencher) {
+fn encode_entry(bencher: Bencher) {
     bencher.with_inputs(|| put(1)).bench_values(|command| {
         let command = CommandBytes(command.encode_to_vec().into());
         Entry::new(new_log_id(1, 1, 1), EntryPayload::Normal(command)).encoded()
@@ -118,12 +118,12 @@ fn encode_an_entry(bencher: Bencher) {
 }
 
 #[divan::bench]
-fn decode_an_entry(bencher: Bencher) {
+fn decode_entry(bencher: Bencher) {
     let encoded = entry(1).encoded();
     bencher.bench(|| {
-        let entry = Entry::decode(encoded.clone()).expect("it was encoded so");
+        let entry = Entry::decode(encoded.clone()).unwrap();
         match entry.payload {
-            EntryPayload::Normal(command) => Command::decode(command.0).expect("it was encoded so"),
+            EntryPayload::Normal(command) => Command::decode(command.0).unwrap(),
             _ => Command::default(),
         }
     });
@@ -132,8 +132,8 @@ fn decode_an_entry(bencher: Bencher) {
 /// Appends from a single caller that waits for each append to be durable.
 #[divan::bench(args = [1, BATCH])]
 fn append_and_sync(bencher: Bencher, count: u64) {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory on a disk");
-    let wal = Wal::open(Arc::new(RealFs), dir.path(), WalOptions::default()).expect("an empty log opens");
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let wal = Wal::open(Arc::new(RealFs), dir.path(), WalOptions::default()).unwrap();
     let mut next = 1;
     bencher.counter(ItemsCount::new(count)).bench_local(|| {
         let indexes = next..next + count;
@@ -146,9 +146,9 @@ fn append_and_sync(bencher: Bencher, count: u64) {
                 let _ = sender.send(result);
             }),
         );
-        receiver.recv().expect("it is answered").expect("it is on disk");
+        receiver.recv().unwrap().unwrap();
     });
-    wal.close().expect("it closes");
+    wal.close().unwrap();
 }
 
 /// Puts, published in batches of 100. A member's background work runs between the batches.
@@ -170,7 +170,7 @@ fn apply_puts(bencher: Bencher) {
 
 /// One command that deletes all keys.
 #[divan::bench(sample_count = 10, sample_size = 1)]
-fn apply_a_delete_of_all_keys(bencher: Bencher) {
+fn apply_delete_all(bencher: Bencher) {
     let delete = DeleteRangeRequest {
         key: Bytes::from_static(b"/"),
         range_end: Bytes::from_static(b"0"),
@@ -187,7 +187,7 @@ fn apply_a_delete_of_all_keys(bencher: Bencher) {
 }
 
 #[divan::bench(args = [1, 1000])]
-fn encode_a_range(bencher: Bencher, count: u64) {
+fn encode_range(bencher: Bencher, count: u64) {
     let store = Store::filled();
     let reader = store.state.reader();
     let request = RangeRequest {
@@ -195,11 +195,9 @@ fn encode_a_range(bencher: Bencher, count: u64) {
         range_end: key(500 + count),
         ..RangeRequest::default()
     };
-    bencher.counter(ItemsCount::new(count)).bench_local(|| {
-        reader
-            .encoded_range(&request, BytesMut::new())
-            .expect("it is readable")
-    });
+    bencher
+        .counter(ItemsCount::new(count))
+        .bench_local(|| reader.encoded_range(&request, BytesMut::new()).unwrap());
 }
 
 fn main() {

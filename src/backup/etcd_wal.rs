@@ -215,8 +215,8 @@ impl EtcdWal {
 /// Returns the WAL directory, if `database` is the database file of an etcd data directory.
 pub fn directory_for(database: &Path) -> Option<PathBuf> {
     let directory = database.parent()?;
-    let is_etcds = directory.ends_with("member/snap") && database.file_name()? == "db";
-    is_etcds
+    let is_etcd_layout = directory.ends_with("member/snap") && database.file_name()? == "db";
+    is_etcd_layout
         .then(|| directory.with_file_name("wal"))
         .filter(|log| log.is_dir())
 }
@@ -311,10 +311,10 @@ mod tests {
     }
 
     fn read(segments: &[Vec<u8>], applied: u64) -> io::Result<EtcdWal> {
-        let dir = tempfile::TempDir::new().expect("a directory");
+        let dir = tempfile::TempDir::new().unwrap();
         for (number, bytes) in segments.iter().enumerate() {
             let file = dir.path().join(format!("{number:016x}-{:016x}.wal", 0));
-            std::fs::write(file, [&bytes[..], &[0; 100]].concat()).expect("written");
+            std::fs::write(file, [&bytes[..], &[0; 100]].concat()).unwrap();
         }
         EtcdWal::read(dir.path(), applied)
     }
@@ -326,7 +326,7 @@ mod tests {
             segment(&[entry(3, PUT), entry(4, RANGE), entry(5, 1300)]),
             segment(&[entry(6, 1002), entry(7, PUT)]),
         ];
-        let after = |segments: &[Vec<u8>], index| read(segments, index).expect("read").unapplied.len();
+        let after = |segments: &[Vec<u8>], index| read(segments, index).unwrap().unapplied.len();
         assert_eq!(
             [0, 2, 3, 6, 7].map(|index| after(&segments, index)),
             [5, 3, 2, 1, 0]
@@ -344,10 +344,10 @@ mod tests {
             (SNAPSHOT, snapshot.encode_to_vec()),
             entry(10, RANGE),
         ];
-        let check = |applied| read(&[segment(&records)], applied).expect("read").check_applied();
+        let check = |applied| read(&[segment(&records)], applied).unwrap().check_applied();
         assert!(check(9).is_ok() && check(10).is_ok());
         for (applied, reason) in [(1, "database is older"), (11, "WAL ends before")] {
-            let error = check(applied).expect_err("refused").to_string();
+            let error = check(applied).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         }
     }
@@ -356,7 +356,7 @@ mod tests {
     fn only_the_last_record_may_be_torn() {
         let whole = segment(&[entry(1, PUT), entry(2, PUT)]);
         let torn = whole[..whole.len() - 12].to_vec();
-        assert_eq!(read(std::slice::from_ref(&torn), 0).expect("read").last.index, 1);
+        assert_eq!(read(std::slice::from_ref(&torn), 0).unwrap().last.index, 1);
         assert!(read(&[torn, segment(&[entry(3, PUT)])], 0).is_err());
         let mut flipped = whole;
         flipped[20] ^= 1;
@@ -384,8 +384,8 @@ mod tests {
 
     #[test]
     fn wal_is_found_only_in_an_etcd_data_directory() {
-        let dir = tempfile::TempDir::new().expect("a directory");
-        std::fs::create_dir_all(dir.path().join("member/wal")).expect("made");
+        let dir = tempfile::TempDir::new().unwrap();
+        std::fs::create_dir_all(dir.path().join("member/wal")).unwrap();
         let log = directory_for(&dir.path().join("member/snap/db"));
         assert_eq!(log, Some(dir.path().join("member/wal")));
         assert_eq!(directory_for(&dir.path().join("backup.db")), None);

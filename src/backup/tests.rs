@@ -34,7 +34,7 @@ fn origin() -> Origin {
 
 fn store() -> Arc<Store> {
     Store::open(Arc::new(MemoryEngine::default()), Options::default())
-        .expect("opened")
+        .unwrap()
         .0
 }
 
@@ -81,20 +81,20 @@ fn fill(store: &Arc<Store>, rng: &mut StdRng) {
         }
         store.publish(Bytes::from_static(b"mark"));
         if rng.random_bool(0.1) {
-            persister.save().expect("saved");
-            while persister.gc_step(10).expect("collected") {}
+            persister.save().unwrap();
+            while persister.gc_step(10).unwrap() {}
         }
     }
 }
 
 fn write(store: &Arc<Store>, path: &Path) {
-    let file = std::fs::File::create(path).expect("created");
-    let size = save(BufWriter::new(file), &store.snapshot(), &origin()).expect("saved");
-    let mut bytes = std::fs::read(path).expect("read");
+    let file = std::fs::File::create(path).unwrap();
+    let size = save(BufWriter::new(file), &store.snapshot(), &origin()).unwrap();
+    let mut bytes = std::fs::read(path).unwrap();
     assert_eq!(bytes.len() as u64, size);
     let checksum = Sha256::digest(&bytes);
     bytes.extend_from_slice(&checksum);
-    std::fs::write(path, bytes).expect("written");
+    std::fs::write(path, bytes).unwrap();
 }
 
 fn restore(backup: &Backup) -> anyhow::Result<Arc<Store>> {
@@ -105,12 +105,12 @@ fn restore(backup: &Backup) -> anyhow::Result<Arc<Store>> {
 }
 
 fn restored(backup: &Backup) -> Arc<Store> {
-    restore(backup).expect("restored")
+    restore(backup).unwrap()
 }
 
 #[test]
 fn restored_store_equals_the_original() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     for seed in 0..8 {
         println!("seed {seed}");
@@ -118,7 +118,7 @@ fn restored_store_equals_the_original() {
         let store = store();
         fill(&store, &mut rng);
         write(&store, &path);
-        let backup = Backup::open(&path, false).expect("opened");
+        let backup = Backup::open(&path, false).unwrap();
         let again = restored(&backup);
         let view = store.view();
         let other = again.view();
@@ -129,32 +129,28 @@ fn restored_store_equals_the_original() {
         );
         for revision in view.compacted().max(1)..=view.revision() {
             assert_eq!(
-                view.hash(revision).expect("read"),
-                other.hash(revision).expect("read"),
+                view.hash(revision).unwrap(),
+                other.hash(revision).unwrap(),
                 "at {revision}"
             );
-            let hashed = backup.hash_kv(revision).expect("read");
-            assert_eq!(
-                hashed.hash,
-                view.hash(revision).expect("read").max(1),
-                "at {revision}"
-            );
+            let hashed = backup.hash_kv(revision).unwrap();
+            assert_eq!(hashed.hash, view.hash(revision).unwrap().max(1), "at {revision}");
         }
         for space in keys::records() {
             assert_eq!(store.records(space.clone()), again.records(space));
         }
-        assert_eq!(backup.status().expect("read").revision, view.revision());
+        assert_eq!(backup.status().unwrap().revision, view.revision());
         // A backup of the restored store is byte-identical, so nothing is lost and nothing depends on
         // member-local state.
         let twice = dir.path().join("twice");
         write(&again, &twice);
-        assert!(std::fs::read(&path).expect("read") == std::fs::read(&twice).expect("read"));
+        assert!(std::fs::read(&path).unwrap() == std::fs::read(&twice).unwrap());
     }
 }
 
 #[test]
 fn backup_keeps_tombstones_at_the_compacted_revision() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     let store = store();
     let key = Bytes::from_static(b"k");
@@ -167,24 +163,24 @@ fn backup_keeps_tombstones_at_the_compacted_revision() {
     store.write().compact(revision);
     store.publish(Bytes::new());
     write(&store, &path);
-    let backup = Backup::open(&path, false).expect("opened");
-    let versions: io::Result<Vec<Version>> = backup.versions().expect("read").collect();
-    let left = versions.expect("read");
+    let backup = Backup::open(&path, false).unwrap();
+    let versions: io::Result<Vec<Version>> = backup.versions().unwrap().collect();
+    let left = versions.unwrap();
     assert!(left.len() == 1 && left[0].tombstone && left[0].revision.main == revision);
-    assert_eq!(backup.revision().expect("read"), (revision, 1));
-    assert_eq!(backup.compacted().expect("read"), revision);
+    assert_eq!(backup.revision().unwrap(), (revision, 1));
+    assert_eq!(backup.compacted().unwrap(), revision);
 }
 
 #[test]
 fn corruption_and_missing_checksum_give_different_errors() {
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     let store = store();
     fill(&store, &mut StdRng::seed_from_u64(1));
     write(&store, &path);
-    let whole = std::fs::read(&path).expect("read");
+    let whole = std::fs::read(&path).unwrap();
     let open_error = |bytes: &[u8]| {
-        std::fs::write(&path, bytes).expect("written");
+        std::fs::write(&path, bytes).unwrap();
         Backup::open(&path, false).err()
     };
     assert!(open_error(&whole).is_none());
@@ -205,9 +201,9 @@ fn corruption_and_missing_checksum_give_different_errors() {
         Some(OpenError::NoChecksum | OpenError::Checksum)
     ));
     assert!(matches!(open_error(b""), Some(OpenError::NoChecksum)));
-    std::fs::write(&path, &whole[..whole.len() - CHECKSUM]).expect("written");
+    std::fs::write(&path, &whole[..whole.len() - CHECKSUM]).unwrap();
     assert!(Backup::open(&path, true).is_ok());
-    std::fs::write(&path, b"no backup").expect("written");
+    std::fs::write(&path, b"no backup").unwrap();
     assert!(matches!(Backup::open(&path, true), Err(OpenError::Io(_))));
 }
 
@@ -221,19 +217,15 @@ fn inconsistent_versions_are_rejected() {
             version,
             ..Default::default()
         };
-    let dir = tempfile::tempdir().expect("a temporary directory");
+    let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");
     let read = |key: Bytes, kv: pontoon_proto::pb::mvccpb::KeyValue| {
-        let mut writer =
-            bolt::Writer::new(BufWriter::new(std::fs::File::create(&path).expect("created"))).expect("begun");
+        let mut writer = bolt::Writer::new(BufWriter::new(std::fs::File::create(&path).unwrap())).unwrap();
         let pair = (key, kv.encode_to_vec().into());
-        writer.bucket(KEY, std::iter::once(Ok(pair))).expect("written");
-        writer.finish().expect("written");
-        let backup = Backup::open(&path, true).expect("opened");
-        backup
-            .versions()
-            .expect("begun")
-            .collect::<io::Result<Vec<Version>>>()
+        writer.bucket(KEY, std::iter::once(Ok(pair))).unwrap();
+        writer.finish().unwrap();
+        let backup = Backup::open(&path, true).unwrap();
+        backup.versions().unwrap().collect::<io::Result<Vec<Version>>>()
     };
     let at = |main| revision_key(Revision { main, sub: 0 }).freeze();
     assert!(read(at(5), kv(b"k", 4, 5, 2)).is_ok());
@@ -245,7 +237,7 @@ fn inconsistent_versions_are_rejected() {
     assert!(read(Bytes::from_static(b"strange"), kv(b"k", 5, 5, 1)).is_err());
     // `etcdutl` leaves an empty version when it bumps the revision. A tombstone without a key must be
     // rejected, because skipping it would restore the deleted key.
-    assert_eq!(read(at(5), Default::default()).expect("nothing"), []);
+    assert_eq!(read(at(5), Default::default()).unwrap(), []);
     assert!(read(Bytes::from([&at(5)[..], b"t"].concat()), Default::default()).is_err());
 }
 
@@ -253,7 +245,7 @@ fn inconsistent_versions_are_rejected() {
 #[test]
 fn damaged_backups_are_rejected_or_readable_after_restore() {
     let store = store();
-    let file = tempfile::NamedTempFile::new().expect("a file");
+    let file = tempfile::NamedTempFile::new().unwrap();
     add_records(&store);
     for key in ["a", "b", "a", "c", "a"].map(Bytes::from) {
         let mut write = store.write();
@@ -268,15 +260,15 @@ fn damaged_backups_are_rejected_or_readable_after_restore() {
     compaction.finish();
     store.publish(Bytes::new());
     write(&store, file.path());
-    crate::testing::fuzz::fuzz(&[std::fs::read(file.path()).expect("read")], |bytes| {
-        file.as_file().write_all_at(bytes, 0).expect("written");
-        file.as_file().set_len(bytes.len() as u64).expect("cut");
+    crate::testing::fuzz::fuzz(&[std::fs::read(file.path()).unwrap()], |bytes| {
+        file.as_file().write_all_at(bytes, 0).unwrap();
+        file.as_file().set_len(bytes.len() as u64).unwrap();
         let Ok(backup) = Backup::open(file.path(), true) else {
             return;
         };
         let _ = (backup.status(), backup.digest(), backup.consistent_index());
         if let Ok(restored) = restore(&backup) {
-            restored.view().hash(i64::MAX).expect("readable");
+            restored.view().hash(i64::MAX).unwrap();
         }
     });
 }

@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn collected_versions_are_evicted_incrementally() {
-        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::default()).expect("opened");
+        let (store, _) = Store::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
         let persister = store.persister();
         let apply = |change: &dyn Fn(&mut Write<'_>)| {
             let mut write = store.write();
@@ -268,17 +268,17 @@ mod tests {
         }
         let revision = store.view().revision;
         apply(&|write| write.compact(revision));
-        persister.save().expect("saved");
+        persister.save().unwrap();
         let in_memory = || {
             let inner = store.read();
             inner.recent.range(Revision::default(), inner.saved).count()
         };
         assert_eq!(in_memory(), 2000);
         let mut steps = 0;
-        while persister.gc_step(10).expect("collected") {
+        while persister.gc_step(10).unwrap() {
             steps += 1;
         }
-        assert_eq!(in_memory(), 1, "the newest");
-        assert!(steps > 1, "it takes several steps");
+        assert_eq!(in_memory(), 1, "only the newest version stays in memory");
+        assert!(steps > 1, "eviction takes several steps");
     }
 }

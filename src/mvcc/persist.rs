@@ -164,9 +164,10 @@ pub(super) fn put_meta(batch: &mut Batch, published: &PublishedState) {
         Bytes::from_static(keys::STORE_META),
         encode_store_meta(published.revision, published.compacted),
     );
-    if !is_injected(InjectedBug::IndexAfterData) || published.revision % 4 == 0 {
-        batch.put(Bytes::from_static(keys::RAFT_META), published.raft_meta.clone());
+    if is_injected(InjectedBug::IndexAfterData) && published.revision % 4 != 0 {
+        return;
     }
+    batch.put(Bytes::from_static(keys::RAFT_META), published.raft_meta.clone());
 }
 
 pub(super) fn encode_store_meta(revision: i64, compacted: i64) -> Bytes {

@@ -159,7 +159,7 @@ fn store(write: &mut Write<'_>, record: &MemberRecord) {
 }
 
 fn decode(value: Bytes) -> MemberRecord {
-    MemberRecord::decode(value).expect("checked when the state was opened, or written by `store`")
+    MemberRecord::decode(value).expect("member records are validated when the state is opened")
 }
 
 #[cfg(test)]
@@ -197,8 +197,7 @@ mod tests {
 
     impl Cluster {
         fn new() -> Cluster {
-            let (state, _) =
-                State::open(Arc::new(MemoryEngine::default()), Options::default()).expect("opened");
+            let (state, _) = State::open(Arc::new(MemoryEngine::default()), Options::default()).unwrap();
             Cluster {
                 reader: state.reader(),
                 state,
@@ -248,7 +247,7 @@ mod tests {
         assert_eq!(
             cluster.members().len(),
             2,
-            "a late word of a removed member means nothing"
+            "an update from a removed member is ignored"
         );
         assert_eq!(
             cluster.run(|w| claim(w, &ClaimMember { id: 2, claimant: 9 })),
@@ -266,7 +265,7 @@ mod tests {
         cluster.run(|w| set_membership(w, &[member(1, "n1"), member(3, "")]));
         let mut by = |claimant| cluster.run(|w| claim(w, &ClaimMember { id: 3, claimant }));
         assert_eq!(by(77), Ok(()));
-        assert_eq!(by(77), Ok(()), "the same process may ask again");
+        assert_eq!(by(77), Ok(()), "the same process may repeat its claim");
         assert_eq!(by(78), Err(Error::MemberExists));
     }
 

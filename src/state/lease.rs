@@ -64,7 +64,7 @@ pub fn revoke(
     counts: &mut OpCounts,
 ) -> Result<LeaseRevokeResponse, ApplyError> {
     let lease = get(write, request.id)?.ok_or(Error::LeaseNotFound)?;
-    end(write, &lease, changes, counts);
+    delete_with_keys(write, &lease, changes, counts);
     Ok(LeaseRevokeResponse {
         header: header(write.revision()),
     })
@@ -81,7 +81,7 @@ pub fn expire(
     if request.term == position.term
         && let Some(lease) = granted(write, request.id, request.granted_at)?
     {
-        end(write, &lease, changes, counts);
+        delete_with_keys(write, &lease, changes, counts);
     }
     Ok(())
 }
@@ -106,14 +106,15 @@ pub fn checkpoint(
     Ok(())
 }
 
-fn end(write: &mut Write<'_>, lease: &Lease, changes: &mut LeaseChanges, counts: &mut OpCounts) {
+/// Deletes a lease and all of its keys, in key order.
+fn delete_with_keys(write: &mut Write<'_>, lease: &Lease, changes: &mut LeaseChanges, counts: &mut OpCounts) {
     for key in write.lease_keys(lease.id) {
         counts.delete();
         write.delete(&key);
     }
     assert!(
         write.next_lease_key(lease.id, &[]).is_none() || write.budget().is_exhausted(),
-        "a key outlives lease {:x}",
+        "revoked lease {:x} still has keys",
         lease.id
     );
     write.set_record(keys::lease(lease.id), None);

@@ -74,7 +74,7 @@ impl Reader {
 
     /// Reads a range. The response's header has only the revision.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
-        self.check_trusted()?;
+        self.check_corrupt_alarm()?;
         let view = self.view();
         let at = range::revision_of(request, &view)?;
         let mut response = range::range(&view, request, at)?;
@@ -103,7 +103,7 @@ impl Reader {
         request: &RangeRequest,
         kvs: BytesMut,
     ) -> Result<(i64, EncodedRange), ReadError> {
-        self.check_trusted()?;
+        self.check_corrupt_alarm()?;
         let view = self.view();
         let at = range::revision_of(request, &view)?;
         Ok((view.revision(), range::encode_range(&view, request, at, kvs)?))
@@ -112,14 +112,14 @@ impl Reader {
     /// Reads a range as a stream of responses. The request must satisfy
     /// [`is_in_key_order`](super::is_in_key_order).
     pub fn range_chunks(&self, request: &RangeRequest) -> Result<RangeChunks, ReadError> {
-        self.check_trusted()?;
+        self.check_corrupt_alarm()?;
         RangeChunks::new(self.clone(), request)
     }
 
     /// Runs a read-only transaction. The operations are counted even if it is rejected.
     pub fn read_txn(&self, request: &TxnRequest) -> (Result<TxnResponse, ReadError>, OpCounts) {
         let mut counts = OpCounts::default();
-        let result = match self.check_trusted() {
+        let result = match self.check_corrupt_alarm() {
             Ok(()) => txn::read_txn(&self.view(), request, &mut counts),
             Err(error) => Err(error.into()),
         };
@@ -128,7 +128,7 @@ impl Reader {
     }
 
     /// Rejects reads while the CORRUPT alarm is active.
-    fn check_trusted(&self) -> Result<(), Error> {
+    fn check_corrupt_alarm(&self) -> Result<(), Error> {
         if self.has_alarm(AlarmType::Corrupt) {
             Err(Error::Corrupt)
         } else {

@@ -255,7 +255,7 @@ fn check_taken_ops(
         if let Request::RequestPut(put) = op {
             if needs_key(put) {
                 counts.range();
-                if !effects.leave_key(write, &put.key) {
+                if !effects.key_exists(write, &put.key) {
                     return Err(Error::KeyNotFound.into());
                 }
             }
@@ -302,7 +302,7 @@ impl<'a> Effects<'a> {
     }
 
     /// Whether a key exists after these operations.
-    fn leave_key(&self, write: &Write<'_>, key: &Bytes) -> bool {
+    fn key_exists(&self, write: &Write<'_>, key: &Bytes) -> bool {
         self.put.contains(key) || !self.deleted.contains(key) && write.meta(key).is_some()
     }
 }

@@ -8,7 +8,7 @@
 //!   free space, in segments
 //!   16   the reserve: writes that add data are refused
 //!    3   garbage collection pauses until a snapshot has released what it freed
-//!     2   the floor: the log rejects all entries
+//!    2   the floor: the log rejects all entries
 //!    1   no snapshot is taken
 //! ```
 

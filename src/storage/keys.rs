@@ -3,7 +3,7 @@
 //! | prefix | key | value | example key |
 //! |---|---|---|---|
 //! | `a` | kind u8, member id, big-endian | `etcdserverpb.AlarmMember` | `a 01 00000000000000a7` |
-//! | `b` | main u64, sub u32 of the block's first version, big-endian | a block of versions (`mvcc/versions/block.rs`) | `b 0000000000000002 00000000` |
+//! | `b` | first revision: main u64, sub u32 | a block of versions | `b 0000000000000002 00000000` |
 //! | `A` | empty | `pontoon.command.AuthStatus` | `A` |
 //! | `K` | user name, zero byte, public key | signing time of the key's last login, i64 | `K alice 00 …` |
 //! | `R` | role name | `authpb.Role` | `R admin` |
@@ -16,6 +16,7 @@
 //! | `z` | empty | Raft's metadata: applied log id and membership | `z` |
 //!
 //! Numbers are big-endian so that byte order matches numeric order.
+//! `mvcc/versions/block.rs` describes the format of a block.
 
 use std::ops::Range;
 

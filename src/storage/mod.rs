@@ -185,9 +185,9 @@ mod tests {
         let seed = 7;
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let memory = MemoryEngine::default();
-        let mut sled = open_engine(dir.path(), 1 << 20).expect("opened");
+        let mut sled = open_engine(dir.path(), 1 << 20).unwrap();
         for round in 0..60 {
             for engine in [&memory as &dyn Engine, &*sled] {
                 let mut same = StdRng::seed_from_u64(round);
@@ -200,25 +200,24 @@ mod tests {
                         batch.delete(key)
                     }
                 }
-                engine.commit(batch).expect("committed");
+                engine.commit(batch).unwrap();
             }
             if rng.random_bool(0.1) {
                 drop(sled);
-                sled = open_engine(dir.path(), 1 << 20).expect("reopened");
+                sled = open_engine(dir.path(), 1 << 20).unwrap();
             }
             let whole = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
-            let pairs =
-                |engine: &dyn Engine| engine.scan(whole()).collect::<Result<Vec<_>>>().expect("scanned");
+            let pairs = |engine: &dyn Engine| engine.scan(whole()).collect::<Result<Vec<_>>>().unwrap();
             assert_eq!(pairs(&memory), pairs(&*sled));
             let key = [b'k', rng.random_range(0..40)];
-            assert_eq!(memory.get(&key).expect("read"), sled.get(&key).expect("read"));
+            assert_eq!(memory.get(&key).unwrap(), sled.get(&key).unwrap());
             assert_eq!(
-                memory.floor(b"k\x03", &key).expect("read"),
-                sled.floor(b"k\x03", &key).expect("read")
+                memory.floor(b"k\x03", &key).unwrap(),
+                sled.floor(b"k\x03", &key).unwrap()
             );
         }
-        sled.flush().expect("flushed");
-        assert!(sled.size_on_disk().expect("a size") > 0);
+        sled.flush().unwrap();
+        assert!(sled.size_on_disk().unwrap() > 0);
         let reading = sled.clone();
         sled.discard();
         drop(sled);
@@ -230,22 +229,22 @@ mod tests {
     /// Two of twenty values change constantly, so files are collected while their live values are being read.
     #[test]
     fn reads_succeed_during_garbage_collection() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let engine = open_engine(dir.path(), 1 << 20).expect("opened");
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open_engine(dir.path(), 1 << 20).unwrap();
         let keys: Vec<Bytes> = (0..20).map(|number| Bytes::from(vec![b'k', number])).collect();
         let write = |keys: &[Bytes], round: u8| {
             let mut batch = Batch::default();
             for key in keys {
                 batch.put(key.clone(), [&key[1..], &[round; 40]].concat().into());
             }
-            engine.commit(batch).expect("committed");
-            engine.collect_garbage().expect("collected");
+            engine.commit(batch).unwrap();
+            engine.collect_garbage().unwrap();
         };
         write(&keys, 0);
         let read = || {
-            let last = engine.floor(b"k", &keys[19]).expect("read").expect("it is there");
+            let last = engine.floor(b"k", &keys[19]).unwrap().unwrap();
             let pairs = engine.scan(Bytes::from_static(b"k")..Bytes::from_static(b"l"));
-            let pairs: Vec<Pair> = pairs.collect::<Result<_>>().expect("scanned");
+            let pairs: Vec<Pair> = pairs.collect::<Result<_>>().unwrap();
             assert_eq!(pairs.len(), keys.len());
             for (key, value) in pairs.iter().chain([&last]) {
                 assert_eq!((value.len(), value[0]), (41, key[1]));
@@ -258,26 +257,24 @@ mod tests {
             }
         });
         read();
-        let files = std::fs::read_dir(dir.path().join("values"))
-            .expect("listed")
-            .count();
-        assert!(files < 8, "{files} files are left of 20 and more");
+        let files = std::fs::read_dir(dir.path().join("values")).unwrap().count();
+        assert!(files < 8, "{files} of at least 20 files remain");
     }
 
     /// Covers both hard links and the copies made on a disk that cannot link.
     #[test]
     fn exported_values_survive_later_changes() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let links = dir.path().join("beside");
-        std::fs::create_dir(&links).expect("made");
-        let sled = open_engine(&dir.path().join("engine"), 1 << 20).expect("opened");
+        std::fs::create_dir(&links).unwrap();
+        let sled = open_engine(&dir.path().join("engine"), 1 << 20).unwrap();
         let write = |engine: &dyn Engine, round: u8| {
             let mut batch = Batch::default();
             for number in 0..60 {
                 let size = 10 * usize::from(number % 9);
                 batch.put(vec![b'k', number].into(), vec![number + round; size].into());
             }
-            engine.commit(batch).expect("committed");
+            engine.commit(batch).unwrap();
         };
         let memory: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
         let other = fs::SimFs::default();
@@ -288,44 +285,44 @@ mod tests {
             let targets = LinkTargets { fs: disk, of: &path };
             write(&**engine, 0);
             let range = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
-            let pairs: Vec<Pair> = engine.scan(range()).collect::<Result<_>>().expect("scanned");
-            let exported = engine.export_linked(range(), &targets).expect("exported");
+            let pairs: Vec<Pair> = engine.scan(range()).collect::<Result<_>>().unwrap();
+            let exported = engine.export_linked(range(), &targets).unwrap();
             (1..9).for_each(|round| write(&**engine, round));
-            while engine.collect_garbage().expect("collected") {}
+            while engine.collect_garbage().unwrap() {}
             let mut linked = 0;
             let exported = exported.into_iter().map(|(key, exported)| match exported {
                 ExportedValue::Inline(value) => (key, value),
                 ExportedValue::Linked(pointer) => {
                     linked += 1;
-                    let file = disk.open(&path(pointer.file())).expect("it is there");
-                    (key, pointer.read(&*file).expect("as it was"))
+                    let file = disk.open(&path(pointer.file())).unwrap();
+                    (key, pointer.read(&*file).unwrap())
                 }
             });
             assert!(exported.eq(pairs));
             assert!(linked > 30);
-            let all = engine.size_on_disk().expect("a size");
+            let all = engine.size_on_disk().unwrap();
             assert!(0 < engine.linkable_bytes() && engine.linkable_bytes() <= all);
         }
     }
 
     #[test]
     fn adopted_values_survive_restart_and_garbage_collection() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let links = dir.path().join("beside");
-        std::fs::create_dir(&links).expect("made");
-        let open = |name: &str| open_engine(&dir.path().join(name), 1 << 20).expect("opened");
+        std::fs::create_dir(&links).unwrap();
+        let open = |name: &str| open_engine(&dir.path().join(name), 1 << 20).unwrap();
         let from = open("one");
         let mut batch = Batch::default();
         (0..90).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 200].into()));
-        from.commit(batch).expect("committed");
+        from.commit(batch).unwrap();
         let path = |number: u32| links.join(number.to_string());
         let targets = LinkTargets {
             fs: &fs::RealFs,
             of: &path,
         };
         let range = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
-        let exported = from.export_linked(range(), &targets).expect("exported");
-        let pairs: Vec<Pair> = from.scan(range()).collect::<Result<_>>().expect("scanned");
+        let exported = from.export_linked(range(), &targets).unwrap();
+        let pairs: Vec<Pair> = from.scan(range()).collect::<Result<_>>().unwrap();
         from.discard();
         drop(from);
         let adopt = |to: &dyn Engine| {
@@ -336,50 +333,49 @@ mod tests {
             let mut numbers: Vec<u32> = pointers.clone().map(|(_, pointer)| pointer.file()).collect();
             numbers.dedup();
             let files: Vec<PathBuf> = numbers.iter().map(|number| path(*number)).collect();
-            let adopted = to.adopt_files(&files).expect("no failure")?;
+            let adopted = to.adopt_files(&files).unwrap()?;
             let mut batch = Batch::default();
             batch.put(Bytes::from_static(b"first"), vec![1; 300].into());
-            to.commit(batch).expect("committed");
+            to.commit(batch).unwrap();
             let here: std::collections::BTreeMap<u32, u32> = numbers.into_iter().zip(adopted).collect();
             let here = pointers.map(|(key, pointer)| (key, pointer.in_file(here[&pointer.file()])));
-            to.adopt_values(here.collect()).expect("adopted");
+            to.adopt_values(here.collect()).unwrap();
             Some(())
         };
-        assert_eq!(adopt(&MemoryEngine::default()), None, "it has no files");
+        assert_eq!(
+            adopt(&MemoryEngine::default()),
+            None,
+            "the in-memory engine cannot adopt files"
+        );
         let to = open("other");
         assert_eq!(adopt(&*to), Some(()));
-        std::fs::remove_dir_all(&links).expect("removed");
-        let same =
-            |engine: &dyn Engine| engine.scan(range()).collect::<Result<Vec<_>>>().expect("scanned") == pairs;
+        std::fs::remove_dir_all(&links).unwrap();
+        let same = |engine: &dyn Engine| engine.scan(range()).collect::<Result<Vec<_>>>().unwrap() == pairs;
         assert!(same(&*to));
         drop(to);
         let to = open("other");
         let mut batch = Batch::default();
         (0..90).for_each(|number| batch.put(vec![b'm', number].into(), vec![number; 200].into()));
-        to.commit(batch).expect("committed");
-        while to.collect_garbage().expect("collected") {}
-        assert!(same(&*to), "what is written later goes to other files");
+        to.commit(batch).unwrap();
+        while to.collect_garbage().unwrap() {}
+        assert!(same(&*to), "later writes go to other files");
     }
 
     #[test]
     fn garbage_is_collected_without_writes() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
-        let engine = open_engine(dir.path(), 1 << 20).expect("opened");
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open_engine(dir.path(), 1 << 20).unwrap();
         let mut batch = Batch::default();
         (0..90).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 200].into()));
-        engine.commit(batch).expect("committed");
-        let values = || {
-            std::fs::read_dir(dir.path().join("values"))
-                .expect("listed")
-                .count()
-        };
+        engine.commit(batch).unwrap();
+        let values = || std::fs::read_dir(dir.path().join("values")).unwrap().count();
         let before = values();
         let mut batch = Batch::default();
         (0..90)
             .filter(|number| number % 4 > 0)
             .for_each(|number| batch.delete(vec![b'k', number].into()));
-        engine.commit(batch).expect("committed");
-        while engine.collect_garbage().expect("collected") {}
+        engine.commit(batch).unwrap();
+        while engine.collect_garbage().unwrap() {}
         assert!(2 * values() < before, "{} of {before} files are left", values());
         let left = engine.scan(Bytes::from_static(b"k")..Bytes::from_static(b"l"));
         assert_eq!(

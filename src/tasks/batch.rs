@@ -30,7 +30,7 @@ mod tests {
     async fn batch_includes_items_from_ready_tasks() {
         let (items, mut queue) = mpsc::channel(8);
         let mut batch = Vec::new();
-        items.send(1).await.expect("open");
+        items.send(1).await.unwrap();
         tokio::spawn(async move { items.send(2).await });
         assert!(gather(&mut queue, &mut batch, 8).await);
         assert_eq!(batch, [1, 2]);
@@ -42,7 +42,7 @@ mod tests {
     async fn batch_respects_limit_and_keeps_leftover_items() {
         let (items, mut queue) = mpsc::channel(8);
         for item in 1..=5 {
-            items.send(item).await.expect("open");
+            items.send(item).await.unwrap();
         }
         let mut batch = Vec::new();
         assert!(gather(&mut queue, &mut batch, 3).await);
@@ -53,6 +53,9 @@ mod tests {
         drop(items);
         assert!(gather(&mut queue, &mut batch, 9).await);
         assert_eq!(batch, [3, 4, 5]);
-        assert!(gather(&mut queue, &mut batch, 9).await, "its items are left");
+        assert!(
+            gather(&mut queue, &mut batch, 9).await,
+            "a closed queue still returns its remaining items"
+        );
     }
 }

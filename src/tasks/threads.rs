@@ -210,7 +210,7 @@ pub mod simulated {
         }
 
         fn lock(&self) -> MutexGuard<'_, State<T>> {
-            self.0.lock().expect("no panic")
+            self.0.lock().expect("mutex poisoned")
         }
 
         fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
@@ -232,7 +232,7 @@ pub mod simulated {
         pub fn join(self) -> Option<T> {
             let polled = std::pin::pin!(tokio::task::unconstrained(poll_fn(|cx| self.poll(cx))));
             let ended = polled.poll(&mut Context::from_waker(Waker::noop()));
-            assert!(ended.is_ready(), "a thread that is waited for waits itself");
+            assert!(ended.is_ready(), "a joined thread must finish without waiting");
             match &mut *self.lock() {
                 State::Ended(done) => done.take(),
                 State::Running(_) => None,
@@ -255,12 +255,12 @@ mod tests {
 
     #[test]
     fn thread_exits_on_completion_or_stop() {
-        let thread = Thread::start("adds", async { 1 + 1 }).expect("started");
+        let thread = Thread::start("adds", async { 1 + 1 }).unwrap();
         assert_eq!(thread.join(), Some(2));
         let (queue, mut queued) = channel();
         let work = async move { while queued.recv().await.is_some() {} };
-        let thread = Thread::start("waits", work).expect("started");
-        queue.send(()).expect("it waits");
+        let thread = Thread::start("waits", work).unwrap();
+        queue.send(()).unwrap();
         assert!(!thread.has_ended());
         thread.stop();
         assert!(queue.is_closed());
@@ -277,14 +277,14 @@ mod tests {
             }
             sum
         };
-        let thread = Thread::start("adds", sum).expect("started");
-        queue.send(2).expect("it waits");
+        let thread = Thread::start("adds", sum).unwrap();
+        queue.send(2).unwrap();
         tokio::task::yield_now().await;
-        queue.send(3).expect("it waits");
+        queue.send(3).unwrap();
         assert!(!thread.has_ended());
         drop(queue);
         assert_eq!(thread.join(), Some(5));
-        assert_eq!(spawn_blocking(|| 7).await.expect("no panic"), 7);
+        assert_eq!(spawn_blocking(|| 7).await.unwrap(), 7);
         assert_eq!(block_in_place(|| 7), 7);
     }
 }

@@ -15,25 +15,25 @@ use rand::{Rng, SeedableRng};
 use rustix::time::{ClockId, clock_gettime};
 
 /// The default number of inputs per test.
-const QUICK: u64 = 5000;
+const DEFAULT_INPUTS: u64 = 5000;
 
 /// Calls `parse` with mutated copies of `samples`.
 pub fn fuzz(samples: &[impl AsRef<[u8]>], parse: impl Fn(&[u8])) {
-    let given = |name| std::env::var(name).ok()?.parse::<u64>().ok();
-    if let Some(number) = given("PONTOON_FUZZ") {
-        return parse(&damaged(samples, number));
+    let env_number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
+    if let Some(number) = env_number("PONTOON_FUZZ") {
+        return parse(&mutate(samples, number));
     }
-    let end = given("PONTOON_FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let end = env_number("PONTOON_FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
     let start = end.map_or(0, |_| u64::from(rand::random::<u32>()) << 32);
-    let goes_on = |number: u64| match end {
+    let should_continue = |number: u64| match end {
         Some(end) => Instant::now() < end,
-        None => number < QUICK,
+        None => number < DEFAULT_INPUTS,
     };
     let mut tried = 0_u64;
-    for number in (start..).take_while(|number| goes_on(*number)) {
-        let input = damaged(samples, number);
+    for number in (start..).take_while(|number| should_continue(*number)) {
+        let input = mutate(samples, number);
         let outcome = catch_unwind(AssertUnwindSafe(|| parse(&input)));
-        assert!(outcome.is_ok(), "to see it again: PONTOON_FUZZ={number}");
+        assert!(outcome.is_ok(), "reproduce with PONTOON_FUZZ={number}");
         tried += 1;
     }
     let test = std::thread::current();
@@ -44,15 +44,15 @@ pub fn fuzz(samples: &[impl AsRef<[u8]>], parse: impl Fn(&[u8])) {
     );
 }
 
-fn damaged(samples: &[impl AsRef<[u8]>], number: u64) -> Vec<u8> {
+fn mutate(samples: &[impl AsRef<[u8]>], number: u64) -> Vec<u8> {
     let mut rng = StdRng::seed_from_u64(number);
     let mut bytes = samples[rng.random_range(0..samples.len())].as_ref().to_vec();
     // Formats with pages or offsets reject shifted data at their first check, so only some inputs shift
     // bytes.
-    let may_move = rng.random();
+    let may_shift = rng.random();
     for _ in 0..rng.random_range(1..8) {
-        let at = place(&bytes, &mut rng);
-        if may_move && rng.random_bool(0.7) {
+        let at = pick_offset(&bytes, &mut rng);
+        if may_shift && rng.random_bool(0.7) {
             insert_or_remove(&mut bytes, at, samples, &mut rng)
         } else {
             overwrite(&mut bytes, at, &mut rng)
@@ -62,7 +62,7 @@ fn damaged(samples: &[impl AsRef<[u8]>], number: u64) -> Vec<u8> {
 }
 
 /// Picks an offset to mutate, rarely in the zero padding of a page.
-fn place(bytes: &[u8], rng: &mut StdRng) -> usize {
+fn pick_offset(bytes: &[u8], rng: &mut StdRng) -> usize {
     let is_padding = |at: usize| bytes[at.saturating_sub(8)..].starts_with(&[0; 16]);
     loop {
         let at = rng.random_range(0..=bytes.len());
@@ -90,7 +90,10 @@ fn insert_or_remove(bytes: &mut Vec<u8>, at: usize, samples: &[impl AsRef<[u8]>]
                 .iter()
                 .take_while(|byte| byte.is_ascii_digit())
                 .count();
-            (at..at + digits, extreme(bytes, rng).to_string().into_bytes())
+            (
+                at..at + digits,
+                boundary_value(bytes, rng).to_string().into_bytes(),
+            )
         }
         _ => (at..at, vec![rng.random()]),
     };
@@ -102,14 +105,14 @@ fn overwrite(bytes: &mut [u8], at: usize, rng: &mut StdRng) {
     let (number, width) = match rng.random_range(0..4) {
         0 => (u64::from(byte ^ (1 << rng.random_range(0..8))), 1),
         1 => (rng.random(), 1),
-        _ => (extreme(bytes, rng), 1 << rng.random_range(0..4)),
+        _ => (boundary_value(bytes, rng), 1 << rng.random_range(0..4)),
     };
     let width = (bytes.len() - at).min(width);
     bytes[at..at + width].copy_from_slice(&number.to_le_bytes()[..width]);
 }
 
 /// Picks a boundary value for a length or number.
-fn extreme(bytes: &[u8], rng: &mut StdRng) -> u64 {
+fn boundary_value(bytes: &[u8], rng: &mut StdRng) -> u64 {
     match [0, 1, 7, 8, 16, 31, 32, 63, 64].choose(rng) {
         Some(bits) if rng.random_bool(0.9) => u64::MAX.unbounded_shr(64 - bits),
         _ => bytes.len() as u64,

@@ -62,7 +62,7 @@ pub enum InjectedBug {
     UnusedStateLeaks,
     /// The log after a snapshot is purged while that snapshot is in transit.
     LogPurgedInTransit,
-    /// A leader stays in office although another voter is better placed.
+    /// A degraded leader does not transfer leadership to a healthier voter.
     SickLeaderStays,
 }
 
@@ -80,15 +80,18 @@ mod inject {
 
     use super::InjectedBug;
 
-    static BACK: OnceLock<InjectedBug> = OnceLock::new();
+    static INJECTED: OnceLock<InjectedBug> = OnceLock::new();
 
     /// Injects the bug for the rest of this process's lifetime.
-    pub fn inject(fault: InjectedBug) {
-        assert!(BACK.set(fault).is_ok(), "one at a time");
+    pub fn inject(bug: InjectedBug) {
+        assert!(
+            INJECTED.set(bug).is_ok(),
+            "only one bug can be injected per process"
+        );
     }
 
-    pub fn is_injected(fault: InjectedBug) -> bool {
-        BACK.get() == Some(&fault)
+    pub fn is_injected(bug: InjectedBug) -> bool {
+        INJECTED.get() == Some(&bug)
     }
 
     impl InjectedBug {

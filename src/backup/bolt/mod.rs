@@ -7,8 +7,9 @@
 //!
 //! ```text
 //! page           = id u64 | flags u16 | count u16 | overflow u32 (further pages) | elements | their bytes
-//! meta           = magic u32 | version u32 | page size u32 | flags u32 | root u64, sequence u64 | free list's page u64
-//!                | pages in use u64 | transaction u64 | FNV-1a-64 of the preceding fields
+//! meta           = magic u32 | version u32 | page size u32 | flags u32 | root u64, sequence u64
+//!                | free list's page u64 | pages in use u64 | transaction u64
+//!                | FNV-1a-64 of the preceding fields
 //! leaf element   = flags u32 (1: a bucket) | relative key offset u32 | key length u32 | value length u32
 //! branch element = relative key offset u32 | key length u32 | page u64
 //! bucket's value = root page u64 (0: the root page itself follows) | sequence u64

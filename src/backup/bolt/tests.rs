@@ -13,13 +13,13 @@ type Contents = BTreeMap<Bytes, BTreeMap<Bytes, Bytes>>;
 
 fn write(contents: &Contents) -> Bytes {
     let mut file = Cursor::new(Vec::new());
-    let mut writer = Writer::new(&mut file).expect("begun");
+    let mut writer = Writer::new(&mut file).unwrap();
     for (name, pairs) in contents {
-        let name = std::str::from_utf8(name).expect("a name");
+        let name = std::str::from_utf8(name).unwrap();
         let pairs = pairs.iter().map(|(key, value)| Ok((key.clone(), value.clone())));
-        writer.bucket(name, pairs).expect("written");
+        writer.bucket(name, pairs).unwrap();
     }
-    let size = writer.finish().expect("written");
+    let size = writer.finish().unwrap();
     assert_eq!(size, file.get_ref().len() as u64);
     file.into_inner().into()
 }
@@ -73,7 +73,7 @@ fn random_buckets_round_trip() {
             });
             contents.insert(format!("bucket {name}").into(), bucket(pairs));
         }
-        assert_eq!(read(write(&contents)).expect("whole"), contents);
+        assert_eq!(read(write(&contents)).unwrap(), contents);
     }
 }
 
@@ -81,17 +81,17 @@ fn random_buckets_round_trip() {
 fn deep_trees_round_trip() {
     let pairs = bucket((0..70_000u64).map(|n| (n.to_be_bytes().to_vec().into(), Bytes::from(n.to_string()))));
     let contents = Contents::from([(Bytes::from_static(b"key"), pairs)]);
-    assert_eq!(read(write(&contents)).expect("whole"), contents);
+    assert_eq!(read(write(&contents)).unwrap(), contents);
 }
 
 #[test]
 fn keys_out_of_order_are_rejected() {
-    let mut writer = Writer::new(Cursor::new(Vec::new())).expect("begun");
+    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
     let key = Bytes::from_static(b"k");
     let twice = [Ok((key.clone(), Bytes::new())), Ok((key, Bytes::new()))];
     assert!(writer.bucket("b", twice.into_iter()).is_err());
-    let mut writer = Writer::new(Cursor::new(Vec::new())).expect("begun");
-    writer.bucket("b", std::iter::empty()).expect("written");
+    let mut writer = Writer::new(Cursor::new(Vec::new())).unwrap();
+    writer.bucket("b", std::iter::empty()).unwrap();
     assert!(writer.bucket("a", std::iter::empty()).is_err());
 }
 
@@ -133,7 +133,7 @@ fn random_changes_never_panic() {
             let at = page + rng.random_range(0..64);
             changed[at] = *[0, 1, 2, 3, 4, 255, rng.random()]
                 .get(rng.random_range(0..7))
-                .expect("there");
+                .unwrap();
         }
         // Any result is acceptable, as long as the call returns.
         let _ = read(changed.into());
@@ -148,7 +148,7 @@ fn page_loops_are_rejected() {
     let branch = (2..file.len() / PAGE)
         .map(|page| page * PAGE)
         .find(|at| file[at + 8] == BRANCH as u8)
-        .expect("a branch");
+        .unwrap();
     let id = (branch / PAGE) as u64;
     file[branch + PAGE_HEAD + 8..branch + PAGE_HEAD + 16].copy_from_slice(&id.to_le_bytes());
     assert!(read(file.into()).is_err());
@@ -160,7 +160,7 @@ fn one_valid_meta_suffices() {
     for broken in [0, PAGE] {
         let mut file = write(&contents).to_vec();
         file[broken + PAGE_HEAD] ^= 1;
-        assert_eq!(read(file.into()).expect("whole"), contents);
+        assert_eq!(read(file.into()).unwrap(), contents);
     }
 }
 

@@ -15,7 +15,7 @@ use super::key_versions::{KeyVersions, VersionMeta};
 /// Number of key bytes that are compared as one integer.
 const WORD: usize = size_of::<u64>();
 /// Slices of up to this many versions are sorted by comparing whole keys.
-const FEW: usize = 16;
+const SMALL_SORT_LEN: usize = 16;
 const LONG: usize = if cfg!(test) { 2 * WORD } else { 32 * WORD };
 
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl IndexBuilder {
     fn sort(&self, items: &mut [Item], common: usize) {
         let rest = |number: usize| self.key(number).get(common..).unwrap_or_default();
         let keys_end = common == LONG || items.iter().all(|(_, number)| rest(*number).is_empty());
-        if keys_end || items.len() <= FEW {
+        if keys_end || items.len() <= SMALL_SORT_LEN {
             return items.sort_unstable_by(|(_, one), (_, other)| {
                 let keys = self.key(*one).cmp(self.key(*other));
                 keys.then(one.cmp(other))

@@ -306,15 +306,11 @@ mod tests {
             let found = |(key, versions): (SplitKey<'_>, &KeyVersions)| (key.to_key(), main(versions));
             assert!(index.range((start, end)).map(found).eq(expected.clone()));
             assert_eq!(index.count((start, end), 50), expected.len().min(50));
-            let changeable = index.range_mut((start, end));
-            assert!(
-                changeable
-                    .map(|(key, versions)| found((key, versions)))
-                    .eq(expected)
-            );
+            let mutable = index.range_mut((start, end));
+            assert!(mutable.map(|(key, versions)| found((key, versions))).eq(expected));
         }
         let prefixes = index.leaves.values().map(|leaf| leaf.prefix().len());
-        assert!(prefixes.max() > Some(4), "neighbours begin alike");
+        assert!(prefixes.max() > Some(4), "adjacent keys share a prefix");
         assert!(index.leaves.len() > 5 && index.leaves.values().all(|leaf| leaf.len() <= LEAF_KEYS));
     }
 

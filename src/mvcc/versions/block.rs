@@ -6,8 +6,9 @@
 //! block is keyed by the revision of its first version.
 //!
 //! ```text
-//! block   = count u32 | offset u32 × count | version × count      (little-endian; offsets from the first version)
+//! block   = count u32 | offset u32 × count | version × count      (little-endian)
 //! version = main i64 | sub u32 | tombstone u8 | KeyValue, protobuf, to the next offset
+//! offset  = distance from the first version
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -218,25 +219,19 @@ mod tests {
         let versions: Vec<Version> = (2..40)
             .flat_map(|main| [version(main, 0), version(main, 1)])
             .collect();
-        let block = Block::parse(encode(&versions)).expect("whole");
-        assert_eq!(
-            block.versions().collect::<Result<Vec<_>>>().expect("whole"),
-            versions
-        );
-        let refs = block.refs().map(|refs| refs.expect("whole"));
+        let block = Block::parse(encode(&versions)).unwrap();
+        assert_eq!(block.versions().collect::<Result<Vec<_>>>().unwrap(), versions);
+        let refs = block.refs().map(|refs| refs.unwrap());
         let expected = versions.iter().map(|version| (version.revision, &version.kv));
         assert!(
             refs.map(|(at, pair)| (at, pair.key, pair.value))
                 .eq(expected.map(|(at, kv)| (at, &kv.key[..], &kv.value[..])))
         );
         for version in &versions {
-            assert_eq!(
-                block.find(version.revision).expect("whole").as_ref(),
-                Some(version)
-            );
+            assert_eq!(block.find(version.revision).unwrap().as_ref(), Some(version));
         }
-        assert_eq!(block.find(Revision { main: 1, sub: 0 }).expect("whole"), None);
-        assert_eq!(block.find(Revision { main: 5, sub: 2 }).expect("whole"), None);
+        assert_eq!(block.find(Revision { main: 1, sub: 0 }).unwrap(), None);
+        assert_eq!(block.find(Revision { main: 5, sub: 2 }).unwrap(), None);
     }
 
     #[test]

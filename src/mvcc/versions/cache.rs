@@ -159,10 +159,10 @@ impl<T> ClockCache<T> {
     fn advance_hand(&mut self, newest: usize) {
         let at = self.hand;
         self.hand = (at + 1) % self.slots.len();
-        match self.slots[at].was_read {
-            true => self.slots[at].was_read = false,
-            false if at != newest => self.evict(at),
-            false => {}
+        if self.slots[at].was_read {
+            self.slots[at].was_read = false;
+        } else if at != newest {
+            self.evict(at);
         }
     }
 }
@@ -272,7 +272,7 @@ mod tests {
         cache.insert_pair(revision(2), &slice);
         drop(slice);
         assert!(block.is_unique());
-        let found = cache.get(revision(2)).expect("kept");
+        let found = cache.get(revision(2)).unwrap();
         assert_eq!((&found.key[..], &found.value[..]), (&b"xxx"[..], &b"xxxx"[..]));
     }
 }

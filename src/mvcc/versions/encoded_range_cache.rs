@@ -174,9 +174,7 @@ mod tests {
     use crate::storage::MemoryEngine;
 
     fn store(options: Options) -> Arc<Store> {
-        Store::open(Arc::new(MemoryEngine::default()), options)
-            .expect("opened")
-            .0
+        Store::open(Arc::new(MemoryEngine::default()), options).unwrap().0
     }
 
     fn key(number: usize) -> Bytes {
@@ -199,7 +197,7 @@ mod tests {
 
     fn encoded(view: &View, revisions: &[Revision]) -> BytesMut {
         let mut out = BytesMut::from(&b"head"[..]);
-        view.encode(revisions, &mut out).expect("readable");
+        view.encode(revisions, &mut out).unwrap();
         out
     }
 
@@ -234,7 +232,7 @@ mod tests {
                 let revisions = find(&view, from..rng.random_range(from..=200), at);
                 let mut expected = BytesMut::from(&b"head"[..]);
                 let encode = &mut |pair: &_| pair::encode_in_range(pair, &mut expected);
-                view.load_each(&revisions, encode).expect("readable");
+                view.load_each(&revisions, encode).unwrap();
                 assert_eq!(encoded(&view, &revisions), expected, "seed {seed}");
             }
         }

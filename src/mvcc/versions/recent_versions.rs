@@ -61,7 +61,10 @@ impl RecentVersions {
 
     /// Adds the newest version.
     pub fn push(&mut self, version: Version) {
-        assert!(self.newest() < Some(version.revision), "versions come in order");
+        assert!(
+            self.newest() < Some(version.revision),
+            "versions must be added in revision order"
+        );
         let Revision { main, sub } = version.revision;
         if self.starts.is_empty() {
             self.first_main = main;

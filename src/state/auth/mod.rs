@@ -344,8 +344,8 @@ impl Auth {
         write: &mut Write<'_>,
         request: &AuthRoleGrantPermissionRequest,
     ) -> Result<(), Error> {
-        let merged = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
-        if !is_valid(merged) {
+        let granted = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
+        if !is_valid(granted) {
             return Err(Error::InvalidAuthManagement);
         }
         let mut role = self
@@ -357,12 +357,12 @@ impl Auth {
         let found = role
             .key_permission
             .iter_mut()
-            .find(|existing| range(existing) == range(merged));
+            .find(|existing| range(existing) == range(granted));
         match found {
-            Some(existing) if existing.perm_type == merged.perm_type => return Ok(()),
-            Some(existing) => existing.perm_type = merged.perm_type,
+            Some(existing) if existing.perm_type == granted.perm_type => return Ok(()),
+            Some(existing) => existing.perm_type = granted.perm_type,
             None => {
-                role.key_permission.push(merged.clone());
+                role.key_permission.push(granted.clone());
                 role.key_permission.sort_by_key(range);
             }
         }
@@ -393,8 +393,8 @@ impl Auth {
     }
 
     fn users_of(&self, role: &str) -> Vec<User> {
-        let has_it = |user: &&User| user.roles.iter().any(|existing| existing == role);
-        self.users.values().filter(has_it).cloned().collect()
+        let has_role = |user: &&User| user.roles.iter().any(|existing| existing == role);
+        self.users.values().filter(has_role).cloned().collect()
     }
 
     fn put_user(&mut self, write: &mut Write<'_>, user: User) {
@@ -432,7 +432,7 @@ impl Auth {
 fn store_record<T: Message + Default>(write: &mut Write<'_>, key: Bytes, record: &T) -> T {
     let encoded = Bytes::from(record.encode_to_vec());
     write.set_record(key, Some(encoded.clone()));
-    T::decode(encoded).expect("it was just encoded")
+    T::decode(encoded).expect("an encoded record must decode")
 }
 
 fn decode_all<T: Message + Default>(records: Vec<(Bytes, Bytes)>, name: impl Fn(&T) -> &Bytes) -> ByName<T> {

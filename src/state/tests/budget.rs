@@ -37,7 +37,7 @@ fn fits_budget(member: &mut Member, op: Op) -> bool {
         .state
         .try_apply(position, &command, true, WriteBudget::of_bytes(BUDGET));
     member.state.publish(Bytes::new());
-    outcome.expect("nothing local fails").is_some()
+    outcome.unwrap().is_some()
 }
 
 fn delete_until(range_end: &'static str) -> DeleteRangeRequest {
@@ -90,7 +90,7 @@ fn engine_read_exhausts_a_limited_budget() {
         })
     };
     assert!(fits_budget(&mut member, replace("k00000")));
-    member.persister.save().expect("saved");
+    member.persister.save().unwrap();
     assert!(!fits_budget(&mut member, replace("k00001")));
 }
 

@@ -39,7 +39,7 @@ fn lease_id(rng: &mut StdRng) -> i64 {
 /// Returns a term, a lease id and a grant index. The term is usually the current one, and the lease usually
 /// exists.
 fn lease_decision(rng: &mut StdRng, state: &State, index: u64) -> (u64, i64, u64) {
-    let leases = state.reader().leases().expect("readable");
+    let leases = state.reader().leases().unwrap();
     let (id, granted_at) = match leases.get(rng.random_range(0..4)) {
         Some(lease) => (lease.id, lease.granted_at),
         None => (lease_id(rng), rng.random_range(0..=index)),
@@ -148,8 +148,8 @@ fn leases_with_keys(reader: &Reader) -> Vec<(Lease, Vec<Bytes>)> {
         range_end: Bytes::from_static(b"\0"),
         ..RangeRequest::default()
     };
-    let kvs = reader.range(&everything).expect("readable").kvs;
-    let leases = reader.leases().expect("readable");
+    let kvs = reader.range(&everything).unwrap().kvs;
+    let leases = reader.leases().unwrap();
     for kv in kvs.iter().filter(|kv| kv.lease != 0) {
         assert!(
             leases.iter().any(|lease| lease.id == kv.lease),
@@ -180,15 +180,15 @@ fn check_ranges(one: &Reader, other: &Reader, rng: &mut StdRng) {
             count_only: rng.random_bool(0.1),
             ..RangeRequest::default()
         };
-        let mut expected = one.range(&request).expect("readable");
+        let mut expected = one.range(&request).unwrap();
         let revision = expected.header.take().map(|header| header.revision);
-        assert_eq!(other.range(&request).expect("readable").kvs, expected.kvs);
+        assert_eq!(other.range(&request).unwrap().kvs, expected.kvs);
         for reader in [one, other] {
-            let (at, encoded) = reader.encoded_range(&request, BytesMut::new()).expect("readable");
+            let (at, encoded) = reader.encoded_range(&request, BytesMut::new()).unwrap();
             let decoded = RangeResponse {
                 more: encoded.more,
                 count: encoded.count,
-                ..RangeResponse::decode(encoded.kvs).expect("whole")
+                ..RangeResponse::decode(encoded.kvs).unwrap()
             };
             assert_eq!((Some(at), decoded), (revision, expected.clone()), "{request:?}");
         }
@@ -214,12 +214,12 @@ fn responses_do_not_depend_on_persistence_timing() {
                 "seed {seed}, entry {index}"
             );
             match rng.random_range(0..40) {
-                0..8 => drop(restarting.persister.save().expect("saved")),
-                8..12 => drop(restarting.persister.gc_step(3).expect("collected")),
+                0..8 => drop(restarting.persister.save().unwrap()),
+                8..12 => drop(restarting.persister.gc_step(3).unwrap()),
                 12 => restarting = restarting.restart(&log),
                 13 => restarting = restarting.reinstall(),
                 15..24 => restarting.defragment(),
-                14 => while restarting.persister.gc_step(100).expect("collected") {},
+                14 => while restarting.persister.gc_step(100).unwrap() {},
                 _ => {}
             }
             if index % 50 == 0 {
@@ -232,9 +232,9 @@ fn responses_do_not_depend_on_persistence_timing() {
                 );
                 check_ranges(&one, &other, &mut rng);
                 assert_eq!(one.alarms(), other.alarms(), "seed {seed}, entry {index}");
-                assert_eq!(one.hash().expect("readable"), other.hash().expect("readable"));
+                assert_eq!(one.hash().unwrap(), other.hash().unwrap());
                 for revision in one.compacted().max(1)..=one.revision() {
-                    let hash = |reader: &Reader| reader.hash_kv(revision).expect("readable");
+                    let hash = |reader: &Reader| reader.hash_kv(revision).unwrap();
                     assert_eq!(
                         hash(&one),
                         hash(&other),
@@ -262,23 +262,23 @@ fn rolled_back_commands_have_no_effect() {
                 term: term(index),
                 index,
             };
-            let before = limited.state.reader().hash().expect("readable");
+            let before = limited.state.reader().hash().unwrap();
             let budget = WriteBudget::of_bytes(rng.random_range(0..1000));
             let attempt = limited.state.try_apply(position, &command, true, budget);
-            let response = match attempt.expect("nothing local fails") {
+            let response = match attempt.unwrap() {
                 Some(outcome) => limited.publish(index, outcome),
                 None => {
                     rollbacks += 1;
                     limited.state.publish(Bytes::from((index - 1).to_string()));
-                    assert_eq!(limited.state.reader().hash().expect("readable"), before);
+                    assert_eq!(limited.state.reader().hash().unwrap(), before);
                     limited.apply(index, &command)
                 }
             };
             assert_eq!(response, steady.apply(index, &command), "entry {index}");
             log.push(command);
             if rng.random_bool(0.1) {
-                steady.persister.save().expect("saved");
-                limited.persister.save().expect("saved");
+                steady.persister.save().unwrap();
+                limited.persister.save().unwrap();
             }
             let totals = |member: &Member| {
                 let reader = member.state.reader();
@@ -292,7 +292,7 @@ fn rolled_back_commands_have_no_effect() {
             };
             assert_eq!(totals(&limited), totals(&steady), "entry {index}");
         }
-        let hash = |member: Member| member.state.reader().hash().expect("readable");
+        let hash = |member: Member| member.state.reader().hash().unwrap();
         assert_eq!(hash(limited.restart(&log)), hash(steady));
     }
     assert!(rollbacks > 500, "only {rollbacks} rollbacks");
@@ -308,10 +308,7 @@ fn damaged_snapshot_records_do_not_panic() {
         member.apply(index, &Command { header: None, op });
     }
     let snapshot = member.state.snapshot();
-    let whole: Vec<Bytes> = snapshot
-        .records()
-        .map(|record| record.expect("readable"))
-        .collect();
+    let whole: Vec<Bytes> = snapshot.records().map(|record| record.unwrap()).collect();
     crate::testing::fuzz::fuzz(&whole, |damaged| {
         // A later record replaces an earlier one with the same key.
         let records = whole.iter().cloned().chain([Bytes::copy_from_slice(damaged)]);
@@ -329,7 +326,7 @@ fn damaged_snapshot_records_do_not_panic() {
 fn undecodable_member_or_auth_record_fails_restore() {
     let blank = Member::blank().state.snapshot();
     for key in [keys::member(1), keys::auth_status()] {
-        let records = blank.records().map(|record| record.expect("readable"));
+        let records = blank.records().map(|record| record.unwrap());
         let records = records.chain([unversioned_record(&key, b"\xff")]).map(Ok);
         let restored = State::restore(Arc::new(MemoryEngine::default()), options(), records);
         assert!(matches!(restored, Err(storage::Error::Corrupt(_))), "{key:?}");

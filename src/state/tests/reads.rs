@@ -23,8 +23,8 @@ fn pinned_view_keeps_later_revisions_readable_after_compaction() {
     });
     applied(&mut member, vec![put("2"), put("3"), put("4"), compact]);
     let persister = member.state.persister();
-    persister.save().expect("saved");
-    while persister.gc_step(100).expect("collected") {}
+    persister.save().unwrap();
+    while persister.gc_step(100).unwrap() {}
     let request = RangeRequest {
         key: "k".into(),
         revision: 2,
@@ -32,10 +32,7 @@ fn pinned_view_keeps_later_revisions_readable_after_compaction() {
     };
     assert!(reader.range(&request).is_err());
     let read = |pinned, upto| reader.pinned_range(pinned, &request, upto);
-    assert_eq!(
-        read(&pinned, Revision::end_of(2)).expect("retained").kvs[0].value,
-        "2"
-    );
+    assert_eq!(read(&pinned, Revision::end_of(2)).unwrap().kvs[0].value, "2");
     let too_late = reader.view();
     assert!(read(&too_late, Revision::end_of(4)).is_ok());
     assert!(read(&too_late, Revision { main: 4, sub: 0 }).is_err());
@@ -138,7 +135,10 @@ fn range_with_many_keys_starts_as_long() {
                 ..RangeRequest::default()
             })
     };
-    assert!(is_long_range("k", "l"), "all are counted, whatever the limit");
+    assert!(
+        is_long_range("k", "l"),
+        "all keys are counted, regardless of the limit"
+    );
     assert!(is_long_range("k", "\0"));
     for (key, range_end) in [("k00", ""), ("k01", "l"), ("k2", "k3"), ("l", "k"), ("", "")] {
         assert!(!is_long_range(key, range_end), "{key} to {range_end}");
@@ -162,14 +162,8 @@ fn streamed_range_pins_no_view_between_chunks() {
         range_end: Bytes::from_static(b"l"),
         ..RangeRequest::default()
     };
-    let mut chunks = reader.range_chunks(&range).expect("readable");
-    assert_eq!(
-        chunks
-            .next_chunk()
-            .expect("readable")
-            .map(|chunk| chunk.kvs.len()),
-        Some(1)
-    );
+    let mut chunks = reader.range_chunks(&range).unwrap();
+    assert_eq!(chunks.next_chunk().unwrap().map(|chunk| chunk.kvs.len()), Some(1));
     assert_eq!(reader.open_views(), 0);
     applied(&mut member, vec![put(0)]);
     let compact = |revision| {
@@ -179,7 +173,10 @@ fn streamed_range_pins_no_view_between_chunks() {
         })
     };
     applied(&mut member, vec![compact(5)]);
-    assert!(chunks.next_chunk().is_ok(), "its revision can still be read");
+    assert!(
+        chunks.next_chunk().is_ok(),
+        "the stream's revision is still readable"
+    );
     applied(&mut member, vec![compact(6)]);
     assert!(matches!(
         chunks.next_chunk(),
@@ -198,7 +195,7 @@ fn with_values(count: usize, size: usize) -> (Member, RangeRequest) {
     };
     let mut member = Member::blank();
     applied(&mut member, (0..count).map(put).collect());
-    member.persister.save().expect("saved");
+    member.persister.save().unwrap();
     let all = RangeRequest {
         key: "k".into(),
         range_end: "l".into(),
@@ -218,7 +215,7 @@ fn read_fails_when_its_budget_is_exhausted() {
     assert!(is_spent(reader.range(&all).err()));
     assert!(is_spent(reader.encoded_range(&all, BytesMut::new()).err()));
     let three = RangeRequest { limit: 3, ..all };
-    assert_eq!(reader.range(&three).expect("a budget of its own").kvs.len(), 3);
+    assert_eq!(reader.range(&three).unwrap().kvs.len(), 3);
     let twice = TxnRequest {
         success: vec![
             RequestOp {
@@ -228,13 +225,16 @@ fn read_fails_when_its_budget_is_exhausted() {
         ],
         ..TxnRequest::default()
     };
-    assert!(is_spent(reader.read_txn(&twice).0.err()), "ranges add up");
+    assert!(
+        is_spent(reader.read_txn(&twice).0.err()),
+        "the ranges share one budget"
+    );
 }
 
 #[test]
 fn bulk_read_returns_pieces_and_allows_writes_between_them() {
     let (member, all) = with_values(3000, 500);
-    let expected = member.state.reader().range(&all).expect("readable").kvs;
+    let expected = member.state.reader().range(&all).unwrap().kvs;
     let store = member.state.store.clone();
     let pauses = Arc::new(AtomicUsize::new(0));
     let counted = pauses.clone();
@@ -249,15 +249,8 @@ fn bulk_read_returns_pieces_and_allows_writes_between_them() {
         pause: Some(Arc::new(overwrite)),
         ..ReadBudget::default()
     });
-    let pieces = reader
-        .encoded_range(&all, BytesMut::new())
-        .expect("readable")
-        .1
-        .pieces;
+    let pieces = reader.encoded_range(&all, BytesMut::new()).unwrap().1.pieces;
     assert!(pieces.iter().all(|piece| piece.len() < 2 * SLICE_BYTES));
     assert!(pauses.load(Ordering::Relaxed) >= pieces.len());
-    assert_eq!(
-        RangeResponse::decode(&pieces.concat()[..]).expect("whole").kvs,
-        expected
-    );
+    assert_eq!(RangeResponse::decode(&pieces.concat()[..]).unwrap().kvs, expected);
 }

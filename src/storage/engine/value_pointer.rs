@@ -1,7 +1,7 @@
 //! Pointers into the value log.
 //!
 //! ```text
-//! pointer = file u32 | offset of the value u32 | length u32 | crc u32     (little-endian; crc: CRC-32C of the value)
+//! pointer = file u32 | offset of the value u32 | length u32 | CRC-32C of the value u32     (little-endian)
 //! ```
 
 use std::io;

@@ -127,18 +127,18 @@ mod tests {
 
     #[test]
     fn files_are_read_and_never_changed() {
-        let dir = tempfile::tempdir().expect("a temporary directory");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
-        std::fs::write(&path, "as it was").expect("written");
-        let file = ReadOnlyFs.open(&path).expect("opened");
-        file.write_at(0, b"changed").expect("no complaint");
-        assert_eq!(file.read_at(3, 6).expect("read"), "it was");
-        ReadOnlyFs.remove(&path).expect("no complaint");
-        let new = ReadOnlyFs.create(&dir.path().join("new")).expect("made");
-        new.write_at(2, b"xy").expect("written");
-        assert_eq!(new.read_at(0, 4).expect("read"), &b"\0\0xy"[..]);
+        std::fs::write(&path, "as it was").unwrap();
+        let file = ReadOnlyFs.open(&path).unwrap();
+        file.write_at(0, b"changed").unwrap();
+        assert_eq!(file.read_at(3, 6).unwrap(), "it was");
+        ReadOnlyFs.remove(&path).unwrap();
+        let new = ReadOnlyFs.create(&dir.path().join("new")).unwrap();
+        new.write_at(2, b"xy").unwrap();
+        assert_eq!(new.read_at(0, 4).unwrap(), &b"\0\0xy"[..]);
         assert!(new.read_at(3, 2).is_err());
-        assert_eq!(ReadOnlyFs.list(dir.path()).expect("listed"), ["file"]);
-        assert_eq!(std::fs::read_to_string(&path).expect("read"), "as it was");
+        assert_eq!(ReadOnlyFs.list(dir.path()).unwrap(), ["file"]);
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "as it was");
     }
 }

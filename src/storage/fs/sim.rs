@@ -24,7 +24,7 @@ const STALL_CHECK: Duration = Duration::from_millis(1);
 /// Number of random sector subsets to try for a torn write.
 const TORN_CHOICES: u64 = 4;
 
-#[allow(missing_docs, reason = "they are the methods of `Fs` and `File`")]
+#[allow(missing_docs, reason = "the variants mirror the methods of `Fs` and `File`")]
 #[derive(Debug, Clone)]
 pub enum Op {
     /// Adds a name for a file, which is either new or already has another name.
@@ -217,7 +217,7 @@ impl SimFs {
     }
 
     /// Sets the number of bytes that can still be written.
-    pub fn set_room(&self, bytes: u64) {
+    pub fn limit_space(&self, bytes: u64) {
         self.lock().room = Some(bytes);
     }
 
@@ -270,7 +270,7 @@ impl SimFs {
     pub fn after_power_cut(&self, rng: &mut StdRng) -> SimFs {
         let mut inner = self.lock();
         inner.dead = true;
-        let ops = inner.log.take().expect("operations were remembered");
+        let ops = inner.log.take().expect("recording must be enabled");
         let (mut disk, pending) = durable_and_pending(&ops, &inner.from);
         for op in &pending {
             match (rng.random_range(0..3), op) {
@@ -337,7 +337,7 @@ impl SimFs {
     pub fn lose_power(&self, keeps: impl FnMut(&Op) -> bool) -> SimFs {
         let mut inner = self.lock();
         inner.dead = true;
-        let ops = inner.log.take().expect("operations were remembered");
+        let ops = inner.log.take().expect("recording must be enabled");
         let left = SimFs::with(after_power_loss(&ops, &inner.from, keeps));
         left.record();
         left
@@ -346,12 +346,12 @@ impl SimFs {
     fn apply(&self, op: Op) -> io::Result<()> {
         let mut inner = self.lock();
         if inner.dead {
-            return Err(io::Error::other("the machine has no power"));
+            return Err(io::Error::other("simulated power loss"));
         }
         match &mut inner.ops_until_end {
             Some(0) => {
                 inner.dead = true;
-                return Err(io::Error::other("the process is at its end"));
+                return Err(io::Error::other("simulated process crash"));
             }
             Some(left) => *left -= 1,
             None => {}

@@ -2,7 +2,7 @@
 //! to the log. Without it, the tail of the log may be torn.
 //!
 //! ```text
-//! closed = magic "\xf0closed\x01" | log u64 | segment u64 | offset u64 | chain u32 | crc u32    (little-endian)
+//! closed = magic "\xf0closed\x01" | log u64 | segment u64 | offset u64 | chain u32 | crc u32 (little-endian)
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};

@@ -4,7 +4,7 @@
 //! ```text
 //! first                     cached_from         next
 //! │ on disk                 │ cached            │
-//! 5  6  7  8  9  10  11  12 │ 13  14  15  16    │       15 and 16 have no location yet: they are being written
+//! 5  6  7  8  9  10  11  12 │ 13  14  15  16    │  15 and 16 are being written and have no location yet
 //! ```
 
 use std::collections::BTreeMap;
@@ -118,7 +118,7 @@ impl Index {
         if self.slots.is_empty() {
             self.first = index;
         }
-        assert_eq!(index, self.next(), "entries are contiguous");
+        assert_eq!(index, self.next(), "entries must be contiguous");
         self.appends += 1;
         self.cached_bytes += bytes.len();
         self.cached.push_back(bytes);

@@ -154,7 +154,7 @@ impl IoThread {
         while !rest.is_empty() {
             let fitting = self.fitting(rest);
             if fitting == 0 {
-                self.start_segment(shared, rest[0].0.len() as u64)?;
+                self.rotate_segment(shared, rest[0].0.len() as u64)?;
                 continue;
             }
             let (now, later) = rest.split_at(fitting);
@@ -246,7 +246,10 @@ impl IoThread {
     /// Publishes the locations of entries in the index, so that they can be evicted from the cache.
     fn publish_locations(&self, shared: &Shared, batch: &Batch) {
         let mut index = shared.lock();
-        assert!(self.tail.durable > index.durable_end, "the log only grows");
+        assert!(
+            self.tail.durable > index.durable_end,
+            "the log's durable end must advance"
+        );
         index.durable_end = self.tail.durable;
         index.bytes_written += batch.bytes.len() as u64;
         for (at, append, location) in &batch.locations {
@@ -256,7 +259,7 @@ impl IoThread {
     }
 
     /// Rotates to a new segment, and writes the carried state to it. All earlier records are already durable.
-    fn start_segment(&mut self, shared: &Shared, record: u64) -> io::Result<()> {
+    fn rotate_segment(&mut self, shared: &Shared, record: u64) -> io::Result<()> {
         let number = self.tail.at.segment + 1;
         let carried = self.carried.records();
         let carried_bytes: usize = carried.iter().map(|(record, _)| record.len()).sum();

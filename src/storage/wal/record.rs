@@ -1,10 +1,11 @@
-//! Format of segments and their records.
+//! Format of segments and their records. Numbers are little-endian.
 //!
 //! ```text
 //! segment = header | record* | zeros
-//! header  = magic "PONTOON\x01" | format u32 | chain u32 | log u64 | number u64 | size u64 | crc u32   (little-endian)
+//! header  = magic "PONTOON\x01" | format u32 | chain u32 | log u64 | number u64 | size u64 | crc u32
 //! record  = crc u32 | length u32 | kind u8 | payload
-//! crc     = CRC-32C of length, kind and payload, starting from the previous record's crc (the first: the header's `chain`)
+//! crc     = CRC-32C of length, kind and payload, starting from the previous record's crc, or for the first
+//!           record from the header's `chain`
 //! ```
 //!
 //! Chaining the checksums makes stale records and records of other logs fail verification, just like corrupt
@@ -281,7 +282,7 @@ mod tests {
             let bytes = out.freeze();
             assert_eq!(bytes.len(), record.len());
             assert_eq!(Record::decode(&bytes, 17), Ok((record, bytes.len(), next)));
-            assert!(Record::decode(&bytes, 18).is_err(), "of another chain");
+            assert!(Record::decode(&bytes, 18).is_err(), "wrong checksum chain");
             assert!(Record::decode(&bytes.slice(..bytes.len() - 1), 17).is_err());
         }
     }
@@ -303,9 +304,9 @@ mod tests {
             },
         );
         assert_eq!(durable_mark_after(&out, 3, 77, 10), Some(durable));
-        assert_eq!(durable_mark_after(&out, 3, 78, 10), None, "another log's");
-        assert_eq!(durable_mark_after(&out, 4, 77, 10), None, "another segment's");
-        assert_eq!(durable_mark_after(&out[1..], 3, 77, 10), None, "at another place");
+        assert_eq!(durable_mark_after(&out, 3, 78, 10), None, "wrong log id");
+        assert_eq!(durable_mark_after(&out, 4, 77, 10), None, "wrong segment");
+        assert_eq!(durable_mark_after(&out[1..], 3, 77, 10), None, "wrong offset");
     }
 
     #[test]

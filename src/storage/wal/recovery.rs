@@ -374,8 +374,10 @@ impl Replay {
     }
 
     fn check_closed(&self, log: u64, tail: &Tail) -> Result<(), WalError> {
+        if is_injected(InjectedBug::DamageIsEnd) {
+            return Ok(());
+        }
         match &self.closed {
-            _ if is_injected(InjectedBug::DamageIsEnd) => Ok(()),
             Some(closed) if *closed != encode_closed(log, tail.at, tail.chain) => {
                 Err(self.corrupt(CLOSED_FILE, 0, "the log does not end where it was closed"))
             }

@@ -27,7 +27,7 @@ fn options() -> WalOptions {
 }
 
 fn open(fs: &SimFs) -> Wal {
-    Wal::open(Arc::new(fs.clone()), &dir(), options()).expect("a sound log opens")
+    Wal::open(Arc::new(fs.clone()), &dir(), options()).unwrap()
 }
 
 /// Recovers the log without starting the I/O thread, because there are many states to check.
@@ -50,7 +50,7 @@ impl Model {
         let LogState {
             vote, purged, first, ..
         } = index.state();
-        assert_eq!(index.cached.len(), index.slots.len(), "all are in memory");
+        assert_eq!(index.cached.len(), index.slots.len(), "all entries are cached");
         Model {
             vote,
             purged: purged.map(|(upto, _)| upto),
@@ -133,16 +133,16 @@ fn start(wal: &Wal, next: u64, op: &Op) {
 fn wait_durable(wal: &Wal) {
     let (tx, rx) = channel();
     wal.sync(Box::new(move |result| drop(tx.send(result))));
-    rx.recv().expect("called back").expect("durable");
+    rx.recv().unwrap().unwrap();
 }
 
 /// Drops a log without closing it, and joins its thread, because two logs must never be open in the same
 /// directory.
 fn drop_and_join(wal: Wal) {
-    let thread = wal.thread.lock().expect("not poisoned").take();
+    let thread = wal.thread.lock().unwrap().take();
     drop(wal);
     if let Some(thread) = thread {
-        thread.join().expect("no panic").expect("no failure");
+        thread.join().unwrap().unwrap();
     }
 }
 
@@ -165,7 +165,7 @@ fn workload(fs: &SimFs, rng: &mut StdRng, groups: u64, reopen: bool) -> Vec<Vec<
         through.push(passed);
         if reopen && rng.random_bool(0.3) {
             if rng.random_bool(0.5) {
-                wal.close().expect("closed")
+                wal.close().unwrap()
             } else {
                 drop_and_join(wal)
             }
@@ -189,9 +189,12 @@ fn acknowledged_writes_survive_every_crash() {
                 recover(disk).unwrap_or_else(|error| panic!("seed {seed}, after {marker}: {error}"));
             let found = Model::of(&index);
             let acknowledged = through[marker as usize].last();
-            let begun = through.get(marker as usize + 1).into_iter().flatten();
+            let in_flight = through.get(marker as usize + 1).into_iter().flatten();
             assert!(
-                acknowledged.into_iter().chain(begun).any(|model| *model == found),
+                acknowledged
+                    .into_iter()
+                    .chain(in_flight)
+                    .any(|model| *model == found),
                 "seed {seed}, after {marker}: {found:?}"
             );
             let (again, _) =
@@ -212,10 +215,7 @@ fn each_seed(seeds: u64, check: impl Fn(u64) -> u64 + Sync) -> u64 {
             scope.spawn(move || (first as u64..seeds).step_by(cores).map(check).sum::<u64>())
         };
         let running: Vec<_> = (0..cores).map(share).collect();
-        running
-            .into_iter()
-            .map(|share| share.join().expect("each seed passes"))
-            .sum()
+        running.into_iter().map(|share| share.join().unwrap()).sum()
     })
 }
 
@@ -237,8 +237,8 @@ fn recovered_log_carries_its_state_over() {
             }
         });
     }
-    println!("{count} second lives");
-    assert!(count > 1000, "only {count} were lived");
+    println!("continued after {count} crashes");
+    assert!(count > 1000, "continued after only {count} crashes");
 }
 
 fn continue_after_crash(disk: Disk, seed: u64) {
@@ -258,12 +258,12 @@ fn continue_after_crash(disk: Disk, seed: u64) {
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"))
             .0,
     );
-    assert_eq!(found, model, "seed {seed}, after a second life");
+    assert_eq!(found, model, "seed {seed}, after continuing from a crash");
 }
 
 fn last_segment(disk: &Disk) -> (usize, Arc<Vec<u8>>) {
     let mut segments = disk.names.iter().filter(|(name, _)| name.extension().is_some());
-    let (_, file) = segments.next_back().expect("a segment");
+    let (_, file) = segments.next_back().unwrap();
     (*file, disk.files[file].clone())
 }
 
@@ -280,7 +280,7 @@ fn filled_log(close: bool) -> (Disk, Model) {
         wait_durable(&wal);
     }
     if close {
-        wal.close().expect("closed");
+        wal.close().unwrap();
     } else {
         // Wait for the sync record that is written when the log becomes idle.
 
@@ -303,10 +303,10 @@ fn flip(disk: &Disk, file: usize, bit: usize) -> Disk {
 #[test]
 fn closed_log_detects_every_flipped_bit() {
     let (disk, model) = filled_log(true);
-    assert_eq!(Model::of(&recover(disk.clone()).expect("sound").0), model);
+    assert_eq!(Model::of(&recover(disk.clone()).unwrap().0), model);
     assert!(
         disk.names.len() > 2,
-        "several segments, and the mark of the close"
+        "expected several segments and the clean-shutdown marker"
     );
     // The preallocated segment is not part of the log.
     for (name, file) in disk.names.iter().filter(|(name, _)| !name.ends_with("spare")) {
@@ -322,14 +322,14 @@ fn closed_log_detects_every_flipped_bit() {
 fn open_log_detects_flipped_bits_below_the_durable_mark() {
     let (disk, model) = filled_log(false);
     let (last, bytes) = last_segment(&disk);
-    let end = bytes.iter().rposition(|byte| *byte != 0).expect("written") + 1;
+    let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
     // The last batch holds only a sync record and possibly a committed log id, so damage to it loses nothing.
     let last_batch = end - 100;
     for bit in 0..end * 8 {
         match recover(flip(&disk, last, bit)) {
             Err(_) => {}
             Ok((index, _)) if bit / 8 >= last_batch => assert_eq!(Model::of(&index), model, "bit {bit}"),
-            Ok(_) => panic!("bit {bit} is not found"),
+            Ok(_) => panic!("flipped bit {bit} was not detected"),
         }
     }
 }
@@ -371,7 +371,7 @@ fn append(wal: &Wal, index: u64) -> std::io::Result<()> {
         vec![(index, Bytes::from(index.to_string()))],
         Box::new(move |result| drop(tx.send(result))),
     );
-    rx.recv().expect("called back")
+    rx.recv().unwrap()
 }
 
 #[test]
@@ -379,22 +379,21 @@ fn failed_sync_stops_the_log() {
     let fs = SimFs::default();
     let failures = Arc::new(Mutex::new(Vec::new()));
     let recorded = failures.clone();
-    let on_failure =
-        Arc::new(move |error: &std::io::Error| recorded.lock().expect("sound").push(error.to_string()));
+    let on_failure = Arc::new(move |error: &std::io::Error| recorded.lock().unwrap().push(error.to_string()));
     let options = WalOptions {
         stop: Some(on_failure),
         ..options()
     };
-    let wal = Wal::open(Arc::new(fs.clone()), &dir(), options).expect("opened");
-    (0..3).for_each(|index| append(&wal, index).expect("durable"));
+    let wal = Wal::open(Arc::new(fs.clone()), &dir(), options).unwrap();
+    (0..3).for_each(|index| append(&wal, index).unwrap());
     fs.fail_sync_after(0);
     assert!(append(&wal, 3).is_err());
     // Later syncs may succeed, but the lost data remains lost.
     fs.fail_sync_after(u32::MAX);
     assert!(append(&wal, 4).is_err());
-    assert_eq!(failures.lock().expect("sound").len(), 1);
+    assert_eq!(failures.lock().unwrap().len(), 1);
     drop(wal);
-    let entries = Model::of(&recover(fs.disk()).expect("sound").0).entries;
+    let entries = Model::of(&recover(fs.disk()).unwrap().0).entries;
     assert!((0..3).all(|index| entries.contains_key(&index)));
 }
 
@@ -404,18 +403,18 @@ fn recovery_rewrites_data_of_a_failed_sync() {
     let fs = SimFs::default();
     fs.record();
     let wal = open(&fs);
-    (0..3).for_each(|index| append(&wal, index).expect("durable"));
+    (0..3).for_each(|index| append(&wal, index).unwrap());
     fs.fail_sync_after(0);
     assert!(append(&wal, 3).is_err());
     assert!(wal.close().is_err());
     fs.fail_sync_after(u32::MAX);
     // Restart the process but not the machine.
     let wal = open(&fs);
-    let next = wal.state().last.expect("entries") + 1;
-    append(&wal, next).expect("durable");
+    let next = wal.state().last.unwrap() + 1;
+    append(&wal, next).unwrap();
     drop_and_join(wal);
     let left = fs.lose_power(|_| false);
-    let entries = Model::of(&recover(left.disk()).expect("sound").0).entries;
+    let entries = Model::of(&recover(left.disk()).unwrap().0).entries;
     assert_eq!(
         entries.keys().copied().collect::<Vec<_>>(),
         Vec::from_iter(0..=next)
@@ -427,17 +426,17 @@ fn recovery_syncs_renames_of_a_killed_process() {
     let fs = SimFs::default();
     fs.record();
     let wal = open(&fs);
-    (0..100).for_each(|index| append(&wal, index).expect("durable"));
+    (0..100).for_each(|index| append(&wal, index).unwrap());
     drop_and_join(wal);
-    let last = fs.disk().names.keys().next_back().expect("a segment").clone();
-    fs.rename(&last, &dir().join("other")).expect("renamed");
-    fs.sync_dir(&dir()).expect("synced");
-    fs.rename(&dir().join("other"), &last).expect("renamed");
+    let last = fs.disk().names.keys().next_back().unwrap().clone();
+    fs.rename(&last, &dir().join("other")).unwrap();
+    fs.sync_dir(&dir()).unwrap();
+    fs.rename(&dir().join("other"), &last).unwrap();
     let wal = open(&fs);
-    append(&wal, 100).expect("durable");
+    append(&wal, 100).unwrap();
     drop_and_join(wal);
     let left = fs.lose_power(|_| false);
-    let entries = Model::of(&recover(left.disk()).expect("sound").0).entries;
+    let entries = Model::of(&recover(left.disk()).unwrap().0).entries;
     assert!(entries.contains_key(&100), "{:?}", entries.keys().next_back());
 }
 
@@ -447,18 +446,18 @@ fn failed_preallocation_is_retried() {
     fs.record();
     let wal = open(&fs);
     // The next segment is preallocated when the current segment is half full. Leave no space for it.
-    fs.set_room(1500);
+    fs.limit_space(1500);
     let is_half_full = |index: &u64| {
-        append(&wal, *index).expect("durable");
+        append(&wal, *index).unwrap();
         wal.bytes_written() < 1100
     };
     let written = (0..100).take_while(is_half_full).count() as u64 + 1;
-    let is_given_up = |op: &DiskOp| matches!(op, DiskOp::Remove { path } if path.ends_with("spare"));
-    while !fs.recorded().iter().any(is_given_up) {
+    let removes_spare = |op: &DiskOp| matches!(op, DiskOp::Remove { path } if path.ends_with("spare"));
+    while !fs.recorded().iter().any(removes_spare) {
         std::thread::sleep(std::time::Duration::from_millis(1));
     }
-    fs.set_room(1 << 20);
-    (written..written + 100).for_each(|index| append(&wal, index).expect("durable"));
+    fs.limit_space(1 << 20);
+    (written..written + 100).for_each(|index| append(&wal, index).unwrap());
 }
 
 #[test]
@@ -466,7 +465,7 @@ fn bytes_written_includes_recovered_entries() {
     let fs = SimFs::default();
     let wal = open(&fs);
     assert!(wal.bytes_written() < 100);
-    (0..100).for_each(|index| append(&wal, index).expect("durable"));
+    (0..100).for_each(|index| append(&wal, index).unwrap());
     drop_and_join(wal);
     assert!(open(&fs).bytes_written() > 1000);
 }
@@ -475,24 +474,24 @@ fn bytes_written_includes_recovered_entries() {
 fn close_returns_sync_errors() {
     let fs = SimFs::default();
     let wal = open(&fs);
-    append(&wal, 0).expect("durable");
+    append(&wal, 0).unwrap();
     let other = wal.clone();
     fs.fail_sync_after(0);
     assert!(wal.close().is_err());
-    assert!(append(&other, 1).is_err(), "it is closed all the same");
+    assert!(append(&other, 1).is_err(), "a failed close still closes the log");
 }
 
 #[test]
 fn full_disk_stops_the_log_without_loss() {
     let fs = SimFs::default();
     let wal = open(&fs);
-    append(&wal, 0).expect("durable");
-    fs.set_room(3000);
+    append(&wal, 0).unwrap();
+    fs.limit_space(3000);
     let acknowledged = (1..200).take_while(|index| append(&wal, *index).is_ok()).count() as u64;
     assert!(acknowledged < 199, "the disk must fill up");
     drop(wal);
-    fs.set_room(1 << 20);
-    let entries = Model::of(&recover(fs.disk()).expect("sound").0).entries;
+    fs.limit_space(1 << 20);
+    let entries = Model::of(&recover(fs.disk()).unwrap().0).entries;
     assert!((0..=acknowledged).all(|index| entries.contains_key(&index)));
 }
 
@@ -503,20 +502,22 @@ fn entries_are_read_from_cache_and_disk() {
         cache_bytes: 100,
         ..options()
     };
-    let wal = Wal::open(Arc::new(fs.clone()), &dir(), options).expect("opened");
-    (0..200).for_each(|index| append(&wal, index).expect("durable"));
-    let read = wal.read(0, 200, 1 << 20).expect("read");
+    let wal = Wal::open(Arc::new(fs.clone()), &dir(), options).unwrap();
+    (0..200).for_each(|index| append(&wal, index).unwrap());
+    let read = wal.read(0, 200, 1 << 20).unwrap();
     assert_eq!(read.len(), 200);
     assert!(read.iter().all(|(index, bytes)| *bytes == index.to_string()));
-    assert_eq!(wal.read(5, 200, 1).expect("read").len(), 1, "one at least");
-    assert_eq!(wal.read(200, 300, 1 << 20).expect("read"), []);
+    assert_eq!(
+        wal.read(5, 200, 1).unwrap().len(),
+        1,
+        "a read returns at least one entry"
+    );
+    assert_eq!(wal.read(200, 300, 1 << 20).unwrap(), []);
     // Damage on disk is also detected by reads.
-    let first = *fs.disk().names.values().next().expect("a segment");
+    let first = *fs.disk().names.values().next().unwrap();
     let damaged = flip(&fs.disk(), first, 8 * 180);
-    let file = fs
-        .open(fs.disk().names.keys().next().expect("a segment"))
-        .expect("opened");
-    file.write_at(0, &damaged.files[&first]).expect("written");
+    let file = fs.open(fs.disk().names.keys().next().unwrap()).unwrap();
+    file.write_at(0, &damaged.files[&first]).unwrap();
     assert!((0..200).any(|index| wal.read(index, index + 1, 1).is_err()));
 }
 
@@ -525,14 +526,14 @@ fn purge_removes_segments_and_keeps_the_vote() {
     let fs = SimFs::default();
     let wal = open(&fs);
     wal.save_vote(Bytes::from_static(b"vote"), Box::new(|_| {}));
-    (0..300).for_each(|index| append(&wal, index).expect("durable"));
+    (0..300).for_each(|index| append(&wal, index).unwrap());
     let before = fs.disk().names.len();
     wal.purge(290, Bytes::from_static(b"mark"));
     wait_durable(&wal);
-    append(&wal, 300).expect("durable");
+    append(&wal, 300).unwrap();
     drop_and_join(wal);
     assert!(fs.disk().names.len() < before / 2);
-    let state = recover(fs.disk()).expect("sound").0.state();
+    let state = recover(fs.disk()).unwrap().0.state();
     assert_eq!((state.first, state.last), (291, Some(300)));
     assert_eq!(state.vote, Some(Bytes::from_static(b"vote")));
     assert_eq!(state.purged, Some((290, Bytes::from_static(b"mark"))));
@@ -549,13 +550,16 @@ fn missing_log_is_not_recreated() {
     let gone =
         |result| matches!(result, Err(WalError::Corrupt { what, .. }) if what.contains("segments are gone"));
     assert!(gone(reopen(again.clone())));
-    open(&fs).close().expect("closed");
-    reopen(again).expect("there").close().expect("closed");
-    let segments = fs.list(&dir()).expect("readable");
+    open(&fs).close().unwrap();
+    reopen(again).unwrap().close().unwrap();
+    let segments = fs.list(&dir()).unwrap();
     for name in segments.iter().filter(|name| name.ends_with(".wal")) {
-        fs.remove(&dir().join(name)).expect("removed");
+        fs.remove(&dir().join(name)).unwrap();
     }
-    assert!(gone(reopen(options())), "it was closed");
+    assert!(
+        gone(reopen(options())),
+        "the clean-shutdown marker proves that a log existed"
+    );
 }
 
 #[test]
@@ -566,5 +570,9 @@ fn committed_log_id_is_written_after_its_entries() {
     index.unsaved_committed = Some((marker.clone(), append));
     assert_eq!(index.take_committed(append - 1), None);
     assert_eq!(index.take_committed(append), Some(marker));
-    assert_eq!(index.take_committed(append), None, "it is written once");
+    assert_eq!(
+        index.take_committed(append),
+        None,
+        "the committed log id is written once"
+    );
 }

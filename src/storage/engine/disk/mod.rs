@@ -95,7 +95,7 @@ impl DiskEngine {
     }
 
     /// Returns the result of a read unchanged, and records any corruption that it reports.
-    fn noting_damage<T>(&self, result: Result<T>) -> Result<T> {
+    fn record_damage<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(Error::Corrupt(what)) = &result {
             self.damage.get_or_init(|| what.clone());
         }
@@ -173,7 +173,7 @@ impl Engine for DiskEngine {
             Some(stored) => self.read_value(key, stored, &mut ReadAhead::default()),
             None => Ok(None),
         });
-        self.noting_damage(value)
+        self.record_damage(value)
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
@@ -181,9 +181,9 @@ impl Engine for DiskEngine {
             return Ok(None);
         }
         // Retry if the key that was found is deleted concurrently.
-        while let Some((key, stored)) = self.noting_damage(self.tree.floor(from, key))? {
+        while let Some((key, stored)) = self.record_damage(self.tree.floor(from, key))? {
             let value = self.read_value(&key, stored, &mut ReadAhead::default());
-            if let Some(value) = self.noting_damage(value)? {
+            if let Some(value) = self.record_damage(value)? {
                 return Ok(Some((key, value)));
             }
         }
@@ -197,7 +197,7 @@ impl Engine for DiskEngine {
                 let value = self.read_value(&key, stored, &mut readahead)?;
                 Ok(value.map(|value| (key, value)))
             });
-            self.noting_damage(loaded).transpose()
+            self.record_damage(loaded).transpose()
         }))
     }
 
@@ -273,7 +273,7 @@ impl Engine for DiskEngine {
     }
 
     fn collect_garbage(&self) -> Result<bool> {
-        self.noting_damage(self.gc_step(&mut self.lock_changes()))
+        self.record_damage(self.gc_step(&mut self.lock_changes()))
     }
 
     fn flush(&self) -> Result<()> {

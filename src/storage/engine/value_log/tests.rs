@@ -34,7 +34,7 @@ impl ValueLog {
 }
 
 fn open(fs: &SimFs) -> ValueLog {
-    ValueLog::open(Arc::new(fs.clone()), Path::new("/values"), FILE_BYTES).expect("opened")
+    ValueLog::open(Arc::new(fs.clone()), Path::new("/values"), FILE_BYTES).unwrap()
 }
 
 fn pair(number: u8, length: usize) -> Pair {
@@ -42,7 +42,7 @@ fn pair(number: u8, length: usize) -> Pair {
 }
 
 fn append(values: &ValueLog, pair: &Pair) -> ValuePointer {
-    values.append(std::slice::from_ref(pair)).expect("written")[0]
+    values.append(std::slice::from_ref(pair)).unwrap()[0]
 }
 
 fn read(values: &ValueLog, pointer: &ValuePointer) -> Result<Option<Bytes>> {
@@ -55,14 +55,14 @@ fn batches_are_stored_like_single_values() {
         .map(|number| pair(number, 23 * usize::from(number)))
         .collect();
     let batched = open(&SimFs::default());
-    let singly = open(&SimFs::default());
-    let pointers = batched.append(&pairs).expect("written");
+    let unbatched = open(&SimFs::default());
+    let pointers = batched.append(&pairs).unwrap();
     for (pair, pointer) in pairs.iter().zip(pointers) {
-        assert_eq!(append(&singly, pair), pointer);
-        assert_eq!(read(&batched, &pointer).expect("read").expect("there"), pair.1);
+        assert_eq!(append(&unbatched, pair), pointer);
+        assert_eq!(read(&batched, &pointer).unwrap().unwrap(), pair.1);
     }
-    assert_eq!(batched.size(), singly.size());
-    assert!(batched.newest().0 > 3, "they fill some files");
+    assert_eq!(batched.size(), unbatched.size());
+    assert!(batched.newest().0 > 3, "the values span several files");
 }
 
 #[test]
@@ -71,15 +71,15 @@ fn sequential_reads_return_every_value() {
     let pairs: Vec<Pair> = (0..120)
         .map(|number| pair(number, 11 * usize::from(number % 37)))
         .collect();
-    let pointers = values.append(&pairs).expect("written");
+    let pointers = values.append(&pairs).unwrap();
     for step in [1, 2, 7, 119] {
         let mut readahead = ReadAhead::default();
         for at in (0..pairs.len()).map(|at| at * step % pairs.len()) {
-            let found = values.read(&pointers[at], &mut readahead).expect("read");
-            assert_eq!(found.expect("there"), pairs[at].1, "{at} of each {step}");
+            let found = values.read(&pointers[at], &mut readahead).unwrap();
+            assert_eq!(found.unwrap(), pairs[at].1, "{at} of each {step}");
         }
     }
-    assert_eq!(read(&values, &pointers[1].in_file(99)).expect("no error"), None);
+    assert_eq!(read(&values, &pointers[1].in_file(99)).unwrap(), None);
 }
 
 #[test]
@@ -88,8 +88,8 @@ fn sequential_reads_read_ahead() {
     let pointers: Vec<ValuePointer> = (0..9).map(|_| append(&values, &pair(7, 100))).collect();
     let mut readahead = ReadAhead::default();
     let mut buffered_after = |at: usize| {
-        let found = values.read(&pointers[at], &mut readahead).expect("read");
-        assert_eq!(found.expect("there"), [7; 100][..]);
+        let found = values.read(&pointers[at], &mut readahead).unwrap();
+        assert_eq!(found.unwrap(), [7; 100][..]);
         pointers
             .iter()
             .filter(|pointer| readahead.get(pointer).is_some())
@@ -99,7 +99,7 @@ fn sequential_reads_read_ahead() {
     assert_eq!(
         [5, 0].map(&mut buffered_after),
         [4, 1],
-        "and no more than the file has"
+        "readahead stops at the end of the file"
     );
 }
 
@@ -110,20 +110,20 @@ fn pointers_remain_valid_after_a_restart() {
     let pairs: Vec<Pair> = (0..9)
         .map(|number| pair(number, 300 * usize::from(number)))
         .collect();
-    let pointers = values.append(&pairs).expect("written");
+    let pointers = values.append(&pairs).unwrap();
     let reopened = open(&fs);
     for ((key, value), pointer) in pairs.iter().zip(&pointers) {
         let mut encoded = Vec::new();
         pointer.encode(&mut encoded);
         assert_eq!(ValuePointer::decode(&encoded), Some(*pointer));
-        reopened.add_live(key, pointer).expect("it is there");
+        reopened.add_live(key, pointer).unwrap();
         for values in [&values, &reopened] {
-            assert_eq!(read(values, pointer).expect("read").as_ref(), Some(value));
+            assert_eq!(read(values, pointer).unwrap().as_ref(), Some(value));
         }
     }
     assert!(
         reopened.newest().0 > values.newest().0,
-        "a start begins a new file"
+        "reopening creates a new file"
     );
     assert!(reopened.size() > 300 * 36);
 }
@@ -134,15 +134,15 @@ fn file_is_collected_when_less_than_half_is_live() {
     let pointers: Vec<ValuePointer> = (0..4).map(|number| append(&values, &pair(number, 700))).collect();
     assert_eq!((pointers[2].file, pointers[3].file), (1, 2));
     values.remove_live(&[3], &pointers[3]);
-    assert_eq!(values.gc_candidate(), None, "the newest is appended to");
+    assert_eq!(values.gc_candidate(), None, "the newest file is never collected");
     values.remove_live(&[0], &pointers[0]);
     assert_eq!(values.gc_candidate(), None);
     values.remove_live(&[2], &pointers[2]);
     assert_eq!(values.gc_candidate(), Some((1, Bytes::from_static(&[0]))));
-    assert!(values.remove(1).is_err(), "the second is alive");
+    assert!(values.remove(1).is_err(), "the file still has a live value");
     values.remove_live(&[1], &pointers[1]);
-    values.remove(1).expect("removed");
-    assert_eq!(read(&values, &pointers[1]).expect("no error"), None);
+    values.remove(1).unwrap();
+    assert_eq!(read(&values, &pointers[1]).unwrap(), None);
 }
 
 #[test]
@@ -158,9 +158,9 @@ fn corrupt_and_truncated_values_are_rejected() {
     let fs = SimFs::default();
     let values = open(&fs);
     let pointer = append(&values, &pair(7, 100));
-    let file = fs.open(&values.path(pointer.file)).expect("opened");
-    file.write_at(pointer.start() + 50, b"x").expect("written");
-    let error = read(&values, &pointer).expect_err("it is damaged").to_string();
+    let file = fs.open(&values.path(pointer.file)).unwrap();
+    file.write_at(pointer.start() + 50, b"x").unwrap();
+    let error = read(&values, &pointer).unwrap_err().to_string();
     assert!(error.contains("/values/00000001.values"), "{error}");
     let beyond_the_end = ValuePointer {
         length: 101,
