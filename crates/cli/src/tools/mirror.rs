@@ -7,28 +7,28 @@
 //! A write with an unknown outcome is retried. That is safe, because no other client writes these keys,
 //! writes are made in order, and puts and deletes are idempotent.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::{Arg, ArgMatches, Command};
 use pontoon_client::{Client, Options, retry};
-use pontoon_proto::pb::etcdserverpb::{RangeRequest, TxnRequest, WatchCreateRequest};
-use pontoon_proto::pb::mvccpb::event::EventType;
-use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+use pontoon_proto::pb::etcdserverpb::{TxnRequest, WatchCreateRequest};
+use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_transport::tls::Files;
 
-use super::import::batch::{Batches, Change, Overwrites};
-use super::import::read_ahead::{read_ahead, revision_of};
-use super::import::split_endpoints;
-use crate::terminal::args::{bytes, flag, int, number, optional, positional_text, prefix_range, text, value};
+use super::replication::batch::{Batches, Change, Overwrites};
+use super::replication::pages::KeyPages;
+use super::replication::read_ahead::read_ahead;
+use super::replication::{TxnLimit, changes_by_revision, report_retry, split_endpoints};
+use crate::terminal::args::prefix_range;
 use crate::terminal::context::{Context, login, tls};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
 
-const PAGE_SIZE: i64 = 1000;
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
 const HELP: &str = "\
@@ -40,52 +40,45 @@ Examples:
   pontoon make-mirror 10.0.0.9:2379
   pontoon make-mirror --prefix app/ --dest-prefix copy/app/ 10.0.0.9:2379";
 
-pub fn commands() -> Vec<Command> {
-    let of_tls = |name: &'static str| -> Arg {
-        value(name, "Same as the option without dest-, but for the destination")
-    };
-    vec![
-        Command::new("make-mirror")
-            .about("Copy keys to another cluster, and keep the copy up to date")
-            .arg(positional_text("destination", "Endpoint of the destination cluster").required(true))
-            .arg(
-                value("prefix", "Mirror only keys with this prefix")
-                    .value_parser(clap::value_parser!(std::ffi::OsString)),
-            )
-            .arg(
-                value("dest-prefix", "Prefix that replaces --prefix at the destination")
-                    .value_parser(clap::value_parser!(std::ffi::OsString)),
-            )
-            .arg(flag(
-                "no-dest-prefix",
-                "Strip --prefix from keys at the destination",
-            ))
-            .arg(number(
-                "rev",
-                "Skip the initial copy, and mirror changes starting at this revision",
-            ))
-            .arg(
-                number(
-                    "max-txn-ops",
-                    "Maximum number of writes per transaction [default: 128]",
-                )
-                .default_value("128"),
-            )
-            .arg(value(
-                "dest-user",
-                "Credentials for the destination, as NAME:PASSWORD",
-            ))
-            .arg(value("dest-password", "Password for the destination"))
-            .args(["dest-cacert", "dest-cert", "dest-key"].map(of_tls))
-            .arg(
-                optional(
-                    "dest-insecure-transport",
-                    "Accepted for compatibility with etcdctl; the URL scheme determines whether TLS is used",
-                )
-                .hide(true),
-            )
-            .after_help(HELP),
-    ]
+#[derive(clap::Args)]
+#[command(about = "Copy keys to another cluster, and keep the copy up to date", after_help = HELP)]
+#[group(skip)]
+pub struct Args {
+    /// Endpoint of the destination cluster
+    destination: String,
+    /// Mirror only keys with this prefix
+    #[arg(long, value_name = "VALUE")]
+    prefix: Option<OsString>,
+    /// Prefix that replaces --prefix at the destination
+    #[arg(long, value_name = "VALUE")]
+    dest_prefix: Option<OsString>,
+    /// Strip --prefix from keys at the destination
+    #[arg(long)]
+    no_dest_prefix: bool,
+    /// Skip the initial copy, and mirror changes starting at this revision
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    rev: Option<i64>,
+    #[command(flatten)]
+    txn_limit: TxnLimit,
+    /// Credentials for the destination, as NAME:PASSWORD
+    #[arg(long, value_name = "VALUE")]
+    dest_user: Option<String>,
+    /// Password for the destination
+    #[arg(long, value_name = "VALUE")]
+    dest_password: Option<String>,
+    /// Same as the option without dest-, but for the destination
+    #[arg(long, value_name = "VALUE")]
+    dest_cacert: Option<String>,
+    /// Same as the option without dest-, but for the destination
+    #[arg(long, value_name = "VALUE")]
+    dest_cert: Option<String>,
+    /// Same as the option without dest-, but for the destination
+    #[arg(long, value_name = "VALUE")]
+    dest_key: Option<String>,
+    /// Accepted for compatibility with etcdctl; the URL scheme determines whether TLS is used
+    #[arg(long, hide = true, value_name = "VALUE")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    dest_insecure_transport: Option<String>,
 }
 
 struct Destination {
@@ -97,14 +90,15 @@ struct Destination {
 }
 
 /// Runs until it is interrupted.
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let destination = Destination::of(context, matches)?;
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    let rev = args.rev;
+    let destination = Destination::new(context, args)?;
     let copying = async {
-        let revision = match int(matches, "rev") {
-            0 => destination.copy(context).await?,
-            revision => revision - 1,
+        let from = match rev {
+            None | Some(0) => destination.copy(context).await? + 1,
+            Some(revision) => revision,
         };
-        destination.follow(context, revision + 1).await
+        destination.follow(context, from).await
     };
     tokio::select! {
         outcome = copying => outcome,
@@ -113,18 +107,19 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
 }
 
 impl Destination {
-    fn of(context: &Context, matches: &ArgMatches) -> Result<Destination, CommandError> {
-        let path = |name| PathBuf::from(text(matches, name));
+    fn new(context: &Context, args: Args) -> Result<Destination, CommandError> {
+        let path = |path: Option<String>| PathBuf::from(path.unwrap_or_default());
         let files = Files {
-            ca: path("dest-cacert"),
-            cert: path("dest-cert"),
-            key: path("dest-key"),
+            ca: path(args.dest_cacert),
+            cert: path(args.dest_cert),
+            key: path(args.dest_key),
             ..Files::default()
         };
-        let use_tls = files != Files::default() || text(matches, "destination").contains("https://");
-        let no_prefix = matches.get_flag("no-dest-prefix");
-        let (prefix, given) = (bytes(matches, "prefix"), bytes(matches, "dest-prefix"));
-        let dest_prefix = match (no_prefix, given.is_empty()) {
+        let use_tls = files != Files::default() || args.destination.contains("https://");
+        let bytes = |prefix: Option<OsString>| Bytes::from(prefix.unwrap_or_default().into_vec());
+        let prefix = bytes(args.prefix);
+        let given = bytes(args.dest_prefix);
+        let dest_prefix = match (args.no_dest_prefix, given.is_empty()) {
             (true, false) => {
                 let reason =
                     "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
@@ -135,51 +130,42 @@ impl Destination {
             (false, false) => given,
         };
         let options = Options {
-            login: login(text(matches, "dest-user"), text(matches, "dest-password"))?,
+            login: login(
+                &args.dest_user.unwrap_or_default(),
+                &args.dest_password.unwrap_or_default(),
+            )?,
             identity: None,
             tls: tls(files, false, use_tls)?,
             ..context.options.clone()
         };
-        let endpoints = split_endpoints(text(matches, "destination"));
+        let endpoints = split_endpoints(&args.destination);
         Ok(Destination {
             client: Client::with(&endpoints, options)?,
             prefix,
             dest_prefix,
-            max_ops: usize::try_from(int(matches, "max-txn-ops")).unwrap_or(1).max(1),
+            max_ops: args.txn_limit.max_ops(),
             written: AtomicU64::new(0),
         })
     }
 
-    /// The change at the destination: with its prefix, and without a lease.
-    fn change(&self, kind: EventType, kv: KeyValue) -> Change {
+    /// Replaces the key's prefix and removes its lease.
+    fn convert(&self, kv: KeyValue) -> KeyValue {
         let key = [&self.dest_prefix, &kv.key[self.prefix.len()..]].concat().into();
-        Change::from_event(kind, KeyValue { key, lease: 0, ..kv })
+        KeyValue { key, lease: 0, ..kv }
     }
 
-    /// Copies the current pairs, and returns their revision.
+    /// Copies the current keys, and returns their revision.
     async fn copy(&self, context: &Context) -> Result<i64, CommandError> {
-        let (mut key, range_end) = prefix_range(self.prefix.clone());
-        let mut revision = 0;
-        loop {
-            let request = RangeRequest {
-                key: key.clone(),
-                range_end: range_end.clone(),
-                limit: PAGE_SIZE,
-                revision,
-                ..RangeRequest::default()
-            };
-            let response = context.client.range(request).await?;
-            if revision == 0 {
-                revision = response.header.as_ref().map_or(0, |header| header.revision);
-            }
-            let pairs = response.kvs.iter().cloned();
-            self.write(pairs.map(|kv| vec![self.change(EventType::Put, kv)]))
-                .await?;
-            match response.kvs.last() {
-                Some(last) if response.more => key = [&last.key, &b"\0"[..]].concat().into(),
-                _ => return Ok(revision),
-            }
+        let mut source = KeyPages::new(&context.client, self.prefix.clone());
+        while !source.at_end {
+            source.fill().await?;
+            let puts = source
+                .pairs
+                .drain(..)
+                .map(|kv| vec![Change::Put(self.convert(kv))]);
+            self.write(puts).await?;
         }
+        Ok(source.revision)
     }
 
     async fn follow(&self, context: &Context, from: i64) -> Result<ExitCode, CommandError> {
@@ -194,12 +180,10 @@ impl Destination {
             ..WatchCreateRequest::default()
         };
         let watcher = context.client.watch(request).await?;
-        let change = |event: &Event| self.change(event.r#type(), event.kv.clone().unwrap_or_default());
         read_ahead(watcher, async |mut backlog| {
             loop {
                 let events = backlog.take().await?;
-                let revisions = events.chunk_by(|a, b| revision_of(a) == revision_of(b));
-                self.write(revisions.map(|events| events.iter().map(change).collect()))
+                self.write(changes_by_revision(&events, |kv| self.convert(kv)))
                     .await?;
             }
         })
@@ -210,13 +194,12 @@ impl Destination {
     async fn write(&self, revisions: impl Iterator<Item = Vec<Change>>) -> Result<(), CommandError> {
         let mut batches = Batches::new(self.max_ops, Overwrites::Preserve);
         revisions.for_each(|changes| batches.push(changes));
-        let report = |error: &_| output::error_line(format!("retrying: {error}"));
         for batch in batches.queue {
             let txn = TxnRequest {
                 success: batch.ops(),
                 ..TxnRequest::default()
             };
-            retry(report, || self.client.txn(txn.clone())).await?;
+            retry(report_retry, || self.client.txn(txn.clone())).await?;
             self.written
                 .fetch_add(txn.success.len() as u64, Ordering::Relaxed);
         }

@@ -1,8 +1,7 @@
-//! Commands around a cluster that etcdctl lacks: a local cluster, fault injection, load, diagnosis, migration.
+//! Cluster tools: a local cluster, fault injection, benchmarks, diagnostics and migration.
 //!
-//! A command belongs here if it does more than send a request and print the response; those that do no more are verbs
-//! of [`crate::commands`]. Each module has `command()`, the clap definition, and `run()`. What all of them need is in
-//! [`crate::terminal`].
+//! A command belongs here if it does more than send a request and print the response; simpler ones are in
+//! [`crate::commands`]. Each command's module exports `Args`, its clap definition, and `run()`.
 
 pub mod bench;
 pub mod chaos;
@@ -10,5 +9,7 @@ pub mod cluster;
 pub mod doctor;
 pub mod events;
 pub mod import;
+pub(crate) mod metrics;
 pub mod mirror;
+mod replication;
 pub mod top;

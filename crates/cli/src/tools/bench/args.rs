@@ -1,9 +1,6 @@
 //! The command line of `pontoon bench`: a subcommand for each workload.
 
-use clap::builder::PossibleValuesParser;
-use clap::{Arg, ArgAction, Command, value_parser};
-
-use crate::terminal::args::{flag, value};
+use clap::{ValueEnum, value_parser};
 
 /// The limit for clients, connections and watchers.
 const MAX_COUNT: u64 = 100_000;
@@ -20,161 +17,194 @@ Examples:
   pontoon bench get --consistency s --rate 5000 --clients 64 --duration 30s --seconds
   pontoon bench mixed --reads 50 --distribution zipf --pids $(pgrep -d, -x etcd) -w json";
 
-const HELP_KEYS: &str = "Keys and values";
-const HELP_LOAD: &str = "Load";
-const HELP_REPORT: &str = "Report";
-
-pub fn command() -> Command {
-    let consistency = || {
-        value(
-            "consistency",
-            "l: linearizable; s: serializable, served locally by any member",
-        )
-        .default_value("l")
-        .value_parser(PossibleValuesParser::new(["l", "s"]))
-    };
-    let ttl = || count("ttl", "Lease TTL in seconds", "60", 1..=86_400);
-    let workload = |name: &'static str, about: &'static str| Command::new(name).about(about);
-    let workloads = [
-        workload("put", "Write keys"),
-        workload("get", "Read keys").arg(consistency()),
-        workload("range", "Read ranges of consecutive keys")
-            .arg(count("keys", "Keys per request", "1000", 1..=MAX_KEYS))
-            .arg(consistency()),
-        workload(
-            "txn",
-            "Compare-and-swap: write a key if its revision has not changed since it was last seen",
-        ),
-        workload("mixed", "Run a mix of reads and writes")
-            .arg(count("reads", "Percentage of reads", "90", 0..=100))
-            .arg(consistency()),
-        workload(
-            "watch",
-            "Write one key and measure event delivery to many watchers",
-        )
-        .arg(count("watchers", "Number of watchers", "1000", 1..=MAX_COUNT))
-        .arg(count(
-            "streams",
-            "Number of gRPC streams that the watchers share; 0: one per watcher",
-            "0",
-            0..=MAX_COUNT,
-        )),
-        workload("lease-grant", "Grant leases and let them expire").arg(ttl()),
-        workload(
-            "lease-keep-alive",
-            "Renew leases, with one lease and one stream per client",
-        )
-        .arg(ttl()),
-    ];
-    Command::new("bench")
-        .about("Benchmark an etcd v3 endpoint: put, get, range, txn, mixed, watch, leases")
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .after_help(HELP)
-        .subcommands(workloads.map(|command| command.args(options()).args_override_self(true)))
+#[derive(clap::Args)]
+#[command(
+    about = "Benchmark an etcd v3 endpoint: put, get, range, txn, mixed, watch, leases",
+    after_help = HELP,
+    args_override_self = true
+)]
+#[group(skip)]
+pub struct Args {
+    #[command(subcommand)]
+    pub workload: WorkloadArgs,
 }
 
-fn options() -> Vec<Arg> {
-    let under =
-        |heading: &'static str, args: Vec<Arg>| args.into_iter().map(move |arg| arg.help_heading(heading));
-    let load = vec![
-        count(
-            "clients",
-            "Number of clients, each with one request in flight",
-            "1",
-            1..=MAX_COUNT,
-        ),
-        count(
-            "connections",
-            "Number of HTTP/2 connections that the clients share; 0: one per thread and endpoint",
-            "0",
-            0..=MAX_COUNT,
-        ),
-        count(
-            "threads",
-            "Number of worker threads; 0: one per core",
-            "0",
-            0..=1024,
-        ),
-        value("rate", "Open loop: start this many operations per second").value_parser(value_parser!(f64)),
-        value("warmup", "How long to run before measuring").default_value("2s"),
-        value("duration", "How long to measure").default_value("10s"),
-        count(
-            "total",
-            "Measure this many operations (for watch, writes) instead of a fixed duration",
-            "0",
-            0..=u64::MAX / 2,
-        )
-        .hide_default_value(true),
-        value(
-            "target",
-            "Send requests to all endpoints in turn, or only to the leader",
-        )
-        .default_value("all")
-        .value_parser(PossibleValuesParser::new(["all", "leader"])),
-    ];
-    let keys = vec![
-        value("key-prefix", "Prefix of all keys").default_value("/bench/"),
-        count("key-size", "Key size in bytes", "32", 1..=1 << 16),
-        count("value-size", "Value size in bytes", "256", 0..=1 << 30),
-        count("key-space", "Number of distinct keys", "100000", 1..=MAX_KEYS),
-        value(
-            "distribution",
-            "Key distribution: uniform, sequential, or zipf (a few hot keys)",
-        )
-        .default_value("uniform")
-        .value_parser(PossibleValuesParser::new(["uniform", "sequential", "zipf"])),
-        value(
-            "skew",
-            "Zipf exponent: the n-th hottest key is chosen with a weight of 1/n^skew",
-        )
-        .default_value("0.99")
-        .value_parser(value_parser!(f64)),
-        value(
-            "preload",
-            "Keys to write before the run: auto (the keys to be read, unless they exist), all or none",
-        )
-        .default_value("auto")
-        .value_parser(PossibleValuesParser::new(["auto", "all", "none"])),
-        value("seed", "Random seed; generated and reported if omitted").value_parser(value_parser!(u64)),
-    ];
-    let report = vec![
-        value(
-            "pids",
-            "Server process IDs, comma-separated; also reports their CPU time, memory and bytes written",
-        )
-        .alias("pid")
-        .value_delimiter(',')
-        .action(ArgAction::Append)
-        .value_parser(value_parser!(u32)),
-        flag("seconds", "Also report per-second statistics"),
-    ];
-    under(HELP_LOAD, load)
-        .chain(under(HELP_KEYS, keys))
-        .chain(under(HELP_REPORT, report))
-        .collect()
+#[derive(clap::Subcommand)]
+pub enum WorkloadArgs {
+    /// Write keys
+    Put(CommonArgs),
+    /// Read keys
+    Get(ReadArgs),
+    /// Read ranges of consecutive keys
+    Range {
+        /// Keys per request
+        #[arg(long, value_name = "N", default_value_t = 1000)]
+        #[arg(value_parser = value_parser!(u64).range(1..=MAX_KEYS))]
+        keys: u64,
+        #[command(flatten)]
+        read: ReadArgs,
+    },
+    /// Compare-and-swap: write a key if its revision has not changed since it was last seen
+    Txn(CommonArgs),
+    /// Run a mix of reads and writes
+    Mixed {
+        /// Percentage of reads
+        #[arg(long, value_name = "N", default_value_t = 90, value_parser = value_parser!(u64).range(0..=100))]
+        reads: u64,
+        #[command(flatten)]
+        read: ReadArgs,
+    },
+    /// Write one key and measure event delivery to many watchers
+    Watch {
+        /// Number of watchers
+        #[arg(long, value_name = "N", default_value_t = 1000)]
+        #[arg(value_parser = value_parser!(u64).range(1..=MAX_COUNT))]
+        watchers: u64,
+        /// Number of gRPC streams that the watchers share; 0: one per watcher
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        #[arg(value_parser = value_parser!(u64).range(0..=MAX_COUNT))]
+        streams: u64,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
+    /// Grant leases and let them expire
+    LeaseGrant(LeaseArgs),
+    /// Renew leases, with one lease and one stream per client
+    LeaseKeepAlive(LeaseArgs),
 }
 
-fn count(
-    name: &'static str,
-    help: &'static str,
-    default: &'static str,
-    range: std::ops::RangeInclusive<u64>,
-) -> Arg {
-    Arg::new(name)
-        .long(name)
-        .value_name("N")
-        .help(help)
-        .default_value(default)
-        .value_parser(value_parser!(u64).range(range))
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct ReadArgs {
+    /// l: linearizable; s: serializable, served locally by any member
+    #[arg(long, value_name = "VALUE", default_value = "l")]
+    pub consistency: Consistency,
+    #[command(flatten)]
+    pub common: CommonArgs,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct LeaseArgs {
+    /// Lease TTL in seconds
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = value_parser!(u64).range(1..=86_400))]
+    pub ttl: u64,
+    #[command(flatten)]
+    pub common: CommonArgs,
+}
 
-    #[test]
-    fn command_definition_is_consistent() {
-        command().debug_assert();
-    }
+#[derive(clap::Args)]
+#[group(skip)]
+pub struct CommonArgs {
+    #[command(flatten)]
+    pub load: LoadArgs,
+    #[command(flatten)]
+    pub keys: KeyArgs,
+    #[command(flatten)]
+    pub report: ReportArgs,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Load")]
+#[group(skip)]
+pub struct LoadArgs {
+    /// Number of clients, each with one request in flight
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = value_parser!(u64).range(1..=MAX_COUNT))]
+    pub clients: u64,
+    /// Number of HTTP/2 connections that the clients share; 0: one per thread and endpoint
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(value_parser = value_parser!(u64).range(0..=MAX_COUNT))]
+    pub connections: u64,
+    /// Number of worker threads; 0: one per core
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u64).range(0..=1024))]
+    pub threads: u64,
+    /// Open loop: start this many operations per second
+    #[arg(long, value_name = "VALUE")]
+    pub rate: Option<f64>,
+    /// How long to run before measuring
+    #[arg(long, value_name = "VALUE", default_value = "2s")]
+    pub warmup: String,
+    /// How long to measure
+    #[arg(long, value_name = "VALUE", default_value = "10s")]
+    pub duration: String,
+    /// Measure this many operations (for watch, writes) instead of a fixed duration
+    #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
+    #[arg(value_parser = value_parser!(u64).range(0..=u64::MAX / 2))]
+    pub total: u64,
+    /// Send requests to all endpoints in turn, or only to the leader
+    #[arg(long, value_name = "VALUE", default_value = "all")]
+    pub target: Target,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Keys and values")]
+#[group(skip)]
+pub struct KeyArgs {
+    /// Prefix of all keys
+    #[arg(long, value_name = "VALUE", default_value = "/bench/")]
+    pub key_prefix: String,
+    /// Key size in bytes
+    #[arg(long, value_name = "N", default_value_t = 32, value_parser = value_parser!(u64).range(1..=1 << 16))]
+    pub key_size: u64,
+    /// Value size in bytes
+    #[arg(long, value_name = "N", default_value_t = 256)]
+    #[arg(value_parser = value_parser!(u64).range(0..=1 << 30))]
+    pub value_size: u64,
+    /// Number of distinct keys
+    #[arg(long, value_name = "N", default_value_t = 100_000)]
+    #[arg(value_parser = value_parser!(u64).range(1..=MAX_KEYS))]
+    pub key_space: u64,
+    /// Key distribution: uniform, sequential, or zipf (a few hot keys)
+    #[arg(long, value_name = "VALUE", default_value = "uniform")]
+    pub distribution: DistributionKind,
+    /// Zipf exponent: the n-th hottest key is chosen with a weight of 1/n^skew
+    #[arg(long, value_name = "VALUE", default_value = "0.99")]
+    pub skew: f64,
+    /// Keys to write before the run: auto (the keys to be read, unless they exist), all or none
+    #[arg(long, value_name = "VALUE", default_value = "auto")]
+    pub preload: Preload,
+    /// Random seed; generated and reported if omitted
+    #[arg(long, value_name = "VALUE")]
+    pub seed: Option<u64>,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Report")]
+#[group(skip)]
+pub struct ReportArgs {
+    /// Server process IDs, comma-separated; also reports their CPU time, memory and bytes written
+    #[arg(long, alias = "pid", value_name = "VALUE", value_delimiter = ',')]
+    pub pids: Vec<u32>,
+    /// Also report per-second statistics
+    #[arg(long)]
+    pub seconds: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
+pub enum Consistency {
+    #[value(name = "l")]
+    Linearizable,
+    #[value(name = "s")]
+    Serializable,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
+pub enum Target {
+    All,
+    Leader,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
+pub enum DistributionKind {
+    Uniform,
+    Sequential,
+    Zipf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, ValueEnum)]
+pub enum Preload {
+    Auto,
+    All,
+    None,
 }

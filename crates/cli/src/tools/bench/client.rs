@@ -15,6 +15,7 @@ use pontoon_proto::pb::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
+use tokio::sync::watch;
 use tonic::Status;
 
 use super::fan_out::FanOut;
@@ -41,9 +42,29 @@ pub struct Shared {
     pub revisions: Vec<AtomicI64>,
     /// For the workload `watch`.
     pub fan_out: Option<Arc<FanOut>>,
+    pub last_error: watch::Sender<Option<Status>>,
 }
 
 impl Shared {
+    pub fn new(plan: Plan, timeout: Duration) -> Shared {
+        let revisions = match plan.workload {
+            Workload::Txn => plan.space.size,
+            _ => 0,
+        };
+        let fan_out = match plan.workload {
+            Workload::Watch { watchers, .. } => Some(Arc::new(FanOut::new(watchers))),
+            _ => None,
+        };
+        Shared {
+            values: ValuePool::new(plan.value_size, plan.seed),
+            timeout,
+            revisions: (0..revisions).map(|_| AtomicI64::new(0)).collect(),
+            fan_out,
+            last_error: watch::Sender::new(None),
+            plan,
+        }
+    }
+
     pub fn update_revision(&self, number: u64, revision: i64) {
         if let Some(known) = self.revisions.get(number as usize) {
             known.fetch_max(revision, Ordering::Relaxed);
@@ -99,12 +120,18 @@ impl Client {
             if let Some(fan_out) = &self.shared.fan_out {
                 fan_out.wait_for_capacity().await;
             }
-            let Some(started) = schedule.next().await else {
-                break;
+            let started = match schedule.next().await {
+                Some(due) if self.shared.plan.measures_queueing => due,
+                Some(_) => Instant::now(),
+                None => break,
             };
             let outcome = match self.run_operation(started).await {
                 Ok(outcome) => outcome,
-                Err(status) => Outcome::Failed(status.code()),
+                Err(status) => {
+                    let code = status.code();
+                    self.shared.last_error.send_replace(Some(status));
+                    Outcome::Failed(code)
+                }
             };
             lock(&stats).record(&schedule.interval, started, Instant::now(), outcome);
             if matches!(outcome, Outcome::Failed(_)) {
@@ -144,7 +171,7 @@ impl Client {
     }
 
     fn next_key(&mut self) -> Bytes {
-        self.shared.plan.space.key(self.generator.next())
+        self.shared.plan.space.key(self.generator.next_key_number())
     }
 
     async fn put(&mut self) -> Result<Outcome, Status> {
@@ -166,7 +193,11 @@ impl Client {
     }
 
     async fn range(&mut self, keys: u64) -> Result<Outcome, Status> {
-        let (key, end) = self.shared.plan.space.range(self.generator.next(), keys);
+        let (key, end) = self
+            .shared
+            .plan
+            .space
+            .range(self.generator.next_key_number(), keys);
         self.read(key, end, keys).await
     }
 
@@ -189,7 +220,7 @@ impl Client {
     }
 
     async fn compare_and_swap(&mut self) -> Result<Outcome, Status> {
-        let number = self.generator.next();
+        let number = self.generator.next_key_number();
         let key = self.shared.plan.space.key(number);
         let pair = self.put_request(key.clone());
         let request = compare_and_swap_request(key, self.shared.revision(number), pair);

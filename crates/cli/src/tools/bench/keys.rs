@@ -64,6 +64,16 @@ pub enum Distribution {
     },
 }
 
+impl Distribution {
+    pub fn name(self) -> &'static str {
+        match self {
+            Distribution::Uniform => "uniform",
+            Distribution::Sequential => "sequential",
+            Distribution::Zipf { .. } => "zipf",
+        }
+    }
+}
+
 /// Chooses keys and values for one client. The same seed gives the same sequence.
 pub struct DataGenerator {
     rng: StdRng,
@@ -103,7 +113,7 @@ impl DataGenerator {
         })
     }
 
-    pub fn next(&mut self) -> u64 {
+    pub fn next_key_number(&mut self) -> u64 {
         match &mut self.source {
             Source::Uniform => self.rng.random_range(0..self.size),
             Source::Sequential { next, step } => {
@@ -119,8 +129,8 @@ impl DataGenerator {
     }
 
     /// True with a probability of `percent`.
-    pub fn chance(&mut self, percent: u32) -> bool {
-        self.rng.random_range(0..100) < percent
+    pub fn chance(&mut self, percent: u64) -> bool {
+        u64::from(self.rng.random_range(0..100_u32)) < percent
     }
 
     pub fn value(&mut self, values: &ValuePool) -> Bytes {
@@ -157,7 +167,7 @@ mod tests {
 
     fn numbers(distribution: Distribution, client: u64, count: usize) -> Vec<u64> {
         let mut generator = generator(distribution, client);
-        (0..count).map(|_| generator.next()).collect()
+        (0..count).map(|_| generator.next_key_number()).collect()
     }
 
     #[test]

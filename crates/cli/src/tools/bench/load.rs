@@ -69,17 +69,22 @@ impl<'a> Load<'a> {
         })
     }
 
-    /// Waits for the run to end, and returns the results. `timeout` applies to a single call.
-    pub async fn finish(mut self, timeout: Duration) -> Result<BenchResults, CommandError> {
+    /// Waits for the run to end, or for `stop`, and returns the results. Requests in flight finish first.
+    pub async fn finish(mut self, stop: impl Future<Output = ()>) -> Result<BenchResults, CommandError> {
+        let timeout = self.shared.timeout;
         let plan = self.shared.plan.clone();
         let interval = self.schedule.interval;
         let mut progress = Progress::new(&plan);
         progress.show("warming up");
         tokio::time::sleep_until(interval.from.into()).await;
         let own = [std::process::id()];
-        let own_before = Usage::read_all(&own)?;
+        // Optional, because only Linux has `/proc`.
+        let own_before = Usage::read_all(&own).unwrap_or_default();
         let before = Usage::read_all(&plan.pids)?;
-        self.measure(&mut progress, timeout).await;
+        tokio::select! {
+            () = self.measure(&mut progress, timeout) => {}
+            () = stop => self.schedule.stop(),
+        }
         let elapsed = interval.until.unwrap_or_else(Instant::now) - interval.from;
         let own = usage_since(&own, &own_before);
         let servers = usage_since(&plan.pids, &before);
@@ -219,7 +224,7 @@ fn usage_since(pids: &[u32], before: &[Usage]) -> Vec<(u32, Usage)> {
 /// Accumulates the statistics and shows progress: one line per second if requested, otherwise a single
 /// terminal line that is updated in place.
 struct Progress {
-    name: String,
+    name: &'static str,
     each_second: bool,
     on_terminal: bool,
     all: LoadStats,
@@ -230,7 +235,7 @@ struct Progress {
 impl Progress {
     fn new(plan: &Plan) -> Progress {
         Progress {
-            name: plan.name.clone(),
+            name: plan.name,
             each_second: plan.seconds,
             on_terminal: !plan.seconds && std::io::stderr().is_terminal(),
             all: LoadStats::default(),

@@ -33,28 +33,26 @@ pub mod workers;
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::AtomicI64;
+use std::time::Duration;
 
-pub use args::command;
-use clap::ArgMatches;
+pub use args::Args;
 use client::Shared;
-use fan_out::FanOut;
-use keys::ValuePool;
 use load::Load;
-use plan::{Plan, Workload};
+use plan::Plan;
 use processes::Usage;
 use report::Report;
 use workers::Workers;
 
+use super::metrics;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::{OutputFormat, Printable};
+use crate::terminal::output;
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let Some((name, matches)) = matches.subcommand() else {
-        return Ok(ExitCode::SUCCESS);
-    };
-    let plan = Plan::new(name, matches)?;
+const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    let plan = Plan::new(args)?;
     // Fails early if a process or the output format is not supported.
     Usage::read_all(&plan.pids)?;
     if matches!(context.format, OutputFormat::Fields | OutputFormat::Protobuf) {
@@ -65,15 +63,16 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
     } else {
         context.client.endpoints().to_vec()
     };
+    warn_if_unoptimized(context, &endpoints).await;
     let workers = Workers::open(context, &plan, &endpoints).await?;
-    let shared = Arc::new(shared_state(context, plan.clone()));
+    let shared = Arc::new(Shared::new(plan.clone(), context.options.timeout));
     prepare::prepare(&workers, &shared).await?;
     let load = Load::begin(&workers, shared).await?;
     let report = Report {
         plan,
         endpoints,
         connections: workers.connection_count,
-        results: load.finish(context.options.timeout).await?,
+        results: load.finish(std::future::pending()).await?,
     };
     let table = report.table().unwrap_or_default();
     context.print(table.into_bytes(), &report)?;
@@ -96,20 +95,22 @@ async fn leader(context: &Context) -> Result<String, CommandError> {
     ))
 }
 
-fn shared_state(context: &Context, plan: Plan) -> Shared {
-    let revisions = match plan.workload {
-        Workload::Txn => plan.space.size,
-        _ => 0,
+/// Servers that do not report their build, such as etcd, get no warning.
+async fn warn_if_unoptimized(context: &Context, endpoints: &[String]) {
+    let warn = |subject: &str| {
+        output::error_line(format!(
+            "warning: {subject} is an unoptimized build, so the figures are not representative; \
+             use `cargo build --release`"
+        ));
     };
-    let fan_out = match plan.workload {
-        Workload::Watch { watchers, .. } => Some(Arc::new(FanOut::new(watchers))),
-        _ => None,
-    };
-    Shared {
-        values: ValuePool::new(plan.value_size, plan.seed),
-        timeout: context.options.timeout,
-        revisions: (0..revisions).map(|_| AtomicI64::new(0)).collect(),
-        fan_out,
-        plan,
+    if cfg!(debug_assertions) {
+        warn("this benchmark client");
     }
+    let check = async |endpoint: &String| {
+        let text = metrics::fetch(context, endpoint, METRICS_TIMEOUT).await;
+        if text.is_ok_and(|text| metrics::value(&text, "pontoon_build_optimized") == Some(0.0)) {
+            warn(&format!("the server at {endpoint}"));
+        }
+    };
+    futures::future::join_all(endpoints.iter().map(check)).await;
 }

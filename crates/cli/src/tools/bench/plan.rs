@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ArgMatches;
 
+use super::args::{Args, Consistency, DistributionKind, KeyArgs, LoadArgs, Preload, Target, WorkloadArgs};
 use super::keys::{Distribution, KeySpace};
 use super::schedule::{End, Length};
-use crate::terminal::args::{parse_duration, text};
+use crate::terminal::args::parse_duration;
 use crate::terminal::error::CommandError;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -22,7 +22,7 @@ pub enum Workload {
     Txn,
     Mixed {
         /// Percentage of reads.
-        reads: u32,
+        reads: u64,
     },
     Watch {
         watchers: u64,
@@ -33,17 +33,9 @@ pub enum Workload {
     LeaseKeepAlive,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Preload {
-    /// Write all keys if the workload reads keys and any are missing.
-    Auto,
-    All,
-    None,
-}
-
 #[derive(Debug, Clone)]
 pub struct Plan {
-    pub name: String,
+    pub name: &'static str,
     pub workload: Workload,
     /// The number of clients. Each has at most one request in flight.
     pub clients: u64,
@@ -52,11 +44,12 @@ pub struct Plan {
     pub threads: u64,
     /// Operations per second; `None` means a closed loop.
     pub rate: Option<f64>,
+    /// Whether latency includes the time that a due operation waited for a free client.
+    pub measures_queueing: bool,
     pub length: Length,
     pub space: KeySpace,
     pub value_size: usize,
     pub distribution: Distribution,
-    pub distribution_name: String,
     pub seed: u64,
     pub serializable: bool,
     pub ttl_s: i64,
@@ -67,42 +60,60 @@ pub struct Plan {
     pub seconds: bool,
 }
 
-/// 0 if the workload does not have this option.
-fn number(matches: &ArgMatches, name: &str) -> u64 {
-    matches.try_get_one(name).ok().flatten().copied().unwrap_or(0)
-}
-
-fn size(matches: &ArgMatches, name: &str) -> usize {
-    usize::try_from(number(matches, name)).unwrap_or(usize::MAX)
-}
-
 impl Plan {
-    pub fn new(name: &str, matches: &ArgMatches) -> Result<Plan, CommandError> {
+    pub fn new(args: Args) -> Result<Plan, CommandError> {
+        let serializable = match &args.workload {
+            WorkloadArgs::Get(read) | WorkloadArgs::Range { read, .. } | WorkloadArgs::Mixed { read, .. } => {
+                read.consistency == Consistency::Serializable
+            }
+            _ => false,
+        };
+        let ttl_s = match &args.workload {
+            WorkloadArgs::LeaseGrant(lease) | WorkloadArgs::LeaseKeepAlive(lease) => lease.ttl as i64,
+            _ => 0,
+        };
+        let (name, workload, args) = match args.workload {
+            WorkloadArgs::Put(common) => ("put", Workload::Put, common),
+            WorkloadArgs::Get(read) => ("get", Workload::Get, read.common),
+            WorkloadArgs::Range { keys, read } => ("range", Workload::Range { keys }, read.common),
+            WorkloadArgs::Txn(common) => ("txn", Workload::Txn, common),
+            WorkloadArgs::Mixed { reads, read } => ("mixed", Workload::Mixed { reads }, read.common),
+            WorkloadArgs::Watch {
+                watchers,
+                streams,
+                common,
+            } => {
+                let streams = if streams == 0 {
+                    watchers
+                } else {
+                    streams.min(watchers)
+                };
+                ("watch", Workload::Watch { watchers, streams }, common)
+            }
+            WorkloadArgs::LeaseGrant(lease) => ("lease-grant", Workload::LeaseGrant, lease.common),
+            WorkloadArgs::LeaseKeepAlive(lease) => {
+                ("lease-keep-alive", Workload::LeaseKeepAlive, lease.common)
+            }
+        };
         let plan = Plan {
-            name: name.to_string(),
-            workload: workload(name, matches),
-            clients: number(matches, "clients"),
-            connections: Some(number(matches, "connections")).filter(|count| *count > 0),
-            threads: threads(number(matches, "threads")),
-            rate: rate(matches)?,
-            length: length(matches)?,
-            space: space(matches)?,
-            value_size: size(matches, "value-size"),
-            distribution: distribution(matches)?,
-            distribution_name: text(matches, "distribution").to_string(),
-            seed: matches.get_one("seed").copied().unwrap_or_else(rand::random),
-            serializable: matches
-                .try_get_one::<String>("consistency")
-                .is_ok_and(|given| given.is_some_and(|given| given == "s")),
-            ttl_s: i64::try_from(number(matches, "ttl")).unwrap_or(i64::MAX),
-            leader_only: text(matches, "target") == "leader",
-            preload: match text(matches, "preload") {
-                "all" => Preload::All,
-                "none" => Preload::None,
-                _ => Preload::Auto,
-            },
-            pids: matches.get_many("pids").unwrap_or_default().copied().collect(),
-            seconds: matches.get_flag("seconds"),
+            name,
+            workload,
+            clients: args.load.clients,
+            connections: Some(args.load.connections).filter(|count| *count > 0),
+            threads: threads(args.load.threads),
+            rate: rate(args.load.rate)?,
+            measures_queueing: true,
+            length: length(&args.load)?,
+            space: space(&args.keys)?,
+            value_size: args.keys.value_size as usize,
+            distribution: distribution(&args.keys)?,
+            seed: args.keys.seed.unwrap_or_else(rand::random),
+            serializable,
+            ttl_s,
+            leader_only: args.load.target == Target::Leader,
+            preload: args.keys.preload,
+            pids: args.report.pids,
+            seconds: args.report.seconds,
         };
         if let Workload::Range { keys } = plan.workload
             && keys > plan.space.size
@@ -111,6 +122,35 @@ impl Plan {
             return Err(CommandError::bad_arguments(reason));
         }
         Ok(plan)
+    }
+
+    /// A plan that puts a new key with each operation and measures from the start. Latency covers only the
+    /// request itself, as in etcdctl.
+    pub fn unique_puts(prefix: &str, value_size: usize, clients: u64, rate: Option<f64>, end: End) -> Plan {
+        let space = KeySpace::new(prefix.to_string().into(), prefix.len() + 12, 10_u64.pow(11));
+        Plan {
+            name: "put",
+            workload: Workload::Put,
+            clients,
+            connections: None,
+            threads: threads(0),
+            rate,
+            measures_queueing: false,
+            length: Length {
+                warmup: Duration::ZERO,
+                end,
+            },
+            space: space.expect("the key numbers fit in 12 digits"),
+            value_size,
+            distribution: Distribution::Sequential,
+            seed: 0,
+            serializable: false,
+            ttl_s: 0,
+            leader_only: false,
+            preload: Preload::None,
+            pids: Vec::new(),
+            seconds: false,
+        }
     }
 
     /// Whether the workload reads keys, which must exist.
@@ -130,30 +170,6 @@ impl Plan {
     }
 }
 
-fn workload(name: &str, matches: &ArgMatches) -> Workload {
-    match name {
-        "put" => Workload::Put,
-        "get" => Workload::Get,
-        "range" => Workload::Range {
-            keys: number(matches, "keys"),
-        },
-        "txn" => Workload::Txn,
-        "mixed" => Workload::Mixed {
-            reads: u32::try_from(number(matches, "reads")).unwrap_or(100),
-        },
-        "watch" => {
-            let watchers = number(matches, "watchers");
-            let streams = match number(matches, "streams") {
-                0 => watchers,
-                streams => streams.min(watchers),
-            };
-            Workload::Watch { watchers, streams }
-        }
-        "lease-grant" => Workload::LeaseGrant,
-        _ => Workload::LeaseKeepAlive,
-    }
-}
-
 fn threads(given: u64) -> u64 {
     match given {
         0 => std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64),
@@ -161,9 +177,9 @@ fn threads(given: u64) -> u64 {
     }
 }
 
-fn rate(matches: &ArgMatches) -> Result<Option<f64>, CommandError> {
-    match matches.get_one::<f64>("rate") {
-        Some(rate) if *rate > 0.0 && *rate <= 1e9 => Ok(Some(*rate)),
+fn rate(given: Option<f64>) -> Result<Option<f64>, CommandError> {
+    match given {
+        Some(rate) if rate > 0.0 && rate <= 1e9 => Ok(Some(rate)),
         Some(rate) => Err(CommandError::bad_arguments(format!(
             "--rate {rate}: expected operations per second, above 0 and at most 1e9"
         ))),
@@ -171,9 +187,9 @@ fn rate(matches: &ArgMatches) -> Result<Option<f64>, CommandError> {
     }
 }
 
-fn length(matches: &ArgMatches) -> Result<Length, CommandError> {
-    let end = match number(matches, "total") {
-        0 => End::After(parse_duration("duration", text(matches, "duration"))?),
+fn length(args: &LoadArgs) -> Result<Length, CommandError> {
+    let end = match args.total {
+        0 => End::After(parse_duration("duration", &args.duration)?),
         total => End::Total(total),
     };
     if end == End::After(Duration::ZERO) {
@@ -182,39 +198,39 @@ fn length(matches: &ArgMatches) -> Result<Length, CommandError> {
         ));
     }
     Ok(Length {
-        warmup: parse_duration("warmup", text(matches, "warmup"))?,
+        warmup: parse_duration("warmup", &args.warmup)?,
         end,
     })
 }
 
-fn space(matches: &ArgMatches) -> Result<KeySpace, CommandError> {
-    let prefix = Bytes::from(text(matches, "key-prefix").to_string());
-    let key_size = size(matches, "key-size");
-    let keys = number(matches, "key-space");
+fn space(args: &KeyArgs) -> Result<KeySpace, CommandError> {
+    let prefix = Bytes::from(args.key_prefix.clone());
+    let key_size = args.key_size as usize;
+    let keys = args.key_space;
     KeySpace::new(prefix, key_size, keys).ok_or_else(|| {
         let reason = format!("--key-size {key_size} is too small for the prefix and {keys} distinct keys");
         CommandError::bad_arguments(reason)
     })
 }
 
-fn distribution(matches: &ArgMatches) -> Result<Distribution, CommandError> {
-    let skew = matches.get_one("skew").copied().unwrap_or_default();
-    match text(matches, "distribution") {
-        "sequential" => Ok(Distribution::Sequential),
-        "zipf" if (0.0..=100.0).contains(&skew) => Ok(Distribution::Zipf { skew }),
-        "zipf" => Err(CommandError::bad_arguments(format!(
+fn distribution(args: &KeyArgs) -> Result<Distribution, CommandError> {
+    let skew = args.skew;
+    match args.distribution {
+        DistributionKind::Uniform => Ok(Distribution::Uniform),
+        DistributionKind::Sequential => Ok(Distribution::Sequential),
+        DistributionKind::Zipf if (0.0..=100.0).contains(&skew) => Ok(Distribution::Zipf { skew }),
+        DistributionKind::Zipf => Err(CommandError::bad_arguments(format!(
             "--skew {skew}: must be between 0 and 100"
         ))),
-        _ => Ok(Distribution::Uniform),
     }
 }
 
 #[cfg(test)]
 pub fn plan(line: &str) -> Result<Plan, CommandError> {
-    let words = std::iter::once("bench").chain(line.split(' '));
-    let matches = super::args::command().get_matches_from(words);
-    let (name, matches) = matches.subcommand().expect("a workload");
-    Plan::new(name, matches)
+    use clap::{Args as _, FromArgMatches};
+
+    let command = Args::augment_args(clap::Command::new("bench")).no_binary_name(true);
+    Plan::new(Args::from_arg_matches(&command.get_matches_from(line.split(' '))).unwrap())
 }
 
 #[cfg(test)]

@@ -11,12 +11,13 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use prost::Message;
 
+use super::args::Preload;
 use super::client::Shared;
 use super::grpc_client::GrpcClient;
 use super::grpc_client::call_timeout::CallTimeout;
 use super::grpc_client::connection::{Method, SharedConnection};
 use super::keys::DataGenerator;
-use super::plan::{Plan, Preload, Workload};
+use super::plan::{Plan, Workload};
 use super::workers::Workers;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;

@@ -127,7 +127,7 @@ impl Report {
             "key_size": plan.space.key(0).len(),
             "value_size": plan.value_size,
             "key_space": plan.space.size,
-            "distribution": plan.distribution_name,
+            "distribution": plan.distribution.name(),
         });
         let own = match plan.workload {
             Workload::Get => json!({"serializable": plan.serializable}),
@@ -261,7 +261,7 @@ impl Printable for Report {
     }
 
     fn table(&self) -> Option<String> {
-        Some(table(&[&self.plan.name, ""], self.rows()))
+        Some(table(&[self.plan.name, ""], self.rows()))
     }
 }
 

@@ -14,7 +14,7 @@
 //!
 //! Operations that were due before `until`, but for which no client was free by then, are counted as not started.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
@@ -45,6 +45,7 @@ pub struct Schedule {
     total: Option<u64>,
     /// Closed loop: operations started since `from`. Open loop: all operations started.
     started_count: AtomicU64,
+    stopped: AtomicBool,
     open_loop: Option<OpenLoop>,
 }
 
@@ -77,7 +78,16 @@ impl Schedule {
             interval: Interval { from, until },
             total,
             started_count: AtomicU64::new(0),
+            stopped: AtomicBool::new(false),
             open_loop,
+        }
+    }
+
+    /// Ends the schedule early: no further operation starts.
+    pub fn stop(&self) {
+        self.stopped.store(true, Ordering::Relaxed);
+        if let Some(open_loop) = &self.open_loop {
+            open_loop.due.close();
         }
     }
 
@@ -98,7 +108,7 @@ impl Schedule {
 
     fn next_of_closed_loop(&self) -> Option<Instant> {
         let now = Instant::now();
-        if self.interval.until.is_some_and(|until| now >= until) {
+        if self.stopped.load(Ordering::Relaxed) || self.interval.until.is_some_and(|until| now >= until) {
             return None;
         }
         match self.total {
@@ -115,7 +125,7 @@ impl Schedule {
     pub fn run_open_loop(&self, clients: usize) {
         let Some(open_loop) = &self.open_loop else { return };
         let mut released = 0;
-        while released < open_loop.count {
+        while released < open_loop.count && !open_loop.due.is_closed() {
             let due = due_by(open_loop.rate, self.begin.elapsed()).min(open_loop.count);
             open_loop.due.add_permits((due - released) as usize);
             released = due;
@@ -200,6 +210,16 @@ mod tests {
     async fn closed_loop_ends_after_its_duration() {
         let schedule = Schedule::begin(length(NO_TIME, End::After(NO_TIME)), None);
         assert!(schedule.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn stopped_schedule_starts_no_operation() {
+        for rate in [None, Some(1000.0)] {
+            let schedule = Schedule::begin(length(NO_TIME, End::After(AN_HOUR)), rate);
+            schedule.stop();
+            schedule.run_open_loop(1);
+            assert_eq!(schedule.next().await, None);
+        }
     }
 
     #[tokio::test]

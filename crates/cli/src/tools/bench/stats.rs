@@ -110,6 +110,10 @@ impl LoadStats {
         self.latencies.mean() / 1e6
     }
 
+    pub fn stddev_ms(&self) -> f64 {
+        self.latencies.stdev() / 1e6
+    }
+
     pub fn max_ms(&self) -> f64 {
         self.latencies.max() as f64 / 1e6
     }

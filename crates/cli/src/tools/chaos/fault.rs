@@ -1,5 +1,8 @@
 //! The faults that can be injected: what happens, and to which member.
 
+use clap::ValueEnum;
+use clap::builder::PossibleValue;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultKind {
     /// SIGKILL.
@@ -35,7 +38,7 @@ pub struct Fault {
     target: Target,
 }
 
-pub const FAULTS: [Fault; 11] = [
+const FAULTS: [Fault; 11] = [
     fault("kill-leader", "Kill the leader", FaultKind::Kill, Target::Leader),
     fault("kill-random", "Kill a member", FaultKind::Kill, Target::Random),
     fault(
@@ -103,11 +106,17 @@ const fn fault(name: &'static str, about: &'static str, kind: FaultKind, target:
     }
 }
 
-impl Fault {
-    pub fn by_name(name: &str) -> Option<Fault> {
-        FAULTS.into_iter().find(|fault| fault.name == name)
+impl ValueEnum for Fault {
+    fn value_variants<'a>() -> &'a [Self] {
+        &FAULTS
     }
 
+    fn to_possible_value(&self) -> Option<PossibleValue> {
+        Some(PossibleValue::new(self.name).help(self.about))
+    }
+}
+
+impl Fault {
     /// The number of rounds for `times` repetitions: a rolling restart takes one round for each voter.
     pub fn rounds(&self, times: usize, voters: usize) -> usize {
         match self.target {
@@ -199,7 +208,7 @@ mod tests {
 
     #[test]
     fn the_target_is_the_leader_or_each_in_turn_or_a_random_one() {
-        let by_name = |name| Fault::by_name(name).expect("there is such");
+        let by_name = |name| Fault::from_str(name, false).unwrap();
         assert_eq!(by_name("kill-leader").victim(5, 2, 3), 2);
         assert_eq!(by_name("kill-leader").rounds(4, 3), 4);
         let rolling = by_name("rolling-restart");
@@ -211,6 +220,5 @@ mod tests {
             .map(|round| by_name("pause-random").victim(round, 0, 3))
             .collect();
         assert_eq!(hit, [0, 1, 2].into());
-        assert_eq!(Fault::by_name("kill-everybody"), None);
     }
 }

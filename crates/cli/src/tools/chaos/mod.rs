@@ -14,6 +14,7 @@
 //! - Rounds: [`round`], with [`members`] (who leads, who has caught up) and [`interrupts`] (waiting, Ctrl-C).
 //! - Results: [`failover_times`] from the members' journals, [`check`] for lost writes, [`summary`] and [`report`].
 
+mod args;
 pub mod check;
 pub mod failover_times;
 pub mod fault;
@@ -30,12 +31,10 @@ pub mod write_history;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::builder::PossibleValue;
-use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Command};
 use pontoon_client::Client;
 
-use self::fault::{FAULTS, Fault};
+pub use self::args::Args;
+use self::args::FaultCommands;
 use self::fault_injector::FaultInjector;
 use self::fault_injector::template::Template;
 use self::interrupts::{Aborted, Interrupts};
@@ -45,10 +44,9 @@ use self::members::Members;
 use self::report::{ConsistencyResult, Report};
 use self::round::{Round, RoundContext};
 use self::write_history::WriteHistory;
-use super::cluster::DATA_DIR;
 use super::cluster::control_client::ControlClient;
 use super::cluster::control_server::MAX_DELAY_MS;
-use crate::terminal::args::{flag, parse_duration, text, value};
+use crate::terminal::args::parse_duration;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::OutputFormat;
@@ -59,108 +57,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// With fewer voters, the loss of one is the loss of the majority.
 const MIN_VOTERS: usize = 3;
 
-/// Options that take a command, with their help.
-const COMMANDS: [(&str, &str); 12] = [
-    ("kill-with", "Command that kills the member {name}"),
-    ("stop-with", "Command that stops it gracefully"),
-    ("restart-with", "Command that starts it again"),
-    ("pause-with", "Command that pauses it"),
-    ("resume-with", "Command that resumes it"),
-    ("cut-with", "Command that partitions it from the others"),
-    ("block-inbound-with", "Command that blocks peer connections to it"),
-    (
-        "block-outbound-with",
-        "Command that blocks peer connections from it",
-    ),
-    ("heal-with", "Command that heals a full or one-way partition"),
-    ("slow-disk-with", "Command that slows down its disk"),
-    ("hang-disk-with", "Command that hangs its disk"),
-    ("heal-disk-with", "Command that heals a slow or hung disk"),
-];
-
-const HELP: &str = "\
-Each round injects a fault into one member, waits until writes are acknowledged again, heals the fault, and \
-waits until the member has caught up. If the member was the leader, a new leader must acknowledge the write. \
-Meanwhile 8 writers and 4 readers use all members. At the end, every member is checked for every acknowledged \
-write.
-
-Times are in milliseconds. Three count from the fault: until a member detected the loss of the leader (detect), \
-until a new leader was elected (elect), and until the first write that started after the fault was acknowledged. \
-catch-up counts from healing until the member has applied the leader's log. pause is the longest gap between \
-acknowledged writes. detect and elect come from the members' events, which etcd does not have.
-
-A cluster that `pontoon cluster` runs is found by its directory:
-  pontoon chaos kill-leader --times 20
-  pontoon chaos slow-disk-leader --disk-delay 800ms
-  pontoon chaos rolling-restart --cluster /tmp/pontoon-cluster -w json
-
-Members do not accept faults from clients. For any other cluster, give commands that inject and heal the fault. \
-{name} stands for the member's name:
-  pontoon chaos kill-leader --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 \\
-    --kill-with 'docker compose kill -s KILL {name}' --restart-with 'docker compose start {name}'
-If a command leaves a process running, redirect that process's output.
-
-Exits with 0 if no write was lost and no read was stale; with 1 if one was, or if the cluster did not recover; \
-with 2 if the run could not start; and with 5 after Ctrl-C. The first Ctrl-C heals the fault, checks the writes \
-acknowledged so far and removes the keys. A second one exits without waiting for that.";
-
-pub fn command() -> Command {
-    let faults = FAULTS.map(|fault| PossibleValue::new(fault.name).help(fault.about));
-    let fault = Arg::new("fault")
-        .value_name("FAULT")
-        .help("The fault")
-        .required(true)
-        .value_parser(faults);
-    let times = Arg::new("times")
-        .long("times")
-        .value_name("N")
-        .help("Number of repetitions; one rolling restart covers all voters")
-        .default_value("1")
-        .value_parser(clap::value_parser!(u16).range(1..));
-    let commands = COMMANDS.map(|(name, help)| value(name, help).value_name("CMD").conflicts_with("cluster"));
-    Command::new("chaos")
-        .about("Inject faults, measure the failover, and check for lost writes")
-        .arg(fault)
-        .arg(times)
-        .arg(
-            value("cluster", "Directory of the `pontoon cluster` to break")
-                .value_name("DIR")
-                .default_value(DATA_DIR),
-        )
-        .args(commands)
-        .arg(
-            value(
-                "disk-delay",
-                "Delay of each sync for slow-disk-leader in `pontoon cluster`, up to 10s",
-            )
-            .default_value("400ms")
-            .conflicts_with("slow-disk-with"),
-        )
-        .arg(value("limit", "How long a failover, or a member's return, may take").default_value("60s"))
-        .arg(
-            value("prefix", "Prefix of the keys to write; a random part follows it")
-                .default_value("pontoon/chaos/"),
-        )
-        .arg(flag("keep", "Keep the keys that were written"))
-        .after_help(HELP)
-}
-
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     if !matches!(context.format, OutputFormat::Simple | OutputFormat::Json) {
         return Err(context.unsupported_format());
     }
     let interrupts = Interrupts::listen().map_err(|error| CommandError::other(error.to_string()))?;
-    let fault = Fault::by_name(text(matches, "fault"))
-        .ok_or_else(|| CommandError::bad_arguments("FAULT: see --help"))?;
-    let limit = parse_duration("limit", text(matches, "limit"))?;
-    let (injector, endpoints) = choose_injector(context, fault, matches).await?;
+    let fault = args.fault;
+    let limit = parse_duration("limit", &args.limit)?;
+    let (injector, endpoints) = choose_injector(context, &args).await?;
     let members = find_members(&endpoints, context, &interrupts).await?;
-    let load = Load::start(
-        Keys::with_prefix(text(matches, "prefix")),
-        members.urls(),
-        &context.options,
-    )
-    .await?;
+    let load = Load::start(Keys::with_prefix(&args.prefix), members.urls(), &context.options).await?;
     let round_context = RoundContext {
         fault,
         injector: &injector,
@@ -170,17 +76,9 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
         limit,
         interrupts: &interrupts,
     };
-    let times = matches.get_one::<u16>("times").copied().unwrap_or(1);
-    let (rounds, aborted) = run_rounds(&round_context, usize::from(times), context.format).await;
+    let (rounds, aborted) = run_rounds(&round_context, usize::from(args.times), context.format).await;
     let second_interrupt = interrupts.later();
-    let finished = check_consistency(
-        context,
-        &members,
-        load,
-        limit,
-        &second_interrupt,
-        matches.get_flag("keep"),
-    );
+    let finished = check_consistency(context, &members, load, limit, &second_interrupt, args.keep);
     let (consistency, unhealthy) = tokio::select! {
         finished = finished => finished,
         () = second_interrupt.next() => return Err(CommandError::new(exit::INTERRUPTED, "interrupted: the keys that were written may remain")),
@@ -203,18 +101,16 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
 /// The fault injector, and the members' endpoints.
 async fn choose_injector(
     context: &Context,
-    fault: Fault,
-    matches: &ArgMatches,
+    args: &Args,
 ) -> Result<(FaultInjector, Vec<String>), CommandError> {
-    let given = |name: &str| matches.value_source(name) == Some(ValueSource::CommandLine);
-    if COMMANDS.iter().any(|(name, _)| given(name)) {
-        let template = |(name, example): (&str, &str)| {
-            let command = matches
-                .get_one::<String>(name)
+    let fault = args.fault;
+    if args.commands != FaultCommands::default() {
+        let [inject, undo] = [0, 1].map(|step| {
+            let (name, example) = fault.kind.options()[step];
+            let command = args.commands.for_kind(fault.kind)[step]
                 .ok_or_else(|| format!("{} needs --{name}, such as --{name} '{example}'", fault.name))?;
             Template::parse(command).map_err(|why| format!("--{name}: {why}"))
-        };
-        let [inject, undo] = fault.kind.options().map(template);
+        });
         let commands = FaultInjector::Commands {
             inject: inject.map_err(CommandError::bad_arguments)?,
             undo: undo.map_err(CommandError::bad_arguments)?,
@@ -223,16 +119,16 @@ async fn choose_injector(
     }
     let [(inject, _), (undo, _)] = fault.kind.options();
     let others = format!("for another cluster, give commands: --{inject} CMD --{undo} CMD (see --help)");
-    if given("endpoints") && !given("cluster") {
+    if args.only_endpoints.0 {
         return Err(CommandError::bad_arguments(format!(
             "the members at --endpoints do not accept faults from clients; {others}"
         )));
     }
-    let disk_delay = parse_duration("disk-delay", text(matches, "disk-delay"))?;
+    let disk_delay = parse_duration("disk-delay", &args.disk_delay)?;
     if disk_delay > Duration::from_millis(MAX_DELAY_MS) {
         return Err(CommandError::bad_arguments("--disk-delay: the maximum is 10s"));
     }
-    let dir = text(matches, "cluster");
+    let dir = &args.cluster;
     let unreachable = |error: anyhow::Error| {
         let next = "start one with: pontoon cluster, or name its directory with --cluster DIR";
         CommandError::new(exit::BAD_CONNECTION, format!("{error:#}: {next}; {others}"))

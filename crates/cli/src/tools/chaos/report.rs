@@ -225,7 +225,7 @@ mod tests {
             pause_ms: first_write_ms,
         };
         Report {
-            fault: Fault::by_name("kill-random").expect("there is such"),
+            fault: clap::ValueEnum::from_str("kill-random", false).unwrap(),
             members: vec!["n1".to_string(), "n2".to_string()],
             rounds: vec![
                 round("n1", true, Some(1000.4), 1042.6),

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use clap::{Arg, ArgMatches, Command};
+use clap::value_parser;
 use pontoon_client::Client;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use tokio::process::Child;
@@ -34,35 +34,27 @@ pub const DATA_DIR: &str = "pontoon-cluster";
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_LINES: usize = 10;
 
-pub fn command() -> Command {
-    let nodes = Arg::new("nodes")
-        .long("nodes")
-        .value_name("N")
-        .help("How many members, 1 to 7")
-        .default_value("3");
-    let dir = Arg::new("data-dir")
-        .long("data-dir")
-        .value_name("DIR")
-        .help("Directory for the data of the members");
-    let port = Arg::new("base-port")
-        .long("base-port")
-        .value_name("PORT")
-        .help("Client port of member 1. The next ones have 20000 and 30000 more, as with docker compose; from 10000 on, 10 and 20")
-        .default_value("2379");
-    Command::new("cluster")
-        .about("Run a whole cluster on this machine, to try it and to break it")
-        .arg(nodes.value_parser(clap::value_parser!(u16).range(1..=7)))
-        .arg(dir.default_value(DATA_DIR))
-        .arg(port.value_parser(clap::value_parser!(u16).range(1..)))
+#[derive(clap::Args)]
+#[command(about = "Run a whole cluster on this machine, to try it and to break it")]
+#[group(skip)]
+pub struct Args {
+    /// How many members, 1 to 7
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=7))]
+    nodes: u16,
+    /// Directory for the data of the members
+    #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
+    data_dir: String,
+    /// Client port of member 1. The next ones have 20000 and 30000 more, as with docker compose; from 10000
+    /// on, 10 and 20
+    #[arg(long, value_name = "PORT", default_value_t = 2379, value_parser = value_parser!(u16).range(1..))]
+    base_port: u16,
 }
 
 /// Starts the members and supervises them until a signal arrives. Then stops them.
-pub async fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let nodes = *matches.get_one::<u16>("nodes").context("--nodes")?;
-    let base = *matches.get_one::<u16>("base-port").context("--base-port")?;
-    let dir = PathBuf::from(matches.get_one::<String>("data-dir").context("--data-dir")?);
-    let members: Vec<Member> = (0..nodes)
-        .map(|index| Member::new(index, base, &dir))
+pub async fn run(args: Args) -> anyhow::Result<()> {
+    let dir = PathBuf::from(args.data_dir);
+    let members: Vec<Member> = (0..args.nodes)
+        .map(|index| Member::new(index, args.base_port, &dir))
         .collect::<anyhow::Result<_>>()?;
     check_ports(&members)?;
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create --data-dir {}", dir.display()))?;

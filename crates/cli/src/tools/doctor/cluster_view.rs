@@ -16,6 +16,7 @@ use crate::terminal::context::Context;
 use crate::terminal::health::check_read;
 use crate::tools::events::headline::headline;
 use crate::tools::events::journal::Journal;
+use crate::tools::metrics;
 use crate::tools::top::member_table::is_alive;
 
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -206,10 +207,11 @@ async fn probe(context: &Context, mut member: MemberView) -> MemberView {
 async fn fetch_metrics(context: &Context, url: &str) -> Option<MemberMetrics> {
     let channel = context.options.connect(url, Some(METRICS_TIMEOUT)).await.ok()?;
     let (date, text) = fetch(channel, "/metrics").await?;
+    let count = |name| metrics::value(&text, name).map(|value| value as u64);
     Some(MemberMetrics {
         clock_ahead_s: date.map(clock_difference_s),
         version: label_value(&text, "pontoon_version{version=\""),
-        open_files: metric_value(&text, "process_open_fds").zip(metric_value(&text, "process_max_fds")),
+        open_files: count("process_open_fds").zip(count("process_max_fds")),
         fsync_p99_s: quantile(&text, "etcd_disk_wal_fsync_duration_seconds", 0.99),
     })
 }
@@ -241,13 +243,6 @@ fn label_value(metrics: &str, prefix: &str) -> Option<String> {
     Some(rest.split('"').next()?.to_string())
 }
 
-fn metric_value(metrics: &str, name: &str) -> Option<u64> {
-    let value = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '))?;
-    Some(value.parse::<f64>().ok()? as u64)
-}
-
 /// The upper bound of the histogram's bucket that contains this quantile. None if the histogram is empty.
 fn quantile(metrics: &str, name: &str, quantile: f64) -> Option<f64> {
     let bucket = |line: &str| {
@@ -276,7 +271,7 @@ mod tests {
         assert_eq!(quantile(METRICS, "a", 0.999), Some(f64::INFINITY));
         assert_eq!(quantile(METRICS, "b", 0.99), None);
         assert_eq!(quantile(METRICS, "c", 0.99), None);
-        assert_eq!(metric_value(METRICS, "process_max_fds"), Some(1024));
+        assert_eq!(metrics::value(METRICS, "process_max_fds"), Some(1024.0));
         assert_eq!(
             label_value(METRICS, "pontoon_version{version=\"").as_deref(),
             Some("0.1.0")

@@ -11,42 +11,39 @@ pub mod finding;
 pub mod health;
 pub mod machine;
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Command};
-
 use self::finding::{Finding, Findings, Verdict};
-use crate::terminal::args::{text, value};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 
-pub fn command() -> Command {
-    Command::new("doctor")
-        .about("Check this machine and the cluster for problems, and say what to do: disk, limits, clocks, quorum, versions")
-        .long_about(
-            "Check this machine and the cluster for problems, and say what to do.\n\nEach check prints ok, warn or \
-             fail, what was found, and what to do next. Exits with 1 if a check fails, which includes any running \
-             voter that cannot serve writes. The members are found by \
-             --endpoints; run it on a member's machine, with its --data-dir, to see its disk too.",
-        )
-        .arg(value(
-            "data-dir",
-            "A member's data directory, or where it will be: the speed of its disk is measured",
-        ))
+const LONG_ABOUT: &str = "\
+Check this machine and the cluster for problems, and say what to do.
+
+Each check prints ok, warn or fail, what was found, and what to do next. Exits with 1 if a check fails, \
+which includes any running voter that cannot serve writes. The members are found by --endpoints; run it on \
+a member's machine, with its --data-dir, to see its disk too.";
+
+#[derive(clap::Args)]
+#[command(
+    about = "Check this machine and the cluster for problems, and say what to do: disk, limits, clocks, \
+             quorum, versions",
+    long_about = LONG_ABOUT
+)]
+#[group(skip)]
+pub struct Args {
+    /// A member's data directory, or where it will be: the speed of its disk is measured
+    #[arg(long, value_name = "VALUE")]
+    data_dir: Option<String>,
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     let mut findings = vec![machine::open_files()];
-    match text(matches, "data-dir") {
-        "" => {}
-        dir => {
-            let dir = Path::new(dir).to_path_buf();
-            let disk_findings =
-                tokio::task::spawn_blocking(move || [machine::disk_syncs(&dir), machine::free_space(&dir)])
-                    .await;
-            findings.extend(disk_findings.map_err(|error| CommandError::other(error.to_string()))?);
-        }
+    if let Some(dir) = args.data_dir.filter(|dir| !dir.is_empty()).map(PathBuf::from) {
+        let check_disk = move || [machine::disk_syncs(&dir), machine::free_space(&dir)];
+        let disk_findings = tokio::task::spawn_blocking(check_disk).await;
+        findings.extend(disk_findings.map_err(|error| CommandError::other(error.to_string()))?);
     }
     let cluster = cluster_view::collect(context).await;
     if cluster.needs_login() {

@@ -11,14 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{ArgMatches, Command};
 use pontoon_client::Messages;
 use serde_json::Value;
 
 use self::headline::headline;
 use self::incident_file::IncidentWriter;
 use self::journal::{Journal, JournalEvent};
-use crate::terminal::args::{flag, text, value};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::OutputFormat;
@@ -41,35 +39,39 @@ leader and its cause. It shows no keys and no values.
 The page of any member, also of another cluster, opens such a file too, to be looked at moment by moment. \
 With --follow, another endpoint takes over when one is lost.";
 
-pub fn command() -> Command {
-    Command::new("events")
-        .about("Print what happened to the members: elections, leaders, links, disks")
-        .arg(flag("follow", "Keep printing new events").short('f'))
-        .arg(flag("explain", "Explain each kind of event in a sentence"))
-        .arg(value("save", "Write the events to this file, a line of JSON for each").value_name("FILE"))
-        .arg(
-            value("from", "Print a file that --save wrote, without asking a member")
-                .value_name("FILE")
-                .conflicts_with_all(["follow", "save"]),
-        )
-        .after_help(HELP)
+#[derive(clap::Args)]
+#[command(about = "Print what happened to the members: elections, leaders, links, disks", after_help = HELP)]
+#[group(skip)]
+pub struct Args {
+    /// Keep printing new events
+    #[arg(long, short)]
+    follow: bool,
+    /// Explain each kind of event in a sentence
+    #[arg(long)]
+    explain: bool,
+    /// Write the events to this file, a line of JSON for each
+    #[arg(long, value_name = "FILE")]
+    save: Option<String>,
+    /// Print a file that --save wrote, without asking a member
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["follow", "save"])]
+    from: Option<String>,
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     if !matches!(context.format, OutputFormat::Simple | OutputFormat::Json) {
         return Err(context.unsupported_format());
     }
     let mut printer = EventPrinter {
         json: context.format == OutputFormat::Json,
-        explain: matches.get_flag("explain"),
+        explain: args.explain,
         file: None,
         journal: Journal::default(),
         explained: BTreeSet::new(),
         has_begun: false,
     };
-    match text(matches, "from") {
-        "" => print_from_members(context, matches, &mut printer).await?,
-        path => {
+    match args.from.as_deref() {
+        None | Some("") => print_from_members(context, &args, &mut printer).await?,
+        Some(path) => {
             let incident = incident_file::read(path)?;
             printer.begin(&incident.events, &incident.names)?;
             for event in incident.events {
@@ -82,16 +84,16 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
 
 async fn print_from_members(
     context: &Context,
-    matches: &ArgMatches,
+    args: &Args,
     printer: &mut EventPrinter,
 ) -> Result<(), CommandError> {
     // The first connection must succeed. Later ones are retried until they do.
     let mut messages = Messages::of(context.client.look("/ui/events?all").await?);
-    printer.file = match text(matches, "save") {
-        "" => None,
-        path => Some(IncidentWriter::create(path)?),
+    printer.file = match args.save.as_deref() {
+        None | Some("") => None,
+        Some(path) => Some(IncidentWriter::create(path)?),
     };
-    if !matches.get_flag("follow") {
+    if !args.follow {
         // All past events arrive in the first `journal` message.
         while printer.journal.is_empty() {
             match messages.next().await? {

@@ -4,27 +4,22 @@
 //! Leased keys are written last, in the order of their create revisions, so that the queues of locks and elections keep
 //! their order. Only their names are held in memory; the values are read again.
 
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use pontoon_client::{Client, ClientError};
+use pontoon_client::ClientError;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use tokio::time::Instant;
 
-use super::batch::Change;
-use super::migration::{Migration, REPORT_INTERVAL, all_keys};
+use super::migration::{Migration, REPORT_INTERVAL};
 use super::writer::Writer;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
+use crate::tools::replication::batch::Change;
+use crate::tools::replication::pages::KeyPages;
 
-/// The size of the first page. Later ones depend on the size of the pairs.
-const FIRST_PAGE: i64 = 100;
-const LARGEST_PAGE: usize = 5000;
-/// The approximate size of a page.
-const PAGE_BYTES: usize = 4 << 20;
 const MAX_CONCURRENT_READS: usize = 32;
 
 /// What to do with keys that only the target has.
@@ -58,8 +53,8 @@ impl Migration {
     }
 
     async fn copy_once(&self, extra: ExtraKeys) -> Result<i64, CopyError> {
-        let mut source = KeyPages::new(&self.source);
-        let mut target = KeyPages::new(&self.target);
+        let mut source = KeyPages::new(&self.source, Bytes::new());
+        let mut target = KeyPages::new(&self.target, Bytes::new());
         target.at_end = extra == ExtraKeys::None;
         let mut writer = Writer::new(self);
         let mut leased = Vec::new();
@@ -208,65 +203,5 @@ impl From<ClientError> for CopyError {
             Some(tonic::Code::OutOfRange) => CopyError::Compacted,
             _ => CopyError::Failed(error.into()),
         }
-    }
-}
-
-/// Reads all pairs of a cluster as of one revision, in key order, page by page.
-struct KeyPages<'a> {
-    client: &'a Client,
-    next: Bytes,
-    limit: i64,
-    /// The revision of the first page; 0 before that.
-    revision: i64,
-    /// The number of all keys, from the first page.
-    count: i64,
-    pairs: VecDeque<KeyValue>,
-    at_end: bool,
-}
-
-impl<'a> KeyPages<'a> {
-    fn new(client: &'a Client) -> Self {
-        KeyPages {
-            client,
-            next: all_keys().key,
-            limit: FIRST_PAGE,
-            revision: 0,
-            count: 0,
-            pairs: VecDeque::new(),
-            at_end: false,
-        }
-    }
-
-    /// Removes the next pair if it has this key.
-    fn take(&mut self, key: &Bytes) -> Option<KeyValue> {
-        let is_next = self.pairs.front().is_some_and(|kv| kv.key == key);
-        if is_next { self.pairs.pop_front() } else { None }
-    }
-
-    /// Reads the next page once the last one is used up.
-    async fn fill(&mut self) -> Result<(), ClientError> {
-        if self.at_end || !self.pairs.is_empty() {
-            return Ok(());
-        }
-        let request = RangeRequest {
-            key: self.next.clone(),
-            limit: self.limit,
-            revision: self.revision,
-            ..all_keys()
-        };
-        let page = self.client.range(request).await?;
-        if self.revision == 0 {
-            self.revision = page.header.map_or(0, |header| header.revision);
-            self.count = page.count;
-        }
-        self.at_end = !page.more;
-        let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        if let Some(last) = page.kvs.last() {
-            self.next = [&last.key[..], b"\0"].concat().into();
-            let each = (bytes / page.kvs.len()).max(1);
-            self.limit = (PAGE_BYTES / each).clamp(1, LARGEST_PAGE) as i64;
-        }
-        self.pairs = page.kvs.into();
-        Ok(())
     }
 }

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use pontoon_client::WatchError;
 use pontoon_proto::pb::etcdserverpb::WatchCreateRequest;
-use pontoon_proto::pb::mvccpb::Event;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::batch::Change;
 use super::migration::{Migration, REPORT_INTERVAL, all_keys, current_revision};
-use super::read_ahead::{Backlog, read_ahead, revision_of};
 use super::writer::Writer;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;
+use crate::tools::replication::changes_by_revision;
+use crate::tools::replication::read_ahead::{Backlog, read_ahead, revision_of};
 
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -65,7 +64,10 @@ impl Migration {
                     Err(WatchError::Compacted(_)) => return Ok(Followed::Interrupted(COMPACTED)),
                     events => {
                         let events = events?;
-                        apply(&mut writer, &events).await?;
+                        for changes in changes_by_revision(&events, |kv| kv) {
+                            writer.push(changes).await?;
+                        }
+                        writer.flush().await?;
                         progress.applied = events.last().map_or(progress.applied, revision_of);
                     }
                 },
@@ -85,14 +87,6 @@ impl Migration {
             }
         }
     }
-}
-
-async fn apply(writer: &mut Writer<'_>, events: &[Event]) -> Result<(), CommandError> {
-    let change = |event: &Event| Change::from_event(event.r#type(), event.kv.clone().unwrap_or_default());
-    for events in events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
-        writer.push(events.iter().map(change).collect()).await?;
-    }
-    writer.flush().await
 }
 
 struct Progress {

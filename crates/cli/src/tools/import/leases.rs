@@ -21,7 +21,8 @@ use pontoon_proto::pb::etcdserverpb::{
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::migration::{current_revision, report};
+use super::migration::current_revision;
+use crate::tools::replication::report_retry;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Well below a third of the shortest TTL.
@@ -85,12 +86,12 @@ impl LeaseMirror {
     /// Adopts the leases that an earlier import left at the target, so that they are renewed or revoked.
     pub async fn adopt_existing(&self, target: &Client) -> Result<(), ClientError> {
         let adopt = async |id| {
-            if let Some(ttl) = retry(report, || granted_ttl(target, id)).await? {
+            if let Some(ttl) = retry(report_retry, || granted_ttl(target, id)).await? {
                 self.granted().insert(id, Lease::new(ttl, Instant::now()));
             }
             Ok(())
         };
-        concurrently(retry(report, || list(target)).await?, adopt).await?;
+        concurrently(retry(report_retry, || list(target)).await?, adopt).await?;
         Ok(())
     }
 
@@ -103,8 +104,11 @@ impl LeaseMirror {
     ) -> Result<(), ClientError> {
         ids.retain(|id| *id != 0 && !self.granted().contains_key(id));
         let ensure = async |id| {
-            let ttl = retry(report, || granted_ttl(source, id)).await?;
-            retry(report, || self.grant(target, id, ttl.unwrap_or(PLACEHOLDER_TTL))).await
+            let ttl = retry(report_retry, || granted_ttl(source, id)).await?;
+            retry(report_retry, || {
+                self.grant(target, id, ttl.unwrap_or(PLACEHOLDER_TTL))
+            })
+            .await
         };
         concurrently(ids, ensure).await?;
         Ok(())
@@ -159,7 +163,7 @@ impl LeaseMirror {
     /// Revokes all leases that the source no longer has, and renews the others so that clients have a full TTL to
     /// switch. Returns false if a lease has expired at the target.
     pub async fn hand_over(&self, source: &Client, target: &Client) -> Result<bool, ClientError> {
-        retry(report, || self.sync(i64::MAX, source, target)).await?;
+        retry(report_retry, || self.sync(i64::MAX, source, target)).await?;
         self.renew(self.ids(|_| true), target).await
     }
 

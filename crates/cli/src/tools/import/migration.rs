@@ -8,7 +8,6 @@ use pontoon_client::{Client, ClientError};
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
 use super::leases::LeaseMirror;
-use crate::terminal::output;
 
 /// How often progress is printed.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -22,11 +21,6 @@ pub struct Migration {
     pub written: AtomicU64,
     /// Whether to exit once the target has caught up: set by `--until-caught-up` or by Ctrl-C.
     pub is_finishing: AtomicBool,
-}
-
-/// Reports an error that is about to be retried.
-pub fn report(error: &ClientError) {
-    output::error_line(format!("retrying: {error}"));
 }
 
 /// The range of all keys.

@@ -1,11 +1,11 @@
 //! `pontoon import`: migrates a live etcd cluster while its clients keep running.
 //!
 //! 1. **Copy** ([`copy`]): all pairs as of one revision of the source, page by page, with their leases.
-//! 2. **Follow** ([`follow`]): every change since then, from a watch ([`read_ahead`]).
+//! 2. **Follow** ([`follow`]): every change since then, from a watch.
 //! 3. **Switch**: when the writers have stopped, the user presses Ctrl-C. The remaining changes are applied and the key
 //!    counts compared. Then clients can use the new cluster.
 //!
-//! Both phases pack their changes into transactions ([`batch`]) and pipeline them ([`writer`]). Leases keep
+//! Both phases pack their changes into transactions ([`super::replication`]) and pipeline them ([`writer`]). Leases keep
 //! their IDs and TTLs, and are renewed at the target as long as they exist at the source ([`leases`]). Leased
 //! keys keep their creation order.
 //!
@@ -16,18 +16,15 @@
 //! and target are compared again key by key, and differences are corrected. `--resume` starts with the same
 //! comparison.
 
-pub(super) mod batch;
 mod copy;
 mod follow;
 mod leases;
 mod migration;
-pub(super) mod read_ahead;
 mod writer;
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use clap::{ArgMatches, Command};
 use pontoon_client::{Client, Options};
 use tonic::Code;
 
@@ -35,7 +32,7 @@ use self::copy::ExtraKeys;
 use self::follow::{COMPACTED, Followed};
 use self::leases::LeaseMirror;
 use self::migration::{Migration, count};
-use crate::terminal::args::{flag, int, number, text, value};
+use super::replication::{TxnLimit, split_endpoints};
 use crate::terminal::context::{Context, login};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -56,41 +53,38 @@ Examples:
 
 const LEASE_EXPIRED: &str = "a lease expired at the target";
 
-pub fn command() -> Command {
-    Command::new("import")
-        .about("Copy a live etcd cluster, and replicate its changes until clients have switched over")
-        .arg(value("from", "The source's endpoints, comma-separated").required(true))
-        .arg(value("to", "The target's endpoints [default: --endpoints]"))
-        .arg(value("from-user", "Credentials for the source, as NAME:PASSWORD"))
-        .arg(flag(
-            "until-caught-up",
-            "Exit once the target has caught up, even if clients are still writing to the source",
-        ))
-        .arg(
-            flag(
-                "force",
-                "Allow a non-empty target: keys from the source overwrite existing keys, and other keys are \
-                 kept",
-            )
-            .conflicts_with("resume"),
-        )
-        .arg(flag(
-            "resume",
-            "Resume an import: copy keys that differ, and delete keys that the source does not have",
-        ))
-        .arg(
-            number(
-                "max-txn-ops",
-                "Maximum number of writes per transaction [default: 128]",
-            )
-            .default_value("128"),
-        )
-        .after_help(HELP)
+#[derive(clap::Args)]
+#[command(
+    about = "Copy a live etcd cluster, and replicate its changes until clients have switched over",
+    after_help = HELP
+)]
+#[group(skip)]
+pub struct Args {
+    /// The source's endpoints, comma-separated
+    #[arg(long, value_name = "VALUE")]
+    from: String,
+    /// The target's endpoints [default: --endpoints]
+    #[arg(long, value_name = "VALUE")]
+    to: Option<String>,
+    /// Credentials for the source, as NAME:PASSWORD
+    #[arg(long, value_name = "VALUE")]
+    from_user: Option<String>,
+    /// Exit once the target has caught up, even if clients are still writing to the source
+    #[arg(long)]
+    until_caught_up: bool,
+    /// Allow a non-empty target: keys from the source overwrite existing keys, and other keys are kept
+    #[arg(long, conflicts_with = "resume")]
+    force: bool,
+    /// Resume an import: copy keys that differ, and delete keys that the source does not have
+    #[arg(long)]
+    resume: bool,
+    #[command(flatten)]
+    txn_limit: TxnLimit,
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let migration = Migration::from_args(context, matches)?;
-    let mut extra = migration.check(matches).await?;
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    let migration = Migration::from_args(context, &args)?;
+    let mut extra = migration.check(&args).await?;
     let keeps_others = extra == ExtraKeys::Keep;
     if extra == ExtraKeys::Delete {
         migration.leases.adopt_existing(&migration.target).await?;
@@ -121,36 +115,30 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
     }
 }
 
-/// Splits a comma-separated list of endpoints. Scripts often leave a trailing comma.
-pub(super) fn split_endpoints(list: &str) -> Vec<String> {
-    let endpoints = list.split(',').filter(|endpoint| !endpoint.trim().is_empty());
-    endpoints.map(str::to_string).collect()
-}
-
 impl Migration {
-    fn from_args(context: &Context, matches: &ArgMatches) -> Result<Migration, CommandError> {
+    fn from_args(context: &Context, args: &Args) -> Result<Migration, CommandError> {
         let source = Options {
-            login: login(text(matches, "from-user"), "")?,
+            login: login(args.from_user.as_deref().unwrap_or_default(), "")?,
             identity: None,
             ..context.options.clone()
         };
-        let target = match text(matches, "to") {
-            "" => context.client.endpoints().to_vec(),
-            list => split_endpoints(list),
+        let target = match args.to.as_deref() {
+            None | Some("") => context.client.endpoints().to_vec(),
+            Some(list) => split_endpoints(list),
         };
         Ok(Migration {
-            source: Client::with(&split_endpoints(text(matches, "from")), source)?,
+            source: Client::with(&split_endpoints(&args.from), source)?,
             target: Client::with(&target, context.options.clone())?,
             leases: LeaseMirror::default(),
-            max_ops: usize::try_from(int(matches, "max-txn-ops")).unwrap_or(1).max(1),
+            max_ops: args.txn_limit.max_ops(),
             written: AtomicU64::new(0),
-            is_finishing: AtomicBool::new(matches.get_flag("until-caught-up")),
+            is_finishing: AtomicBool::new(args.until_caught_up),
         })
     }
 
     /// Validates source and target, and prints a summary. Returns how to handle keys that only the target
     /// has.
-    async fn check(&self, matches: &ArgMatches) -> Result<ExtraKeys, CommandError> {
+    async fn check(&self, args: &Args) -> Result<ExtraKeys, CommandError> {
         let from = self.source.status().await?;
         let to = self.target.status().await?;
         let cluster = |header: &Option<pontoon_proto::pb::etcdserverpb::ResponseHeader>| {
@@ -173,7 +161,7 @@ impl Migration {
             "importing values and leases; revisions, versions, users and roles are not imported (restore a \
              backup to keep them)",
         );
-        match (target_keys, matches.get_flag("force"), matches.get_flag("resume")) {
+        match (target_keys, args.force, args.resume) {
             (_, _, true) => Ok(ExtraKeys::Delete),
             (_, true, _) => Ok(ExtraKeys::Keep),
             (0, ..) => Ok(ExtraKeys::None),

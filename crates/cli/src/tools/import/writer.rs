@@ -27,9 +27,10 @@ use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, Tar
 use pontoon_proto::pb::etcdserverpb::{Compare, TxnRequest};
 use tonic::Code;
 
-use super::batch::{Batch, Batches, Change, Overwrites};
-use super::migration::{Migration, current_revision, report};
+use super::migration::{Migration, current_revision};
 use crate::terminal::error::CommandError;
+use crate::tools::replication::batch::{Batch, Batches, Change, Overwrites};
+use crate::tools::replication::report_retry;
 
 /// The limits of a window. [`Writer::push`] writes once the queue has reached one of them.
 const MAX_TXNS: usize = 256;
@@ -93,7 +94,7 @@ impl<'a> Writer<'a> {
         } = self.migration;
         let mut revision = match self.revision.take() {
             Some(revision) => revision,
-            None => retry(report, || current_revision(target)).await?,
+            None => retry(report_retry, || current_revision(target)).await?,
         };
         let txns = chain(self.batches.queue.iter().take(self.window), revision);
         let sent = txns.len();
@@ -115,7 +116,7 @@ impl<'a> Writer<'a> {
                 Ok(_) => {}
                 // NotFound: a lease has expired at the target. Its next renewal detects that and restarts the copy.
                 Err(error) if error.is_retryable() || error.code() == Some(Code::NotFound) => {
-                    report(&error);
+                    report_retry(&error);
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(error) => return Err(error.into()),
@@ -200,8 +201,8 @@ fn mod_revision(key: &Bytes, result: CompareResult, revision: i64) -> Compare {
 
 #[cfg(test)]
 mod tests {
-    use super::super::batch::tests::pack;
     use super::*;
+    use crate::tools::replication::batch::tests::pack;
 
     /// The comparisons of each transaction in the first window, with the target at revision 7.
     fn guards(revisions: &[&str]) -> Vec<String> {

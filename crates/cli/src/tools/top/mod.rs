@@ -12,7 +12,6 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{ArgMatches, Command};
 use pontoon_client::Messages;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -22,7 +21,6 @@ use self::screen::View;
 use super::cluster::control_client::ControlClient;
 use super::events::headline::headline;
 use super::events::journal::{Journal, JournalEvent};
-use crate::terminal::args::{text, value};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 
@@ -42,28 +40,27 @@ d slow down its disk, h hang its disk. Press c, i, o, d or h again to heal the f
 
 Where there is no terminal: pontoon events --follow";
 
-pub fn command() -> Command {
-    Command::new("top")
-        .about("Watch the members in the terminal: roles, log positions, problems and events")
-        .arg(
-            value(
-                "cluster",
-                "Directory of a running `pontoon cluster`: adds keys that inject faults",
-            )
-            .value_name("DIR"),
-        )
-        .after_help(HELP)
+#[derive(clap::Args)]
+#[command(
+    about = "Watch the members in the terminal: roles, log positions, problems and events",
+    after_help = HELP
+)]
+#[group(skip)]
+pub struct Args {
+    /// Directory of a running `pontoon cluster`: adds keys that inject faults
+    #[arg(long, value_name = "DIR")]
+    cluster: Option<String>,
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         return Err(CommandError::bad_arguments(
             "top needs a terminal; without one, use: pontoon events --follow",
         ));
     }
-    let control = match text(matches, "cluster") {
-        "" => None,
-        dir => Some(
+    let control = match args.cluster.as_deref() {
+        None | Some("") => None,
+        Some(dir) => Some(
             ControlClient::open(dir.as_ref())
                 .map_err(|error| CommandError::bad_arguments(format!("--cluster: {error:#}")))?,
         ),

@@ -194,7 +194,7 @@ impl Batches {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub mod tests {
     use super::*;
 
     /// Packs revisions such as `"a +b -c"`: put a, create b with a lease, delete c.
