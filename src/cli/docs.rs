@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use anyhow::Context;
-use clap::{Arg, ArgMatches, Command};
 use clap_complete::Shell;
-use pontoon_cli::terminal::output;
 
-use super::reference;
+use super::{invoked_command, pontoon_command, print, reference};
 
 const HELP_COMPLETION: &str = "\
 Examples:
@@ -20,64 +18,53 @@ Examples:
   pontoon man | man -l -
   sudo pontoon man /usr/local/share/man/man1";
 
-/// The subcommands.
-pub fn commands() -> Vec<Command> {
-    vec![
-        Command::new("completion")
-            .about("Print a completion script for a shell")
-            .arg(
-                Arg::new("shell")
-                    .value_name("SHELL")
-                    .help("Shell to generate the script for")
-                    .required(true)
-                    .value_parser(clap::value_parser!(Shell)),
-            )
-            .after_help(HELP_COMPLETION),
-        Command::new("man")
-            .about("Print the man page, or write the man pages of all subcommands to a directory")
-            .arg(
-                Arg::new("dir")
-                    .value_name("DIR")
-                    .help("Output directory")
-                    .value_parser(clap::value_parser!(PathBuf)),
-            )
-            .after_help(HELP_MAN),
-        reference::command(),
-    ]
+const HELP_REFERENCE: &str = "\
+Examples:
+  pontoon reference settings
+  curl -s 127.0.0.1:2379/metrics | pontoon reference metrics";
+
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Print a completion script for a shell
+    #[command(after_help = HELP_COMPLETION)]
+    Completion {
+        /// Shell to generate the script for
+        shell: Shell,
+    },
+    /// Print the man page, or write the man pages of all subcommands to a directory
+    #[command(after_help = HELP_MAN)]
+    Man {
+        /// Output directory
+        dir: Option<PathBuf>,
+    },
+    // Hidden, because only documentation authors need it.
+    /// Print a reference page as Markdown
+    #[command(hide = true, after_help = HELP_REFERENCE)]
+    Reference {
+        /// Page to print; for metrics, pass a member's /metrics response on stdin
+        page: reference::Page,
+    },
 }
 
-/// `completion`.
-pub fn completion(mut whole: Command, matches: &ArgMatches) -> anyhow::Result<()> {
-    let shell = *matches.get_one::<Shell>("shell").context("SHELL")?;
-    let name = whole.get_name().to_string();
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut whole, name, &mut script);
-    print(&script)
-}
-
-/// `man`.
-pub fn man(whole: Command, matches: &ArgMatches) -> anyhow::Result<()> {
-    match matches.get_one::<PathBuf>("dir") {
-        Some(dir) => {
-            std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-            clap_mangen::generate_to(whole, dir).with_context(|| format!("cannot write to {}", dir.display()))
+pub fn run(command: Command) -> anyhow::Result<()> {
+    match command {
+        Command::Completion { shell } => {
+            let mut root = invoked_command();
+            let name = root.get_name().to_string();
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut root, name, &mut script);
+            print(script)
         }
-        None => {
+        Command::Man { dir: Some(dir) } => {
+            std::fs::create_dir_all(&dir).with_context(|| format!("cannot create {}", dir.display()))?;
+            clap_mangen::generate_to(invoked_command(), &dir)
+                .with_context(|| format!("cannot write to {}", dir.display()))
+        }
+        Command::Man { dir: None } => {
             let mut page = Vec::new();
-            clap_mangen::Man::new(whole).render(&mut page)?;
-            print(&page)
+            clap_mangen::Man::new(invoked_command()).render(&mut page)?;
+            print(page)
         }
-    }
-}
-
-/// `reference`.
-pub fn reference(whole: Command, matches: &ArgMatches) -> anyhow::Result<()> {
-    print(reference::page(whole, matches)?.as_bytes())
-}
-
-fn print(bytes: &[u8]) -> anyhow::Result<()> {
-    match output::write(bytes) {
-        Err(failed) if !failed.message.is_empty() => anyhow::bail!(failed.message),
-        _ => Ok(()),
+        Command::Reference { page } => print(reference::render(pontoon_command(), page)?),
     }
 }

@@ -165,21 +165,21 @@ mod tests {
 
     #[test]
     fn syncs_are_delayed_or_blocked_until_the_disk_is_healed() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let gate = Arc::new(SyncGate::default());
         let fs = FaultyFs { gate: gate.clone() };
-        let file = fs.create(&dir.path().join("log")).expect("a file");
+        let file = fs.create(&dir.path().join("log")).unwrap();
 
         let mode = DiskMode::Slow;
         gate.set(DiskState { mode, ms: 40 });
         let started = Instant::now();
-        file.sync_data().expect("synced");
-        fs.sync_dir(dir.path()).expect("synced");
+        file.sync_data().unwrap();
+        fs.sync_dir(dir.path()).unwrap();
         assert!(started.elapsed() >= Duration::from_millis(80));
 
         let mode = DiskMode::Hung;
         gate.set(DiskState { mode, ms: 0 });
-        file.write_at(0, b"entry").expect("writes pass");
+        file.write_at(0, b"entry").unwrap();
         let (sender, synced) = mpsc::channel();
         std::thread::spawn(move || sender.send(file.sync_data().is_ok()));
         assert!(synced.recv_timeout(Duration::from_millis(100)).is_err());

@@ -1,10 +1,12 @@
 //! The command line: `serve`, etcdctl's subcommands and the cluster tools.
 //!
 //! This is the entry point: it parses the arguments, starts the runtime and dispatches. Small subcommands are
-//! in [`commands`], larger ones in [`pontoon_cli::tools`], and the code they share in [`pontoon_cli::terminal`].
+//! in [`commands`], larger ones in [`pontoon_cli::tools`], and the code they share in
+//! [`pontoon_cli::terminal`].
 
 mod docs;
 mod faulty_disk;
+mod go_flags;
 mod logging;
 mod recover;
 mod reference;
@@ -15,11 +17,12 @@ use std::num::NonZero;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgMatches, Command};
+use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
 use pontoon_cli::commands;
-use pontoon_cli::terminal::context::Context;
+use pontoon_cli::terminal::context::GlobalOptions;
 use pontoon_cli::terminal::error::exit;
 use pontoon_cli::terminal::output;
+use pontoon_cli::tools::cluster;
 use pontoon_cli::tools::cluster::playground::{self, Playground};
 use rustix::fs::Mode;
 use tokio::runtime::Runtime;
@@ -30,20 +33,36 @@ use crate::server::environment::Environment;
 /// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
 const ETCD: &str = "etcd";
 
+type ClientCommand = commands::Command<snapshot::Command>;
+
+/// The subcommands of `pontoon`, except for `serve`, whose flags are generated from the table of settings.
+#[derive(Subcommand)]
+enum PontoonCommand {
+    Cluster(cluster::Args),
+    Recover(recover::Args),
+    #[command(flatten)]
+    Etcdctl(EtcdctlCommand),
+}
+
+/// The subcommands of a binary invoked as `etcdctl`: no server and no local cluster.
+#[derive(Subcommand)]
+enum EtcdctlCommand {
+    #[command(flatten)]
+    Client(Box<ClientCommand>),
+    #[command(flatten)]
+    Docs(docs::Command),
+}
+
+/// A parsed command line.
+enum Invocation {
+    Serve(ArgMatches),
+    Subcommand(PontoonCommand, Box<GlobalOptions>),
+}
+
 /// Parses the arguments, runs the command and returns its exit code.
 pub fn run() -> ExitCode {
-    let mut given: Vec<OsString> = std::env::args_os().collect();
-    if commands::is_called(ETCD) && given.get(1).is_none_or(|verb| verb != "serve") {
-        given.insert(1, "serve".into());
-    }
-    let command = own_command();
-    let given = match command.find_subcommand("serve") {
-        Some(serve) => pontoon_cli::terminal::args::accept_single_dash_flags(serve, given),
-        None => given,
-    };
-    let given = pontoon_cli::terminal::args::accept_bool_flag_values(&command, given);
-    let matches = match command.try_get_matches_from(given) {
-        Ok(matches) => matches,
+    let invocation = match parse(std::env::args_os().collect()) {
+        Ok(invocation) => invocation,
         Err(error) => {
             // If printing fails there is no other place to report it.
             let _ = error.print();
@@ -58,10 +77,29 @@ pub fn run() -> ExitCode {
             return ExitCode::from(exit::ERROR);
         }
     };
-    let code = runtime.block_on(dispatch(&matches));
+    let code = runtime.block_on(dispatch(invocation));
     // A request that is still blocking a thread must not delay the exit.
     runtime.shutdown_background();
     code
+}
+
+fn parse(mut args: Vec<OsString>) -> Result<Invocation, clap::Error> {
+    if commands::is_called(ETCD) && args.get(1).is_none_or(|subcommand| subcommand != "serve") {
+        args.insert(1, "serve".into());
+    }
+    let root = invoked_command();
+    if let Some(serve) = root.find_subcommand("serve") {
+        args = go_flags::accept_single_dash_flags(serve, args);
+    }
+    let args = go_flags::accept_bool_flag_values(&root, args);
+    let matches = root.try_get_matches_from(args)?;
+    Ok(match matches.subcommand() {
+        Some(("serve", matches)) => Invocation::Serve(matches.clone()),
+        _ => Invocation::Subcommand(
+            PontoonCommand::from_arg_matches(&matches)?,
+            Box::new(GlobalOptions::resolve(&matches)?),
+        ),
+    })
 }
 
 /// Uses one worker fewer than there are cores, which leaves a core for the threads that write the log, sync,
@@ -91,53 +129,45 @@ fn usage_code(error: &clap::Error) -> u8 {
     }
 }
 
-fn command() -> Command {
+fn pontoon_command() -> Command {
     let serve = config::arguments(Command::new("serve").about("Run one member of a cluster"));
     let serve = serve.after_help("Exits with 6 if the member was permanently removed from its cluster.");
-    let command = Command::new("pontoon")
-        .version(env!("CARGO_PKG_VERSION"))
+    root_command::<PontoonCommand>(Command::new("pontoon").subcommand(serve))
         .about("A replicated key-value store that speaks the etcd v3 API")
-        .subcommand_required(true)
-        .arg_required_else_help(true)
-        .subcommand(serve)
-        .subcommand(pontoon_cli::tools::cluster::command())
-        .subcommand(recover::command());
-    commands::commands(command, snapshot::command()).subcommands(docs::commands())
 }
 
 /// Selects the commands by the name that the binary was invoked under.
-fn own_command() -> Command {
+fn invoked_command() -> Command {
     if commands::is_called(commands::ETCDCTL) {
-        etcdctl_command()
+        root_command::<EtcdctlCommand>(Command::new(commands::ETCDCTL))
+            .about("A command-line client for Pontoon and etcd")
     } else {
-        command()
+        pontoon_command()
     }
 }
 
-/// The commands of a binary invoked as `etcdctl`: no server and no local cluster.
-fn etcdctl_command() -> Command {
-    let command = Command::new(commands::ETCDCTL)
+fn root_command<S: Subcommand>(root: Command) -> Command {
+    ClientCommand::add_global_options(S::augment_subcommands(root))
         .version(env!("CARGO_PKG_VERSION"))
-        .about("A command-line client for Pontoon and etcd")
         .subcommand_required(true)
-        .arg_required_else_help(true);
-    commands::commands(command, snapshot::command()).subcommands(docs::commands())
+        .arg_required_else_help(true)
+        // As in etcdctl, the last value of a repeated option wins, and a subcommand can be abbreviated to any
+        // unique prefix.
+        .args_override_self(true)
+        .infer_subcommands(true)
 }
 
-async fn dispatch(matches: &ArgMatches) -> ExitCode {
-    let result = match matches.subcommand() {
-        Some(("serve", matches)) => serve(matches).await,
-        Some(("cluster", matches)) => pontoon_cli::tools::cluster::run(matches).await,
-        Some(("completion", matches)) => docs::completion(own_command(), matches),
-        Some(("man", matches)) => docs::man(own_command(), matches),
-        Some(("reference", matches)) => docs::reference(command(), matches),
-        Some(("recover", matches)) => recover::run(matches),
-        Some(("snapshot", verb)) => {
-            let result = async { snapshot::run(&Context::new(matches, verb).await?, verb).await };
-            return commands::exit_code(result.await);
-        }
-        Some((verb, verb_matches)) => return commands::run(matches, verb, verb_matches).await,
-        None => Ok(()),
+async fn dispatch(invocation: Invocation) -> ExitCode {
+    let result = match invocation {
+        Invocation::Serve(matches) => serve(&matches).await,
+        Invocation::Subcommand(command, global) => match command {
+            PontoonCommand::Cluster(args) => cluster::run(args).await,
+            PontoonCommand::Recover(args) => recover::run(args),
+            PontoonCommand::Etcdctl(EtcdctlCommand::Docs(command)) => docs::run(command),
+            PontoonCommand::Etcdctl(EtcdctlCommand::Client(command)) => {
+                return command.run(&global, snapshot::run).await;
+            }
+        },
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -196,14 +226,14 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     if let Some(fs) = faulty_fs {
         environment.fs = fs;
     }
-    let ended = crate::lifecycle::run(config, environment).await;
-    ended.map_err(crate::server::restart_if_requested)
+    let result = crate::lifecycle::run(config, environment).await;
+    result.map_err(crate::server::restart_if_requested)
 }
 
 /// Prints to stdout, ignoring a broken pipe.
-fn print(text: String) -> anyhow::Result<()> {
-    match output::write(text.as_bytes()) {
-        Err(failed) if failed.code != 0 => anyhow::bail!(failed.message),
+fn print(text: impl AsRef<[u8]>) -> anyhow::Result<()> {
+    match output::write(text.as_ref()) {
+        Err(error) if error.code != 0 => anyhow::bail!(error.message),
         _ => Ok(()),
     }
 }

@@ -2,41 +2,27 @@
 
 use std::path::Path;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
-
 use crate::server::data_dir::force_new_cluster;
 use crate::server::data_dir::force_new_cluster::Report;
 
-pub fn command() -> Command {
-    Command::new("recover")
-        .about("Turn a surviving member into a single-member cluster after a permanent loss of quorum")
-        .long_about(
-            "Turn a surviving member into a single-member cluster after a permanent loss of quorum.\n\nStop \
-             the member first. It keeps its data and gets a new cluster ID. Afterwards, start it with its \
-             usual command, then add members. Entries that never reached its disk are lost, so run \
-             --dry-run on every surviving data directory, choose the one whose last entry has the highest \
-             term (then the highest index), and recover only that member. The other old members must not \
-             run again: remove their data directories.",
-        )
-        .arg(
-            Arg::new("data-dir")
-                .long("data-dir")
-                .value_name("DIR")
-                .required(true)
-                .help("The member's data directory"),
-        )
-        .arg(
-            Arg::new("dry-run")
-                .long("dry-run")
-                .action(ArgAction::SetTrue)
-                .help("Report what would be done and what would be lost, without changing anything"),
-        )
+/// Turn a surviving member into a single-member cluster after a permanent loss of quorum.
+///
+/// Stop the member first. It keeps its data and gets a new cluster ID. Afterwards, start it with its usual
+/// command, then add members. Entries that never reached its disk are lost, so run --dry-run on every
+/// surviving data directory, choose the one whose last entry has the highest term (then the highest index),
+/// and recover only that member. The other old members must not run again: remove their data directories.
+#[derive(clap::Args)]
+pub struct Args {
+    /// The member's data directory
+    #[arg(long, value_name = "DIR")]
+    data_dir: String,
+    /// Report what would be done and what would be lost, without changing anything
+    #[arg(long)]
+    dry_run: bool,
 }
 
-pub fn run(matches: &ArgMatches) -> anyhow::Result<()> {
-    let dir = matches.get_one::<String>("data-dir").cloned().unwrap_or_default();
-    let dry_run = matches.get_flag("dry-run");
-    let report = force_new_cluster::recover(Path::new(&dir), dry_run)?;
+pub fn run(args: Args) -> anyhow::Result<()> {
+    let report = force_new_cluster::recover(Path::new(&args.data_dir), args.dry_run)?;
     super::print(summary(&report))
 }
 

@@ -1,7 +1,7 @@
 //! `pontoon reference`: generates Markdown pages for `docs/reference/`.
 //!
 //! The pages are built from the definitions that the program itself uses: the settings table, the command
-//! line, and a member's `/metrics` output. `tests/it/served.rs` compares the files with this output, and can
+//! line, and a member's `/metrics` output. An integration test compares the files with this output, and can
 //! regenerate them.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,37 +9,23 @@ use std::io::{IsTerminal, Read};
 
 use anyhow::{Context, ensure};
 use clap::builder::PossibleValue;
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgAction, Command};
 use pontoon_cli::terminal::error::exit;
 
 use crate::config::{SETTINGS, Setting, Support, spellings};
 
-const HELP: &str = "\
-Examples:
-  pontoon reference settings
-  curl -s 127.0.0.1:2379/metrics | pontoon reference metrics";
-
-/// The subcommand. It is hidden from the help, because only documentation authors need it.
-pub fn command() -> Command {
-    Command::new("reference")
-        .about("Print a reference page as Markdown")
-        .hide(true)
-        .arg(
-            Arg::new("page")
-                .value_name("PAGE")
-                .help("Page to print; for metrics, pass a member's /metrics response on stdin")
-                .required(true)
-                .value_parser(["settings", "commands", "metrics"]),
-        )
-        .after_help(HELP)
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub enum Page {
+    Settings,
+    Commands,
+    Metrics,
 }
 
-/// Renders the requested page. `whole` is the root command.
-pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
-    match matches.get_one::<String>("page").map_or("", String::as_str) {
-        "settings" => Ok(settings()),
-        "commands" => Ok(commands(whole)),
-        _ => {
+pub fn render(root: Command, page: Page) -> anyhow::Result<String> {
+    match page {
+        Page::Settings => Ok(settings()),
+        Page::Commands => Ok(commands(root)),
+        Page::Metrics => {
             let mut stdin = std::io::stdin();
             ensure!(
                 !stdin.is_terminal(),
@@ -53,14 +39,14 @@ pub fn page(whole: Command, matches: &ArgMatches) -> anyhow::Result<String> {
 }
 
 /// The header of every page.
-fn begin(title: &str, page: &str, text: &str) -> String {
+fn page_header(title: &str, page: &str, text: &str) -> String {
     format!(
         "<!-- Printed by `pontoon reference {page}`: edit the texts in src/. -->\n\n# {title}\n\n{text}\n"
     )
 }
 
 /// A table header, preceded by an empty line.
-fn head(titles: &[&str]) -> String {
+fn table_header(titles: &[&str]) -> String {
     format!("\n{}|{}\n", row(titles), "---|".repeat(titles.len()))
 }
 
@@ -111,10 +97,11 @@ are a flag, an environment variable and the configuration file. If none is set, 
 |---|---|
 | flag | `--name n1` or `--name=n1`; a single dash also works; if a flag is repeated, the last value wins |
 | environment | `PONTOON_NAME=n1`, or etcd's `ETCD_NAME=n1`; an empty variable is treated as unset |
-| file | `name = \"n1\"` in the file given by `--config-file` or `PONTOON_CONFIG_FILE`; the key is the flag name without `--` |
+| file | `name = \"n1\"` in the file given by `--config-file` or `PONTOON_CONFIG_FILE`; \
+the key is the flag name without `--` |
 
-`pontoon serve --print-config` validates the settings and prints each value with its source. It does not read \
-certificates or keys. A value of the wrong type is an error.
+`pontoon serve --print-config` validates the settings and prints each value with its source. It does not \
+read certificates or keys. A value of the wrong type is an error.
 
 The file can contain lines such as `ETCD_NAME=n1`, YAML or JSON in etcd's format, or TOML:
 
@@ -136,14 +123,14 @@ Unlike in etcd, a configuration file does not disable flags and environment vari
 | type | format |
 |---|---|
 | duration | `500ms`, `2s`, `10m`. A bare number means milliseconds, unless stated otherwise. In YAML and \
-JSON, as in etcd, it means nanoseconds for \
-`corrupt-check-time`, `grpc-keepalive-interval`, `grpc-keepalive-timeout` and `watch-progress-notify-interval` |
+JSON, as in etcd, it means nanoseconds for `corrupt-check-time`, `grpc-keepalive-interval`, \
+`grpc-keepalive-timeout` and `watch-progress-notify-interval` |
 | number | `10000`, without a unit |
 | size | `1048576`, `1MiB`, `1.5GB` |
 | `true`, `false` | The flag alone means `true` |
 | list | Comma-separated; a file can also use a list |
-| cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, followed by `AES_128_GCM_SHA256`, `AES_256_GCM_SHA384` or \
-`CHACHA20_POLY1305_SHA256` |";
+| cipher suite | `TLS_ECDHE_ECDSA_WITH_` or `TLS_ECDHE_RSA_WITH_`, followed by `AES_128_GCM_SHA256`, \
+`AES_256_GCM_SHA384` or `CHACHA20_POLY1305_SHA256` |";
 
 /// The sections of the settings page, each with its first setting.
 const SECTIONS: [(&str, &str); 8] = [
@@ -158,7 +145,7 @@ const SECTIONS: [(&str, &str); 8] = [
 ];
 
 fn settings() -> String {
-    let mut page = begin("Settings", "settings", SETTINGS_TEXT);
+    let mut page = page_header("Settings", "settings", SETTINGS_TEXT);
     let mut refused: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for setting in SETTINGS {
         if let Some((_, title)) = SECTIONS.iter().find(|(first, _)| *first == setting.name) {
@@ -168,17 +155,17 @@ fn settings() -> String {
                 "default",
                 "description",
             ];
-            page += &format!("\n## {title}\n{}", head(&titles));
+            page += &format!("\n## {title}\n{}", table_header(&titles));
         }
         match setting.effect {
             Support::Served => page += &setting_row(setting),
             Support::Ignored => {}
-            Support::Refused(why) => refused.entry(why).or_default().push(flag(setting)),
+            Support::Refused(reason) => refused.entry(reason).or_default().push(flag(setting)),
         }
     }
     page += &format!(
-        "\n## Empty and zero values\n\nAn empty value selects the default of these settings, as does zero for a number or \
-         a duration: {}.\n",
+        "\n## Empty and zero values\n\nAn empty value selects the default of these settings, as does zero \
+         for a number or a duration: {}.\n",
         flags(|setting| setting.zero_is_default)
     );
     page += &format!(
@@ -188,9 +175,9 @@ fn settings() -> String {
     );
     page += "\n## Flags of etcd that are refused\n\nIgnoring these flags would be harmful, so a member \
          refuses to start if one of them is set to anything other than `false` or `off`.\n";
-    page += &head(&["flag", "reason"]);
-    for (why, flags) in refused {
-        page += &row(&[&flags.join(", "), &prose(why)]);
+    page += &table_header(&["flag", "reason"]);
+    for (reason, flags) in refused {
+        page += &row(&[&flags.join(", "), &prose(reason)]);
     }
     page += &format!(
         "\n## Flags with `experimental-`\n\nThe names of these flags differ between etcd releases. They are \
@@ -256,102 +243,112 @@ const EXIT_CODES: [(u8, &str); 8] = [
     ),
 ];
 
-fn commands(mut whole: Command) -> String {
-    whole.build();
-    let mut page = begin("Commands", "commands", COMMANDS_TEXT);
-    page += &head(&["command", "description"]);
-    for verb in shown(&whole) {
-        let name = verb.get_name();
-        page += &row(&[&format!("[`{name}`](#{name})"), &prose(&about(verb))]);
+fn commands(mut root: Command) -> String {
+    root.build();
+    let mut page = page_header("Commands", "commands", COMMANDS_TEXT);
+    page += &table_header(&["command", "description"]);
+    for command in visible_subcommands(&root) {
+        let name = command.get_name();
+        page += &row(&[&format!("[`{name}`](#{name})"), &prose(&about(command))]);
     }
-    page += &format!("\n## Exit codes\n{}", head(&["code", "meaning"]));
+    page += &format!("\n## Exit codes\n{}", table_header(&["code", "meaning"]));
     for (code, meaning) in EXIT_CODES {
         page += &row(&[&code.to_string(), meaning]);
     }
     page += &format!("\n## Common options\n\n{COMMON_TEXT}\n");
-    page += &head(&["option", "environment", "description"]);
-    for arg in whole.get_arguments().filter(is_listed) {
+    page += &table_header(&["option", "environment", "description"]);
+    for arg in root.get_arguments().filter(is_listed) {
         let variable = variable("PONTOONCTL_", arg.get_long().unwrap_or_default());
-        page += &row(&[&spelled(arg), &variable, &described(arg)]);
+        page += &row(&[&synopsis(arg), &variable, &description(arg)]);
     }
-    let common = rows(&whole);
-    for verb in shown(&whole) {
-        describe(verb, "", &common, &mut page);
+    let common = rows(&root);
+    for command in visible_subcommands(&root) {
+        describe(command, "", &common, &mut page);
     }
     page
 }
 
 /// The subcommands that appear in the help.
-fn shown(command: &Command) -> impl Iterator<Item = &Command> {
-    let is_shown = |verb: &&Command| !verb.is_hide_set() && verb.get_name() != "help";
-    command.get_subcommands().filter(is_shown)
+fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    let is_visible = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
+    command.get_subcommands().filter(is_visible)
 }
 
-fn about(verb: &Command) -> String {
-    verb.get_about().map(ToString::to_string).unwrap_or_default()
+fn about(command: &Command) -> String {
+    command.get_about().map(ToString::to_string).unwrap_or_default()
 }
 
 /// Describes a command and its subcommands. `known` holds the options already listed for the whole group.
-fn describe(verb: &Command, group: &str, known: &[String], page: &mut String) {
-    let name = format!("{group}{}", verb.get_name());
+fn describe(command: &Command, group: &str, known: &[String], page: &mut String) {
+    let name = format!("{group}{}", command.get_name());
     let level = if group.is_empty() { "##" } else { "###" };
-    let text = verb.get_long_about().map(ToString::to_string);
-    let text = text.unwrap_or_else(|| about(verb) + ".");
+    let text = command.get_long_about().map(ToString::to_string);
+    let text = text.unwrap_or_else(|| about(command) + ".");
     *page += &format!("\n{level} {name}\n\n{}", paragraphs(&text));
-    let own = if verb.has_subcommands() {
-        let own = shared(verb, known);
+    let own = if command.has_subcommands() {
+        let own = shared(command, known);
         if !own.is_empty() {
-            *page += &format!("{}{}", head(&["shared option", "description"]), own.concat());
+            *page += &format!(
+                "{}{}",
+                table_header(&["shared option", "description"]),
+                own.concat()
+            );
         }
         own
     } else {
-        let usage = verb.clone().render_usage().to_string();
+        let usage = command.clone().render_usage().to_string();
         *page += &format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage:").trim());
-        let own: Vec<String> = rows(verb)
+        let own: Vec<String> = rows(command)
             .into_iter()
             .filter(|row| !known.contains(row))
             .collect();
         if !own.is_empty() {
-            *page += &format!("{}{}", head(&["argument or option", "description"]), own.concat());
+            *page += &format!(
+                "{}{}",
+                table_header(&["argument or option", "description"]),
+                own.concat()
+            );
         }
         own
     };
     if name == "serve" {
         *page += "\nAll other options are [settings](settings.md).\n";
     }
-    for alias in verb.get_visible_aliases() {
+    for alias in command.get_visible_aliases() {
         *page += &format!("\nAlias: `{alias}`.\n");
     }
-    if let Some(more) = verb.get_after_help() {
+    if let Some(more) = command.get_after_help() {
         *page += &format!("\n{}", paragraphs(&more.to_string()));
     }
     let known = [known, &own].concat();
-    for below in shown(verb) {
-        describe(below, &format!("{name} "), &known, page);
+    for subcommand in visible_subcommands(command) {
+        describe(subcommand, &format!("{name} "), &known, page);
     }
 }
 
 /// The options shared by all subcommands of a group, excluding those in `known`.
 fn shared(group: &Command, known: &[String]) -> Vec<String> {
-    let below: Vec<Vec<String>> = shown(group).map(rows).collect();
+    let subcommand_rows: Vec<Vec<String>> = visible_subcommands(group).map(rows).collect();
     let is_shared = |row: &&String| {
-        row.starts_with("| `-") && !known.contains(row) && below.iter().all(|rows| rows.contains(row))
+        row.starts_with("| `-")
+            && !known.contains(row)
+            && subcommand_rows.iter().all(|rows| rows.contains(row))
     };
-    let first = below.first().into_iter().flatten();
+    let first = subcommand_rows.first().into_iter().flatten();
     first.filter(is_shared).cloned().collect()
 }
 
 /// One row for each positional argument, then one for each option. The settings of `serve` have their own
 /// page.
-fn rows(verb: &Command) -> Vec<String> {
+fn rows(command: &Command) -> Vec<String> {
     let is_setting = |arg: &Arg| SETTINGS.iter().any(|setting| setting.name == arg.get_id());
-    let is_own = |arg: &&Arg| is_listed(arg) && !(verb.get_name() == "serve" && is_setting(arg));
-    let (arguments, options): (Vec<&Arg>, Vec<&Arg>) = verb
+    let is_own = |arg: &&Arg| is_listed(arg) && !(command.get_name() == "serve" && is_setting(arg));
+    let (arguments, options): (Vec<&Arg>, Vec<&Arg>) = command
         .get_arguments()
         .filter(is_own)
         .partition(|arg| arg.is_positional());
     let all = arguments.into_iter().chain(options);
-    all.map(|arg| row(&[&spelled(arg), &described(arg)])).collect()
+    all.map(|arg| row(&[&synopsis(arg), &description(arg)])).collect()
 }
 
 fn is_listed(arg: &&Arg) -> bool {
@@ -360,7 +357,7 @@ fn is_listed(arg: &&Arg) -> bool {
 }
 
 /// An argument as it is typed on the command line.
-fn spelled(arg: &Arg) -> String {
+fn synopsis(arg: &Arg) -> String {
     match arg.get_short() {
         Some(short) => code(&format!("-{short}, {arg}")),
         None => code(&arg.to_string()),
@@ -368,7 +365,7 @@ fn spelled(arg: &Arg) -> String {
 }
 
 /// An argument's description, possible values and default.
-fn described(arg: &Arg) -> String {
+fn description(arg: &Arg) -> String {
     let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
     let (meaning, computed) = without_default(&help);
     let mut text = prose(meaning);
@@ -457,11 +454,11 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut last = "";
     for line in exported.lines() {
-        let said = |what: &str| line.strip_prefix(what)?.split_once(' ');
-        if let Some((name, meaning)) = said("# HELP ") {
+        let after = |what: &str| line.strip_prefix(what)?.split_once(' ');
+        if let Some((name, meaning)) = after("# HELP ") {
             last = name;
             metrics.entry(name).or_default().meaning = meaning.trim_end_matches('.');
-        } else if let Some((name, kind)) = said("# TYPE ") {
+        } else if let Some((name, kind)) = after("# TYPE ") {
             metrics.entry(name).or_default().kind = kind;
         } else if let Some((_, labels)) = line.split_once('{') {
             // In `a="…",b="…"} 1`, each label name precedes a `="` and follows the last quote or comma.
@@ -474,8 +471,8 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
         }
     }
     ensure!(!metrics.is_empty(), "stdin: no metrics found");
-    let mut page = begin("Metrics", "metrics", METRICS_TEXT);
-    page += &head(&["metric", "type", "labels", "meaning"]);
+    let mut page = page_header("Metrics", "metrics", METRICS_TEXT);
+    page += &table_header(&["metric", "type", "labels", "meaning"]);
     for (name, metric) in metrics {
         let labels: Vec<String> = metric.labels.into_iter().map(code).collect();
         page += &row(&[

@@ -4,11 +4,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
-use pontoon_cli::terminal::args::{int, number};
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::{format, output};
@@ -18,103 +15,75 @@ use crate::backup::{Backup, OpenError, Status};
 use crate::config;
 use crate::server::data_dir::restore::Restore;
 
-/// Timeout for the next message of the stream. It is long because the server writes the whole backup to a file before
-/// it sends the first byte.
+/// Timeout for the next message of the stream. It is long because the server writes the whole backup to a
+/// file before it sends the first byte.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
-pub fn command() -> Command {
-    let file = || {
-        Arg::new("file")
-            .value_name("FILE")
-            .required(true)
-            .help("Backup file")
-            .value_parser(clap::value_parser!(PathBuf))
-    };
-    Command::new("snapshot")
-        .about("Save, verify and restore backups")
-        .subcommand_required(true)
-        .subcommand(
-            Command::new("save")
-                .about("Save a backup from the first endpoint that responds")
-                .arg(file()),
-        )
-        .subcommand(
-            Command::new("status")
-                .about("Verify a backup, and show its revision, key count and size")
-                .arg(file()),
-        )
-        .subcommand(
-            Command::new("hashkv")
-                .about("Show a backup's key-value hash, which matches endpoint hashkv at the same revision")
-                .arg(number("rev", "Hash up to this revision; the latest if omitted"))
-                .arg(file()),
-        )
-        .subcommand(restore_command().arg(file()))
+/// Save, verify and restore backups
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Save a backup from the first endpoint that responds
+    Save {
+        /// Backup file
+        file: PathBuf,
+    },
+    /// Verify a backup, and show its revision, key count and size
+    Status {
+        /// Backup file
+        file: PathBuf,
+    },
+    /// Show a backup's key-value hash, which matches endpoint hashkv at the same revision
+    Hashkv {
+        /// Hash up to this revision; the latest if omitted
+        #[arg(long, value_name = "N", allow_negative_numbers = true)]
+        rev: Option<i64>,
+        /// Backup file
+        file: PathBuf,
+    },
+    /// Restore a backup into the data directory of a member of a new cluster
+    Restore(RestoreArgs),
 }
 
-fn restore_command() -> Command {
-    let value =
-        |name: &'static str, help: &'static str| Arg::new(name).long(name).value_name("VALUE").help(help);
-    let flag = |name: &'static str, help: &'static str| {
-        Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
-    };
-    Command::new("restore")
-        .about("Restore a backup into the data directory of a member of a new cluster")
-        .arg(value("name", "The member's name").default_value("default"))
-        .arg(value(
-            "data-dir",
-            "The directory to create [default: NAME.pontoon]",
-        ))
-        .arg(value(
-            "wal-dir",
-            "The directory for the member's WAL [default: inside the data directory]",
-        ))
-        .arg(value(
-            "initial-cluster",
-            "All members of the new cluster: name=url,name=url [default: the value that the member is \
-             started with]",
-        ))
-        .arg(value(
-            "initial-cluster-token",
-            "Token of the new cluster [default: the value that the member is started with]",
-        ))
-        .arg(value(
-            "initial-advertise-peer-urls",
-            "This member's peer URLs, as in --initial-cluster",
-        ))
-        .arg(flag(
-            "skip-hash-check",
-            "Accept a file without a checksum, such as member/snap/db from an etcd data directory",
-        ))
-        .arg(
-            value(
-                "bump-revision",
-                "Increase the latest revision by this amount, to exceed any revision that clients may have \
-                 seen",
-            )
-            .value_parser(clap::value_parser!(u32))
-            .default_value("0"),
-        )
-        .arg(flag(
-            "mark-compacted",
-            "Mark all revisions before the latest as compacted, so that watchers at older revisions start \
-             over",
-        ))
+#[derive(clap::Args)]
+pub struct RestoreArgs {
+    /// The member's name
+    #[arg(long, value_name = "VALUE", default_value = "default")]
+    name: String,
+    /// The directory to create [default: NAME.pontoon]
+    #[arg(long, value_name = "VALUE")]
+    data_dir: Option<String>,
+    /// The directory for the member's WAL [default: inside the data directory]
+    #[arg(long, value_name = "VALUE")]
+    wal_dir: Option<String>,
+    /// All members of the new cluster: name=url,name=url [default: the value that the member is started with]
+    #[arg(long, value_name = "VALUE")]
+    initial_cluster: Option<String>,
+    /// Token of the new cluster [default: the value that the member is started with]
+    #[arg(long, value_name = "VALUE")]
+    initial_cluster_token: Option<String>,
+    /// This member's peer URLs, as in --initial-cluster
+    #[arg(long, value_name = "VALUE")]
+    initial_advertise_peer_urls: Option<String>,
+    /// Accept a file without a checksum, such as member/snap/db from an etcd data directory
+    #[arg(long)]
+    skip_hash_check: bool,
+    /// Increase the latest revision by this amount, to exceed any revision that clients may have seen
+    #[arg(long, value_name = "VALUE", default_value_t = 0)]
+    bump_revision: u32,
+    /// Mark all revisions before the latest as compacted, so that watchers at older revisions start over
+    #[arg(long)]
+    mark_compacted: bool,
+    /// Backup file
+    file: PathBuf,
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    match matches.subcommand() {
-        Some(("save", matches)) => save(context, path(matches)).await?,
-        Some(("status", matches)) => status(context, path(matches))?,
-        Some(("hashkv", matches)) => hash_kv(context, matches)?,
-        Some((_, matches)) => restore(matches)?,
-        None => {}
+pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
+    match command {
+        Command::Save { file } => save(context, &file).await,
+        Command::Status { file } => status(context, &file),
+        Command::Hashkv { rev, file } => hash_kv(context, &file, rev.unwrap_or(0)),
+        Command::Restore(args) => restore(args),
     }
-    Ok(ExitCode::SUCCESS)
-}
-
-fn path(matches: &ArgMatches) -> &Path {
-    matches.get_one::<PathBuf>("file").expect("it is required")
 }
 
 /// If anything fails, FILE keeps its old content: the backup is renamed into place only once it is complete.
@@ -124,7 +93,7 @@ async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
     let partial_file = PathBuf::from(format!("{}.part", file.display()));
     let saved = match receive(context, &partial_file).await {
         Ok(()) => verify_and_rename(&partial_file, file)
-            .map_err(|why| CommandError::other(format!("{}: {why}", file.display()))),
+            .map_err(|error| CommandError::other(format!("{}: {error}", file.display()))),
         Err(failed) => Err(failed),
     };
     let status = match saved {
@@ -161,7 +130,7 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
 }
 
 async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandError> {
-    let cannot =
+    let write_error =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", partial_file.display()));
     let mut stream = context.client.snapshot().await?;
     // A leftover file may be a symlink or readable by others, and the backup holds all keys and password
@@ -169,7 +138,7 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
     let _ = std::fs::remove_file(partial_file);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600);
-    let mut file = file.open(partial_file).map_err(cannot)?;
+    let mut file = file.open(partial_file).map_err(write_error)?;
     let mut complete = false;
     loop {
         let message = tokio::time::timeout(STREAM_TIMEOUT, stream.message()).await;
@@ -178,10 +147,10 @@ async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandEr
             break;
         };
         complete = message.remaining_bytes == 0;
-        file.write_all(&message.blob).map_err(cannot)?;
+        file.write_all(&message.blob).map_err(write_error)?;
     }
     if complete {
-        file.sync_all().map_err(cannot)
+        file.sync_all().map_err(write_error)
     } else {
         Err(CommandError::other(
             "the backup is not complete: the stream ended early",
@@ -209,14 +178,14 @@ fn open(file: &Path) -> Result<Backup, OpenError> {
     }
 }
 
-fn cannot_read(file: &Path) -> impl FnOnce(OpenError) -> CommandError {
+fn read_error(file: &Path) -> impl FnOnce(OpenError) -> CommandError {
     let file = file.display().to_string();
-    move |why| CommandError::other(format!("{file}: {why}"))
+    move |error| CommandError::other(format!("{file}: {error}"))
 }
 
 fn status(context: &Context, file: &Path) -> Result<(), CommandError> {
     let status = open(file).and_then(|backup| Ok(backup.status()?));
-    let status = status.map_err(cannot_read(file))?;
+    let status = status.map_err(read_error(file))?;
     print(
         context,
         &[
@@ -229,11 +198,9 @@ fn status(context: &Context, file: &Path) -> Result<(), CommandError> {
     )
 }
 
-fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let file = path(matches);
-    let revision = int(matches, "rev");
+fn hash_kv(context: &Context, file: &Path, revision: i64) -> Result<(), CommandError> {
     let hashed = open(file).and_then(|backup| Ok(backup.hash_kv(revision)?));
-    let hashed = hashed.map_err(cannot_read(file))?;
+    let hashed = hashed.map_err(read_error(file))?;
     print(
         context,
         &[
@@ -295,33 +262,31 @@ fn print(context: &Context, columns: &[Column]) -> Result<(), CommandError> {
     output::write(text.as_bytes())
 }
 
-fn restore(matches: &ArgMatches) -> Result<(), CommandError> {
-    let text = |name: &str| matches.get_one::<String>(name).cloned().unwrap_or_default();
-    let bump = matches.get_one::<u32>("bump-revision").copied().unwrap_or(0);
-    let mark_compacted = matches.get_flag("mark-compacted");
-    if (bump > 0) != mark_compacted {
+fn restore(args: RestoreArgs) -> Result<(), CommandError> {
+    if (args.bump_revision > 0) != args.mark_compacted {
         return Err(CommandError::bad_arguments(
             "--bump-revision and --mark-compacted must be used together: clients that have seen later \
              revisions must start over",
         ));
     }
-    let name = text("name");
-    let own = text("initial-advertise-peer-urls");
-    let initial_cluster = checked_initial_cluster(&name, &text("initial-cluster"), &own)?;
-    let data_dir = match text("data-dir") {
-        dir if dir.is_empty() => PathBuf::from(format!("{name}.pontoon")),
-        dir => PathBuf::from(dir),
-    };
+    let name = args.name;
+    let initial_cluster = checked_initial_cluster(
+        &name,
+        &args.initial_cluster.unwrap_or_default(),
+        &args.initial_advertise_peer_urls.unwrap_or_default(),
+    )?;
+    let path = |dir: Option<String>| dir.filter(|dir| !dir.is_empty()).map(PathBuf::from);
+    let data_dir = path(args.data_dir).unwrap_or_else(|| format!("{name}.pontoon").into());
     let restore = Restore {
-        file: path(matches).to_path_buf(),
-        skip_hash_check: matches.get_flag("skip-hash-check"),
+        file: args.file,
+        skip_hash_check: args.skip_hash_check,
         data_dir: data_dir.clone(),
-        wal_dir: Some(PathBuf::from(text("wal-dir"))).filter(|dir| !dir.as_os_str().is_empty()),
+        wal_dir: path(args.wal_dir),
         name: name.clone(),
         initial_cluster,
-        token: text("initial-cluster-token"),
-        bump_revision: i64::from(bump),
-        mark_compacted,
+        token: args.initial_cluster_token.unwrap_or_default(),
+        bump_revision: i64::from(args.bump_revision),
+        mark_compacted: args.mark_compacted,
     };
     let summary = restore
         .run()
@@ -340,7 +305,11 @@ fn restore(matches: &ArgMatches) -> Result<(), CommandError> {
 }
 
 /// `--initial-cluster` in the form that `pontoon serve` compares with; empty if it is not given.
-fn checked_initial_cluster(name: &str, initial_cluster: &str, own: &str) -> Result<String, CommandError> {
+fn checked_initial_cluster(
+    name: &str,
+    initial_cluster: &str,
+    peer_urls: &str,
+) -> Result<String, CommandError> {
     if initial_cluster.is_empty() {
         return Ok(String::new());
     }
@@ -351,11 +320,11 @@ fn checked_initial_cluster(name: &str, initial_cluster: &str, own: &str) -> Resu
             "--initial-cluster: does not include this member (--name {name:?})"
         )));
     };
-    if own.is_empty() || own.split(',').eq(urls.iter().map(String::as_str)) {
+    if peer_urls.is_empty() || peer_urls.split(',').eq(urls.iter().map(String::as_str)) {
         Ok(config::initial_cluster_text(&members))
     } else {
         Err(CommandError::bad_arguments(format!(
-            "--initial-advertise-peer-urls {own} differs from --initial-cluster for {name:?}"
+            "--initial-advertise-peer-urls {peer_urls} differs from --initial-cluster for {name:?}"
         )))
     }
 }

@@ -68,7 +68,7 @@ impl LogFile {
     }
 
     fn begin_next(&self, rotation: &Rotation) -> io::Result<Current> {
-        match std::fs::rename(&self.path, full_name(&self.path, SystemTime::now())) {
+        match std::fs::rename(&self.path, rotated_name(&self.path, SystemTime::now())) {
             // A missing file is not an error: another process has moved it.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -78,7 +78,7 @@ impl LogFile {
         let rotation = rotation.clone();
         let pruning = self.pruning.clone();
         let prune = move || {
-            let _one_at_a_time = pruning.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = pruning.lock().unwrap_or_else(PoisonError::into_inner);
             // Failures are retried at the next rotation.
             let _ = prune(&path, &rotation, SystemTime::now());
         };
@@ -90,7 +90,7 @@ impl LogFile {
 }
 
 /// `a.log` becomes `a-2026-01-02T03-04-05.678.log`, as in etcd.
-fn full_name(path: &Path, time: SystemTime) -> PathBuf {
+fn rotated_name(path: &Path, time: SystemTime) -> PathBuf {
     let time = humantime::format_rfc3339_millis(time).to_string();
     let time = time.trim_end_matches('Z').replace(':', "-");
     let (stem, extension) = parts(path);
@@ -109,12 +109,12 @@ fn parts(path: &Path) -> (String, String) {
 
 /// Removes rotated files that exceed the count or age limit, and compresses the rest.
 fn prune(path: &Path, rotation: &Rotation, now: SystemTime) -> io::Result<()> {
-    for (newer, file) in full_files(path)?.into_iter().enumerate() {
+    for (newer, file) in rotated_files(path)?.into_iter().enumerate() {
         let age = now
             .duration_since(std::fs::metadata(&file)?.modified()?)
             .unwrap_or_default();
-        let is_one_too_many = rotation.keep.is_some_and(|keep| newer >= keep);
-        if is_one_too_many || rotation.keep_for.is_some_and(|limit| age > limit) {
+        let exceeds_count = rotation.keep.is_some_and(|keep| newer >= keep);
+        if exceeds_count || rotation.keep_for.is_some_and(|limit| age > limit) {
             std::fs::remove_file(&file)?;
         } else if rotation.compress && file.extension().is_none_or(|extension| extension != "gz") {
             compress(&file)?;
@@ -124,7 +124,7 @@ fn prune(path: &Path, rotation: &Rotation, now: SystemTime) -> io::Result<()> {
 }
 
 /// Lists the rotated files, newest first.
-fn full_files(path: &Path) -> io::Result<Vec<PathBuf>> {
+fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
     let (stem, extension) = parts(path);
     let mut names = Vec::new();
@@ -173,14 +173,8 @@ mod tests {
     /// The sorted names of all files in the directory.
     fn names(dir: &Path) -> Vec<String> {
         let mut names: Vec<String> = std::fs::read_dir(dir)
-            .expect("a directory")
-            .map(|entry| {
-                entry
-                    .expect("an entry")
-                    .file_name()
-                    .to_string_lossy()
-                    .into_owned()
-            })
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().to_string_lossy().into_owned())
             .collect();
         names.sort();
         names
@@ -190,75 +184,75 @@ mod tests {
     fn rotated_file_name_has_a_timestamp() {
         let time = SystemTime::UNIX_EPOCH + Duration::from_millis(1_234);
         assert_eq!(
-            full_name(Path::new("/var/log/a.log"), time),
+            rotated_name(Path::new("/var/log/a.log"), time),
             Path::new("/var/log/a-1970-01-01T00-00-01.234.log")
         );
         assert_eq!(
-            full_name(Path::new("a"), time),
+            rotated_name(Path::new("a"), time),
             Path::new("a-1970-01-01T00-00-01.234")
         );
     }
 
     #[test]
     fn rotation_keeps_lines_whole_and_files_within_the_limit() {
-        let dir = tempfile::TempDir::new().expect("a directory");
+        let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.log");
-        let log = LogFile::open(&path, Some(rotation(9, false))).expect("opened");
-        log.write(b"123456\n").expect("written");
-        log.write(b"78\n").expect("written");
+        let log = LogFile::open(&path, Some(rotation(9, false))).unwrap();
+        log.write(b"123456\n").unwrap();
+        log.write(b"78\n").unwrap();
         assert_eq!(
             names(dir.path()),
             ["a.log"],
             "a file exactly at the limit is not rotated"
         );
-        log.write(b"9\n").expect("written");
-        assert_eq!(std::fs::read(&path).expect("read"), b"9\n");
-        assert_eq!(full_files(&path).expect("listed").len(), 1);
+        log.write(b"9\n").unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"9\n");
+        assert_eq!(rotated_files(&path).unwrap().len(), 1);
         // A deleted file is recreated.
-        std::fs::remove_file(&path).expect("removed");
-        log.write(b"123456789\n").expect("written");
-        log.write(b"9\n").expect("written");
-        assert_eq!(std::fs::read(&path).expect("read"), b"9\n");
+        std::fs::remove_file(&path).unwrap();
+        log.write(b"123456789\n").unwrap();
+        log.write(b"9\n").unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"9\n");
         // After a restart, lines are appended to the same file.
-        let log = LogFile::open(&path, None).expect("opened");
-        log.write(b"a line longer than ten bytes\n").expect("written");
-        assert!(std::fs::read(&path).expect("read").starts_with(b"9\na line"));
+        let log = LogFile::open(&path, None).unwrap();
+        log.write(b"a line longer than ten bytes\n").unwrap();
+        assert!(std::fs::read(&path).unwrap().starts_with(b"9\na line"));
     }
 
     #[test]
     fn prune_keeps_and_compresses_the_newest_files() {
-        let dir = tempfile::TempDir::new().expect("a directory");
+        let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.log");
         let at = |seconds: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000 + seconds);
         for seconds in 0..3 {
-            std::fs::write(full_name(&path, at(seconds)), format!("{seconds}")).expect("written");
+            std::fs::write(rotated_name(&path, at(seconds)), format!("{seconds}")).unwrap();
         }
         for other in ["a.log", "a-notes.log", "ab.log"] {
-            std::fs::write(dir.path().join(other), "mine").expect("written");
+            std::fs::write(dir.path().join(other), "mine").unwrap();
         }
-        prune(&path, &rotation(2, true), SystemTime::now()).expect("pruned");
-        let left = full_files(&path).expect("listed");
+        prune(&path, &rotation(2, true), SystemTime::now()).unwrap();
+        let left = rotated_files(&path).unwrap();
         assert_eq!(left.len(), 2, "{left:?}");
         let mut newest = String::new();
-        flate2::read::GzDecoder::new(File::open(&left[0]).expect("opened"))
+        flate2::read::GzDecoder::new(File::open(&left[0]).unwrap())
             .read_to_string(&mut newest)
-            .expect("compressed");
+            .unwrap();
         assert_eq!(newest, "2");
         assert_eq!(names(dir.path()).len(), 5);
     }
 
     #[test]
     fn prune_removes_expired_files() {
-        let dir = tempfile::TempDir::new().expect("a directory");
+        let dir = tempfile::TempDir::new().unwrap();
         let path = dir.path().join("a.log");
-        std::fs::write(full_name(&path, SystemTime::now()), "old").expect("written");
+        std::fs::write(rotated_name(&path, SystemTime::now()), "old").unwrap();
         let rotation = Rotation {
             keep_for: Some(Duration::from_secs(60)),
             ..rotation(9, false)
         };
-        prune(&path, &rotation, SystemTime::now()).expect("pruned");
-        assert_eq!(full_files(&path).expect("listed").len(), 1);
-        prune(&path, &rotation, SystemTime::now() + Duration::from_secs(61)).expect("pruned");
-        assert_eq!(full_files(&path).expect("listed").len(), 0);
+        prune(&path, &rotation, SystemTime::now()).unwrap();
+        assert_eq!(rotated_files(&path).unwrap().len(), 1);
+        prune(&path, &rotation, SystemTime::now() + Duration::from_secs(61)).unwrap();
+        assert_eq!(rotated_files(&path).unwrap().len(), 0);
     }
 }

@@ -118,7 +118,7 @@ mod tests {
 
     impl io::Write for &Lines {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().expect("not poisoned").extend_from_slice(bytes);
+            self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
         }
 
@@ -137,8 +137,8 @@ mod tests {
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(free_bytes = 7, why = "a \"b\"", msg = "mine", "the disk is full");
         });
-        let text = String::from_utf8(lines.0.lock().expect("not poisoned").clone()).expect("text");
-        let line: Value = serde_json::from_str(&text).expect("JSON");
+        let text = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        let line: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(line["level"], "warn");
         assert_eq!(line["msg"], "the disk is full");
         assert_eq!(line["free_bytes"], 7);

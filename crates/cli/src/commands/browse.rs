@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use clap::{ArgMatches, Command};
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
-use crate::terminal::args::{bytes, int, number, positional, prefix_end, prefix_range};
+use crate::terminal::args::{bytes_parser, prefix_end, prefix_range};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;
@@ -25,49 +24,55 @@ as a directory with a trailing slash. All keys are read at the same revision.
   app/db/
   app/name";
 
-pub fn commands() -> Vec<Command> {
-    let prefix = || positional("prefix", "Key prefix; all keys if omitted");
-    vec![
-        Command::new("ls")
-            .about("List the keys under a prefix, one level deep")
-            .arg(prefix())
-            .after_help(HELP_LS),
-        Command::new("tree")
-            .about("Show the keys under a prefix as a tree")
-            .arg(prefix())
-            .arg(number("depth", "Maximum depth; unlimited if omitted"))
-            .arg(
-                number("limit", "Fail if there are more keys than this [default: 100000]")
-                    .default_value("100000"),
-            ),
-        Command::new("exists")
-            .about(
-                "Check whether a key exists: exits with 0 if it does, 1 if it does not, 2 or more on error",
-            )
-            .arg(positional("key", "The key").required(true)),
-    ]
+/// List the keys under a prefix, one level deep
+#[derive(clap::Args)]
+#[command(after_help = HELP_LS)]
+pub struct LsArgs {
+    /// Key prefix; all keys if omitted
+    #[arg(value_parser = bytes_parser())]
+    prefix: Option<Bytes>,
 }
 
-pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    match verb {
-        "ls" => ls(context, bytes(matches, "prefix")).await,
-        "tree" => tree(context, matches).await,
-        _ => exists(context, matches).await.map_err(|failed| CommandError {
-            // 1 means that the key does not exist.
-            code: failed.code.max(exit::BAD_CONNECTION),
-            ..failed
-        }),
-    }
+/// Show the keys under a prefix as a tree
+#[derive(clap::Args)]
+pub struct TreeArgs {
+    /// Key prefix; all keys if omitted
+    #[arg(value_parser = bytes_parser())]
+    prefix: Option<Bytes>,
+    /// Maximum depth; unlimited if omitted
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    depth: Option<i64>,
+    /// Fail if there are more keys than this
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 100_000,
+        allow_negative_numbers = true
+    )]
+    limit: i64,
 }
 
-async fn exists(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+/// Check whether a key exists: exits with 0 if it does, 1 if it does not, 2 or more on error
+#[derive(clap::Args)]
+pub struct ExistsArgs {
+    /// The key
+    #[arg(value_parser = bytes_parser())]
+    key: Bytes,
+}
+
+pub async fn exists(context: &Context, args: ExistsArgs) -> Result<ExitCode, CommandError> {
     let request = RangeRequest {
-        key: bytes(matches, "key"),
+        key: args.key,
         count_only: true,
         ..RangeRequest::default()
     };
-    let count = context.client.range(request).await?.count;
-    Ok(ExitCode::from(if count == 0 { exit::ERROR } else { 0 }))
+    let response = context.client.range(request).await.map_err(|error| {
+        let mut error = CommandError::from(error);
+        // 1 means that the key does not exist.
+        error.code = error.code.max(exit::BAD_CONNECTION);
+        error
+    })?;
+    Ok(ExitCode::from(if response.count == 0 { exit::ERROR } else { 0 }))
 }
 
 /// Reads the keys of a range in order, page by page, all at the revision of the first page.
@@ -79,7 +84,7 @@ struct KeyPages<'a> {
 }
 
 impl<'a> KeyPages<'a> {
-    fn of(context: &'a Context, prefix: Bytes) -> KeyPages<'a> {
+    fn new(context: &'a Context, prefix: Bytes) -> KeyPages<'a> {
         let (next, end) = prefix_range(prefix);
         KeyPages {
             context,
@@ -128,8 +133,9 @@ fn up_to_next_slash<'a>(key: &'a [u8], prefix: &[u8]) -> &'a [u8] {
     }
 }
 
-async fn ls(context: &Context, prefix: Bytes) -> Result<ExitCode, CommandError> {
-    let mut pages = KeyPages::of(context, prefix.clone());
+pub async fn ls(context: &Context, args: LsArgs) -> Result<ExitCode, CommandError> {
+    let prefix = args.prefix.unwrap_or_default();
+    let mut pages = KeyPages::new(context, prefix.clone());
     loop {
         let (keys, more) = pages.next().await?;
         let mut lines = Vec::new();
@@ -143,8 +149,8 @@ async fn ls(context: &Context, prefix: Bytes) -> Result<ExitCode, CommandError> 
         }
         output::write(&lines)?;
         // Skips the rest of the last directory instead of reading it.
-        let goes_on = !last.ends_with(b"/") || pages.skip(last);
-        if !more || !goes_on {
+        let continues = !last.ends_with(b"/") || pages.skip(last);
+        if !more || !continues {
             return Ok(ExitCode::SUCCESS);
         }
     }
@@ -166,30 +172,29 @@ impl TreeNode {
             .add(&path[part.len()..], depth - 1);
     }
 
-    fn draw(&self, before: &str, out: &mut Vec<u8>) {
+    fn draw(&self, margin: &str, out: &mut Vec<u8>) {
         let last = self.0.len().saturating_sub(1);
-        for (at, (part, below)) in self.0.iter().enumerate() {
-            let (branch, indent) = if at == last {
+        for (index, (part, child)) in self.0.iter().enumerate() {
+            let (branch, indent) = if index == last {
                 ("└── ", "    ")
             } else {
                 ("├── ", "│   ")
             };
             let part = for_terminal(part);
-            out.extend([before.as_bytes(), branch.as_bytes(), &part, b"\n"].concat());
-            below.draw(&format!("{before}{indent}"), out);
+            out.extend([margin.as_bytes(), branch.as_bytes(), &part, b"\n"].concat());
+            child.draw(&format!("{margin}{indent}"), out);
         }
     }
 }
 
-async fn tree(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let prefix = bytes(matches, "prefix");
-    let limit = int(matches, "limit");
-    let depth = int(matches, "depth");
-    let depth = usize::try_from(depth)
+pub async fn tree(context: &Context, args: TreeArgs) -> Result<ExitCode, CommandError> {
+    let prefix = args.prefix.unwrap_or_default();
+    let limit = args.limit;
+    let depth = usize::try_from(args.depth.unwrap_or(0))
         .ok()
         .filter(|depth| *depth > 0)
         .unwrap_or(usize::MAX);
-    let mut pages = KeyPages::of(context, prefix.clone());
+    let mut pages = KeyPages::new(context, prefix.clone());
     let mut root = TreeNode::default();
     let mut count = 0;
     loop {

@@ -3,57 +3,50 @@
 use std::process::ExitCode;
 use std::time::Instant;
 
-use clap::{ArgMatches, Command};
 use pontoon_proto::pb::etcdserverpb::HashKvRequest;
 
-use crate::terminal::args::{flag, int, number};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::{EndpointHash, EndpointHealth, EndpointStatus, OutputFormat, PerEndpoint};
 use crate::terminal::health::check_health;
 use crate::terminal::output;
 
-pub fn commands() -> Vec<Command> {
-    let cluster = flag(
-        "cluster",
-        "Query all cluster members at their advertised client URLs",
-    );
-    vec![
-        Command::new("endpoint")
-            .about("Query each endpoint: status, health, hashkv; exits with 1 if any does not respond")
-            .subcommand_required(true)
-            .arg_required_else_help(true)
-            .arg(cluster.global(true))
-            .subcommand(
-                Command::new("status")
-                    .about("Show each endpoint's version, database size, leader and Raft index"),
-            )
-            .subcommand(
-                Command::new("health")
-                    .about("Check the health of each endpoint; exits with 1 if any is unhealthy"),
-            )
-            .subcommand(
-                Command::new("hashkv")
-                    .about("Show each endpoint's key-value hash, which should be equal on all members")
-                    .arg(number("rev", "Hash up to this revision; the latest if omitted")),
-            ),
-        Command::new("health").about("Check whether a member is healthy; exits with 1 if not"),
-    ]
+/// Query each endpoint: status, health, hashkv; exits with 1 if any does not respond
+#[derive(clap::Args)]
+pub struct Args {
+    /// Query all cluster members at their advertised client URLs
+    #[arg(long, global = true)]
+    cluster: bool,
+    #[command(subcommand)]
+    command: Command,
 }
 
-pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    match matches.subcommand() {
-        _ if verb == "health" => local_health(context).await,
-        Some(("health", matches)) => health(context, matches).await,
-        Some(("hashkv", matches)) => hash_kv(context, matches).await,
-        Some((_, matches)) => status(context, matches).await,
-        None => Ok(ExitCode::SUCCESS),
+#[derive(clap::Subcommand)]
+enum Command {
+    /// Show each endpoint's version, database size, leader and Raft index
+    Status,
+    /// Check the health of each endpoint; exits with 1 if any is unhealthy
+    Health,
+    /// Show each endpoint's key-value hash, which should be equal on all members
+    Hashkv {
+        /// Hash up to this revision; the latest if omitted
+        #[arg(long, value_name = "N", allow_negative_numbers = true)]
+        rev: Option<i64>,
+    },
+}
+
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    let endpoints = endpoints(context, args.cluster).await?;
+    match args.command {
+        Command::Status => status(context, endpoints).await,
+        Command::Health => health(context, endpoints).await,
+        Command::Hashkv { rev } => hash_kv(context, endpoints, rev.unwrap_or(0)).await,
     }
 }
 
-/// The endpoints given, or with `--cluster` those that the members advertise.
-pub async fn endpoints(context: &Context, matches: &ArgMatches) -> Result<Vec<String>, CommandError> {
-    if !matches.get_flag("cluster") {
+/// The client's endpoints or, with `--cluster`, those that the members advertise.
+pub async fn endpoints(context: &Context, cluster: bool) -> Result<Vec<String>, CommandError> {
+    if !cluster {
         return Ok(context.client.endpoints().to_vec());
     }
     let members = context.client.member_list().await?.members;
@@ -67,10 +60,10 @@ fn exit_code(failed: bool) -> ExitCode {
     ExitCode::from(if failed { exit::ERROR } else { 0 })
 }
 
-async fn status(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+async fn status(context: &Context, endpoints: Vec<String>) -> Result<ExitCode, CommandError> {
     let mut responses = Vec::new();
     let mut failed = false;
-    for endpoint in endpoints(context, matches).await? {
+    for endpoint in endpoints {
         match context.client.of(&endpoint)?.status().await {
             Ok(response) => responses.push(EndpointStatus { endpoint, response }),
             Err(error) => {
@@ -86,11 +79,10 @@ async fn status(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Com
     Ok(exit_code(failed))
 }
 
-async fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+async fn hash_kv(context: &Context, endpoints: Vec<String>, revision: i64) -> Result<ExitCode, CommandError> {
     let mut responses = Vec::new();
     let mut failed = false;
-    let revision = int(matches, "rev");
-    for endpoint in endpoints(context, matches).await? {
+    for endpoint in endpoints {
         match context
             .client
             .of(&endpoint)?
@@ -109,10 +101,10 @@ async fn hash_kv(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
     Ok(exit_code(failed))
 }
 
-async fn health(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+async fn health(context: &Context, endpoints: Vec<String>) -> Result<ExitCode, CommandError> {
     let mut responses = Vec::new();
     let mut healthy = true;
-    for endpoint in endpoints(context, matches).await? {
+    for endpoint in endpoints {
         let started = Instant::now();
         let error = check_health(&context.client.of(&endpoint)?)
             .await
@@ -156,7 +148,7 @@ fn print_health(health: &EndpointHealth) -> Result<(), CommandError> {
 }
 
 /// `pontoon health`, for container health checks.
-async fn local_health(context: &Context) -> Result<ExitCode, CommandError> {
+pub async fn local_health(context: &Context) -> Result<ExitCode, CommandError> {
     let started = Instant::now();
     match check_health(&context.client).await {
         Ok(()) => output::line(format!("healthy: took {:?}", started.elapsed()))?,

@@ -5,7 +5,6 @@ use std::os::unix::fs::FileTypeExt;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use clap::{ArgMatches, Command};
 use pontoon_client::ClientError;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::pb::etcdserverpb::{
@@ -13,8 +12,7 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 
 use crate::terminal::args::{
-    bytes, flag, int, key_range, key_range_args, number, optional_bytes, parse_decimal, parse_lease_id,
-    positional, positional_text, text, value,
+    OPEN_END, bytes_parser, is_serializable, parse_decimal, parse_lease_id, prefix_range,
 };
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
@@ -36,103 +34,146 @@ Examples:
   pontoon put session/7 alive --lease 694d8f2b1c3a5e07
   pontoon put -- key -value-with-a-dash";
 
-pub fn commands() -> Vec<Command> {
-    vec![get_command(), put_command(), del_command()]
+/// Read a key or a range
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES_GET)]
+pub struct GetArgs {
+    /// The key
+    #[arg(value_parser = bytes_parser())]
+    key: Bytes,
+    /// End of the range (exclusive)
+    #[arg(value_parser = bytes_parser())]
+    range_end: Option<Bytes>,
+    /// Read all keys with the prefix KEY
+    #[arg(long)]
+    prefix: bool,
+    /// Read all keys greater than or equal to KEY
+    #[arg(long)]
+    from_key: bool,
+    /// Maximum number of keys to return
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    limit: Option<i64>,
+    /// Read at this revision
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    rev: Option<i64>,
+    /// Sort order: ASCEND or DESCEND
+    #[arg(long, value_name = "VALUE")]
+    order: Option<String>,
+    /// Sort target: KEY, VERSION, CREATE, MODIFY or VALUE
+    #[arg(long, value_name = "VALUE")]
+    sort_by: Option<String>,
+    /// l: linearizable; s: serializable (served locally, possibly stale)
+    #[arg(long, value_name = "VALUE", default_value = "l")]
+    consistency: String,
+    /// Print only the keys
+    #[arg(long)]
+    keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long)]
+    count_only: bool,
+    /// Print only the values
+    #[arg(long)]
+    print_value_only: bool,
+    /// Only keys modified at or after this revision
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    min_mod_rev: Option<i64>,
+    /// Only keys modified at or before this revision
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max_mod_rev: Option<i64>,
+    /// Only keys created at or after this revision
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    min_create_rev: Option<i64>,
+    /// Only keys created at or before this revision
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max_create_rev: Option<i64>,
+    /// Stream a large range in chunks, all at the same revision
+    #[arg(long)]
+    stream: bool,
+    /// Exit with 1 if no key is found
+    #[arg(long)]
+    fail: bool,
 }
 
-pub fn compaction_command() -> Command {
-    Command::new("compaction")
-        .visible_alias("compact")
-        .about("Delete the history before a revision")
-        .arg(positional_text("revision", "The oldest revision to keep").required(true))
-        .arg(flag("physical", "Wait until the space is reclaimed"))
+/// Set a key
+#[derive(clap::Args)]
+#[command(after_help = EXAMPLES_PUT)]
+pub struct PutArgs {
+    /// The key
+    #[arg(value_parser = bytes_parser())]
+    key: Bytes,
+    /// The value; read from stdin if omitted
+    #[arg(value_parser = bytes_parser())]
+    value: Option<Bytes>,
+    /// ID of the lease to attach the key to, in hexadecimal
+    #[arg(long, value_name = "VALUE", default_value = "0")]
+    lease: String,
+    /// Print the previous key-value pair
+    #[arg(long)]
+    prev_kv: bool,
+    /// Keep the current value and update only the lease
+    #[arg(long)]
+    ignore_value: bool,
+    /// Keep the current lease and update only the value
+    #[arg(long)]
+    ignore_lease: bool,
 }
 
-pub fn get_command() -> Command {
-    let command = Command::new("get")
-        .about("Read a key or a range")
-        .after_help(EXAMPLES_GET);
-    key_range_args(command, "Read")
-        .arg(number("limit", "Maximum number of keys to return"))
-        .arg(number("rev", "Read at this revision"))
-        .arg(value("order", "Sort order: ASCEND or DESCEND"))
-        .arg(value(
-            "sort-by",
-            "Sort target: KEY, VERSION, CREATE, MODIFY or VALUE",
-        ))
-        .arg(
-            value(
-                "consistency",
-                "l: linearizable; s: serializable (served locally, possibly stale)",
-            )
-            .default_value("l"),
-        )
-        .arg(flag("keys-only", "Print only the keys"))
-        .arg(flag("count-only", "Print only the number of keys"))
-        .arg(flag("print-value-only", "Print only the values"))
-        .arg(number(
-            "min-mod-rev",
-            "Only keys modified at or after this revision",
-        ))
-        .arg(number(
-            "max-mod-rev",
-            "Only keys modified at or before this revision",
-        ))
-        .arg(number(
-            "min-create-rev",
-            "Only keys created at or after this revision",
-        ))
-        .arg(number(
-            "max-create-rev",
-            "Only keys created at or before this revision",
-        ))
-        .arg(flag(
-            "stream",
-            "Stream a large range in chunks, all at the same revision",
-        ))
-        .arg(flag("fail", "Exit with 1 if no key is found"))
+/// Delete a key or a range
+#[derive(clap::Args)]
+pub struct DelArgs {
+    /// The key
+    #[arg(value_parser = bytes_parser())]
+    key: Bytes,
+    /// End of the range (exclusive)
+    #[arg(value_parser = bytes_parser())]
+    range_end: Option<Bytes>,
+    /// Delete all keys with the prefix KEY
+    #[arg(long)]
+    prefix: bool,
+    /// Delete all keys greater than or equal to KEY
+    #[arg(long)]
+    from_key: bool,
+    /// Print the deleted key-value pairs
+    #[arg(long)]
+    prev_kv: bool,
+    /// Accepted for compatibility with etcdctl: RANGE_END alone selects a range
+    #[arg(long)]
+    range: bool,
 }
 
-pub fn put_command() -> Command {
-    Command::new("put")
-        .about("Set a key")
-        .arg(positional("key", "The key").required(true))
-        .arg(positional("value", "The value; read from stdin if omitted"))
-        .arg(value("lease", "ID of the lease to attach the key to, in hexadecimal").default_value("0"))
-        .arg(flag("prev-kv", "Print the previous key-value pair"))
-        .arg(flag(
-            "ignore-value",
-            "Keep the current value and update only the lease",
-        ))
-        .arg(flag(
-            "ignore-lease",
-            "Keep the current lease and update only the value",
-        ))
-        .after_help(EXAMPLES_PUT)
+/// Delete the history before a revision
+#[derive(clap::Args)]
+#[command(visible_alias = "compact")]
+pub struct CompactionArgs {
+    /// The oldest revision to keep
+    revision: String,
+    /// Wait until the space is reclaimed
+    #[arg(long)]
+    physical: bool,
 }
 
-pub fn del_command() -> Command {
-    let command = Command::new("del").about("Delete a key or a range");
-    key_range_args(command, "Delete")
-        .arg(flag("prev-kv", "Print the deleted key-value pairs"))
-        .arg(flag(
-            "range",
-            "Accepted for compatibility with etcdctl: RANGE_END alone selects a range",
-        ))
-}
-
-pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    match verb {
-        "get" => get(context, matches).await,
-        "put" => put(context, matches).await,
-        "del" => del(context, matches).await,
-        _ => compaction(context, matches).await,
+fn key_range(
+    key: Bytes,
+    end: Option<Bytes>,
+    prefix: bool,
+    from_key: bool,
+) -> Result<(Bytes, Bytes), CommandError> {
+    match (prefix, from_key, end) {
+        (true, true, _) => Err(CommandError::bad_arguments(
+            "`--prefix` and `--from-key` cannot be set at the same time, choose one",
+        )),
+        (true, _, Some(_)) | (_, true, Some(_)) => Err(CommandError::bad_arguments(
+            "too many arguments: RANGE_END cannot be combined with `--prefix` or `--from-key`",
+        )),
+        (true, ..) => Ok(prefix_range(key)),
+        (_, true, _) => Ok((prefix_range(key).0, OPEN_END)),
+        (_, _, end) => Ok((key, end.unwrap_or_default())),
     }
 }
 
-pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
-    let (key, range_end) = key_range(matches)?;
-    let sort_order = match text(matches, "order").to_uppercase().as_str() {
+pub fn get_request(args: GetArgs) -> Result<RangeRequest, CommandError> {
+    let (key, range_end) = key_range(args.key, args.range_end, args.prefix, args.from_key)?;
+    let sort_order = match args.order.unwrap_or_default().to_uppercase().as_str() {
         "" => SortOrder::None,
         "ASCEND" => SortOrder::Ascend,
         "DESCEND" => SortOrder::Descend,
@@ -142,7 +183,7 @@ pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
             )));
         }
     };
-    let sort_target = match text(matches, "sort-by").to_uppercase().as_str() {
+    let sort_target = match args.sort_by.unwrap_or_default().to_uppercase().as_str() {
         "" | "KEY" => SortTarget::Key,
         "VERSION" => SortTarget::Version,
         "CREATE" => SortTarget::Create,
@@ -155,18 +196,8 @@ pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
             )));
         }
     };
-    let serializable = match text(matches, "consistency") {
-        "l" => false,
-        "s" => true,
-        other => {
-            return Err(CommandError::unsupported(format!(
-                "unknown consistency {other:?}: expected l or s"
-            )));
-        }
-    };
-    let keys_only = matches.get_flag("keys-only");
-    let count_only = matches.get_flag("count-only");
-    if keys_only && count_only {
+    let serializable = is_serializable(&args.consistency)?;
+    if args.keys_only && args.count_only {
         return Err(CommandError::bad_arguments(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one",
         ));
@@ -174,34 +205,39 @@ pub fn get_request(matches: &ArgMatches) -> Result<RangeRequest, CommandError> {
     Ok(RangeRequest {
         key,
         range_end,
-        limit: int(matches, "limit"),
-        revision: int(matches, "rev"),
+        limit: args.limit.unwrap_or(0),
+        revision: args.rev.unwrap_or(0),
         sort_order: sort_order as i32,
         sort_target: sort_target as i32,
         serializable,
-        keys_only,
-        count_only,
-        min_mod_revision: int(matches, "min-mod-rev"),
-        max_mod_revision: int(matches, "max-mod-rev"),
-        min_create_revision: int(matches, "min-create-rev"),
-        max_create_revision: int(matches, "max-create-rev"),
+        keys_only: args.keys_only,
+        count_only: args.count_only,
+        min_mod_revision: args.min_mod_rev.unwrap_or(0),
+        max_mod_revision: args.max_mod_rev.unwrap_or(0),
+        min_create_revision: args.min_create_rev.unwrap_or(0),
+        max_create_revision: args.max_create_rev.unwrap_or(0),
     })
 }
 
-async fn get(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let request = get_request(matches)?;
-    let values_only = matches.get_flag("print-value-only");
-    if values_only && context.format != OutputFormat::Simple {
+pub async fn get(context: &Context, args: GetArgs) -> Result<ExitCode, CommandError> {
+    let GetArgs {
+        print_value_only,
+        stream,
+        fail,
+        ..
+    } = args;
+    let request = get_request(args)?;
+    if print_value_only && context.format != OutputFormat::Simple {
         return Err(CommandError::bad_arguments(
             "print-value-only is only for `--write-out=simple`",
         ));
     }
     let style = Style {
-        values_only,
+        values_only: print_value_only,
         ..context.style
     };
     let count_only = request.count_only;
-    let response = if matches.get_flag("stream") {
+    let response = if stream {
         read_chunks(context, request, style).await?
     } else {
         context.client.range(request).await?
@@ -212,7 +248,7 @@ async fn get(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comman
         pair_lines(&response.kvs, style)
     };
     context.print(simple, &response)?;
-    let missing = matches.get_flag("fail") && response.count == 0;
+    let missing = fail && response.count == 0;
     Ok(ExitCode::from(if missing { exit::ERROR } else { 0 }))
 }
 
@@ -224,7 +260,7 @@ async fn read_chunks(
     style: Style,
 ) -> Result<RangeResponse, CommandError> {
     let mut chunks = context.client.range_stream(request).await?;
-    let mut whole = RangeResponse::default();
+    let mut response = RangeResponse::default();
     while let Some(chunk) = chunks.message().await.map_err(ClientError::from)? {
         let Some(mut chunk) = chunk.range_response else {
             continue;
@@ -233,39 +269,37 @@ async fn read_chunks(
             output::write(&pair_lines(&chunk.kvs, style))?;
             chunk.kvs.clear();
         }
-        whole.kvs.append(&mut chunk.kvs);
-        whole = RangeResponse {
-            kvs: whole.kvs,
+        response.kvs.append(&mut chunk.kvs);
+        response = RangeResponse {
+            kvs: response.kvs,
             ..chunk
         };
     }
-    Ok(whole)
+    Ok(response)
 }
 
 /// `stdin` supplies the value if the arguments have none.
 pub fn put_request(
-    matches: &ArgMatches,
+    args: PutArgs,
     stdin: impl FnOnce() -> Result<Bytes, CommandError>,
 ) -> Result<PutRequest, CommandError> {
-    let ignore_value = matches.get_flag("ignore-value");
-    let ignore_lease = matches.get_flag("ignore-lease");
-    let value = match optional_bytes(matches, "value") {
-        Some(_) if ignore_value => {
+    let value = match args.value {
+        Some(_) if args.ignore_value => {
             return Err(CommandError::bad_arguments(
                 "put command needs only 1 argument when 'ignore-value' is set",
             ));
         }
         Some(value) => value,
-        None if ignore_value => Bytes::new(),
+        None if args.ignore_value => Bytes::new(),
         None => stdin()?,
     };
     Ok(PutRequest {
-        key: bytes(matches, "key"),
+        key: args.key,
         value,
-        lease: parse_lease_id(text(matches, "lease"))?,
-        prev_kv: matches.get_flag("prev-kv"),
-        ignore_value,
-        ignore_lease,
+        lease: parse_lease_id(&args.lease)?,
+        prev_kv: args.prev_kv,
+        ignore_value: args.ignore_value,
+        ignore_lease: args.ignore_lease,
     })
 }
 
@@ -273,7 +307,8 @@ pub fn no_value() -> CommandError {
     CommandError::bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
 }
 
-/// Reads the value from a pipe or a file. A terminal or `/dev/null` is refused: most likely the value was forgotten.
+/// Reads the value from a pipe or a file. A terminal or `/dev/null` is rejected, because the value was
+/// most likely forgotten.
 fn value_from_stdin() -> Result<Bytes, CommandError> {
     let is_device = std::fs::metadata("/dev/stdin").is_ok_and(|stdin| stdin.file_type().is_char_device());
     if is_device || std::io::stdin().is_terminal() {
@@ -285,34 +320,34 @@ fn value_from_stdin() -> Result<Bytes, CommandError> {
     Ok(value.into())
 }
 
-async fn put(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let request = put_request(matches, value_from_stdin)?;
+pub async fn put(context: &Context, args: PutArgs) -> Result<ExitCode, CommandError> {
+    let request = put_request(args, value_from_stdin)?;
     let response = context.client.put(request).await?;
     context.print(put_lines(&response, context.style), &response)?;
     Ok(ExitCode::SUCCESS)
 }
 
-pub fn del_request(matches: &ArgMatches) -> Result<DeleteRangeRequest, CommandError> {
-    let (key, range_end) = key_range(matches)?;
+pub fn del_request(args: DelArgs) -> Result<DeleteRangeRequest, CommandError> {
+    let (key, range_end) = key_range(args.key, args.range_end, args.prefix, args.from_key)?;
     Ok(DeleteRangeRequest {
         key,
         range_end,
-        prev_kv: matches.get_flag("prev-kv"),
+        prev_kv: args.prev_kv,
     })
 }
 
-async fn del(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let response = context.client.delete_range(del_request(matches)?).await?;
+pub async fn del(context: &Context, args: DelArgs) -> Result<ExitCode, CommandError> {
+    let response = context.client.delete_range(del_request(args)?).await?;
     context.print(delete_lines(&response, context.style), &response)?;
     Ok(ExitCode::SUCCESS)
 }
 
-async fn compaction(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let revision = parse_decimal(matches, "revision", "revision")
-        .map_err(|failed| CommandError::other(failed.message))?;
+pub async fn compaction(context: &Context, args: CompactionArgs) -> Result<ExitCode, CommandError> {
+    let revision =
+        parse_decimal("revision", &args.revision).map_err(|failed| CommandError::other(failed.message))?;
     let request = CompactionRequest {
         revision,
-        physical: matches.get_flag("physical"),
+        physical: args.physical,
     };
     context.client.compact(request).await?;
     output::line(format!("compacted revision {revision}"))?;

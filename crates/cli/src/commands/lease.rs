@@ -1,15 +1,13 @@
 //! `lease`: grant, revoke, timetolive, list, keep-alive.
 
-use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{ArgMatches, Command};
 use pontoon_client::ClientError;
 use pontoon_proto::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 
-use crate::terminal::args::{flag, parse_decimal, parse_lease_id, positional_text, text};
+use crate::terminal::args::{parse_decimal, parse_lease_id};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;
@@ -17,69 +15,58 @@ use crate::terminal::output;
 /// Pause after a failed renewal.
 const RETRY: Duration = Duration::from_millis(200);
 
-pub fn commands() -> Vec<Command> {
-    let id = || positional_text("id", "Lease ID, in hexadecimal").required(true);
-    vec![
-        Command::new("lease")
-            .about("Manage leases: grant, revoke, timetolive, list, keep-alive")
-            .subcommand_required(true)
-            .arg_required_else_help(true)
-            .subcommand(
-                Command::new("grant")
-                    .about("Create a lease")
-                    .arg(positional_text("ttl", "Time to live, in seconds").required(true)),
-            )
-            .subcommand(
-                Command::new("revoke")
-                    .about("Revoke a lease and delete its keys")
-                    .arg(id()),
-            )
-            .subcommand(
-                Command::new("timetolive")
-                    .about("Show the remaining TTL of a lease")
-                    .arg(id())
-                    .arg(flag("keys", "Also show the attached keys")),
-            )
-            .subcommand(Command::new("list").about("List the leases"))
-            .subcommand(
-                Command::new("keep-alive")
-                    .about(
-                        "Keep renewing a lease until it expires or is revoked, or the command is interrupted",
-                    )
-                    .arg(id())
-                    .arg(flag(
-                        "once",
-                        "Renew the lease once; exits with 2 if it does not exist",
-                    )),
-            ),
-    ]
+/// Manage leases: grant, revoke, timetolive, list, keep-alive
+#[derive(clap::Subcommand)]
+pub enum Command {
+    /// Create a lease
+    Grant {
+        /// Time to live, in seconds
+        ttl: String,
+    },
+    /// Revoke a lease and delete its keys
+    Revoke {
+        /// Lease ID, in hexadecimal
+        id: String,
+    },
+    /// Show the remaining TTL of a lease
+    #[command(name = "timetolive")]
+    TimeToLive {
+        /// Lease ID, in hexadecimal
+        id: String,
+        /// Also show the attached keys
+        #[arg(long)]
+        keys: bool,
+    },
+    /// List the leases
+    List,
+    /// Keep renewing a lease until it expires or is revoked, or the command is interrupted
+    KeepAlive {
+        /// Lease ID, in hexadecimal
+        id: String,
+        /// Renew the lease once; exits with 2 if it does not exist
+        #[arg(long)]
+        once: bool,
+    },
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    match matches.subcommand() {
-        Some(("grant", matches)) => grant(context, matches).await?,
-        Some(("revoke", matches)) => revoke(context, matches).await?,
-        Some(("timetolive", matches)) => time_to_live(context, matches).await?,
-        Some(("keep-alive", matches)) => keep_alive(context, matches).await?,
-        _ => list(context).await?,
+pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
+    match command {
+        Command::Grant { ttl } => grant(context, parse_decimal("TTL", &ttl)?).await,
+        Command::Revoke { id } => revoke(context, parse_lease_id(&id)?).await,
+        Command::TimeToLive { id, keys } => time_to_live(context, parse_lease_id(&id)?, keys).await,
+        Command::List => list(context).await,
+        Command::KeepAlive { id, once } => keep_alive(context, parse_lease_id(&id)?, once).await,
     }
-    Ok(ExitCode::SUCCESS)
 }
 
-fn id(matches: &ArgMatches) -> Result<i64, CommandError> {
-    parse_lease_id(text(matches, "id"))
-}
-
-async fn grant(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let ttl = parse_decimal(matches, "ttl", "TTL")?;
+async fn grant(context: &Context, ttl: i64) -> Result<(), CommandError> {
     let request = LeaseGrantRequest { ttl, id: 0 };
     let response = context.client.lease_grant(request).await?;
     let message = format!("lease {:016x} granted with TTL({}s)", response.id, response.ttl);
     context.print_line(message, &response)
 }
 
-async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let id = id(matches)?;
+async fn revoke(context: &Context, id: i64) -> Result<(), CommandError> {
     let revoked = context.client.lease_revoke(LeaseRevokeRequest { id }).await;
     let response = revoked.map_err(|error| match error {
         ClientError::Server(status) => {
@@ -90,9 +77,7 @@ async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandEr
     context.print_line(format!("lease {id:016x} revoked"), &response)
 }
 
-async fn time_to_live(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let id = id(matches)?;
-    let keys = matches.get_flag("keys");
+async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), CommandError> {
     let response = context
         .client
         .lease_time_to_live(LeaseTimeToLiveRequest { id, keys })
@@ -122,13 +107,11 @@ async fn list(context: &Context) -> Result<(), CommandError> {
     context.print(message.into_bytes(), &response)
 }
 
-async fn keep_alive(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let id = id(matches)?;
-    let once = matches.get_flag("once");
+async fn keep_alive(context: &Context, id: i64, once: bool) -> Result<(), CommandError> {
     loop {
         let response = match context.client.lease_keep_alive_once(id).await {
             Ok(response) => response,
-            // Another member may answer before the lease expires.
+            // Another member may respond before the lease expires.
             Err(error) if !once && error.is_retryable() => {
                 output::error_line(format!("keep-alive failed, retrying: {error}"));
                 tokio::time::sleep(RETRY).await;
@@ -138,8 +121,8 @@ async fn keep_alive(context: &Context, matches: &ArgMatches) -> Result<(), Comma
         };
         match (response.ttl, once) {
             (..=0, true) => {
-                let gone = "etcdserver: requested lease not found";
-                return Err(CommandError::new(exit::BAD_CONNECTION, gone));
+                let message = "etcdserver: requested lease not found";
+                return Err(CommandError::new(exit::BAD_CONNECTION, message));
             }
             (..=0, false) => return output::line(format!("lease {id:016x} expired or revoked.")),
             (ttl, _) => {

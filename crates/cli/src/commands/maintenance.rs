@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use clap::{Arg, ArgMatches, Command};
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::downgrade_request::DowngradeAction;
 use pontoon_proto::pb::etcdserverpb::{
@@ -10,80 +9,75 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 
 use super::endpoint::endpoints;
-use crate::terminal::args::{flag, parse_member_id, positional_text, text, value};
+use crate::terminal::args::parse_member_id;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::alarm_lines;
 use crate::terminal::output;
 
-pub fn commands() -> Vec<Command> {
-    vec![
-        Command::new("alarm")
-            .about("Manage alarms: list, disarm")
-            .subcommand_required(true)
-            .arg_required_else_help(true)
-            .subcommand(Command::new("list").about("List the alarms"))
-            .subcommand(Command::new("disarm").about("Disarm all alarms; fix their causes first")),
-        Command::new("defrag")
-            .about(
-                "Return the space freed by compaction to the file system; exits with 1 if any member fails",
-            )
-            .arg(flag(
-                "cluster",
-                "Defragment all cluster members, at their advertised client URLs",
-            ))
-            .arg(value(
-                "data-dir",
-                "Accepted for compatibility with etcdutl; does nothing, as members are defragmented online",
-            )),
-        Command::new("downgrade")
-            .about("Manage cluster downgrades: validate, enable, cancel")
-            .subcommand_required(true)
-            .arg_required_else_help(true)
-            .subcommand(
-                Command::new("validate")
-                    .about("Check whether the cluster can be downgraded to a version")
-                    .arg(target()),
-            )
-            .subcommand(
-                Command::new("enable")
-                    .about("Enable a downgrade (etcd only; Pontoon does not need it)")
-                    .arg(target()),
-            )
-            .subcommand(Command::new("cancel").about("Cancel a downgrade")),
-        Command::new("move-leader")
-            .about("Transfer leadership to another member; --endpoints must include the current leader")
-            .arg(
-                positional_text(
-                    "id",
-                    "ID of the new leader, in hexadecimal, as shown by `member list`",
-                )
-                .required(true),
-            ),
-    ]
+/// Manage alarms: list, disarm
+#[derive(clap::Subcommand)]
+pub enum AlarmCommand {
+    /// List the alarms
+    List,
+    /// Disarm all alarms; fix their causes first
+    Disarm,
 }
 
-fn target() -> Arg {
-    positional_text("version", "Target version, such as 3.4").required(true)
+/// Return the space freed by compaction to the file system; exits with 1 if any member fails
+#[derive(clap::Args)]
+pub struct DefragArgs {
+    /// Defragment all cluster members, at their advertised client URLs
+    #[arg(long)]
+    cluster: bool,
+    /// Accepted for compatibility with etcdutl; does nothing, as members are defragmented online
+    #[arg(long, value_name = "VALUE")]
+    data_dir: Option<String>,
 }
 
-pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    match (verb, matches.subcommand()) {
-        ("alarm", Some(("disarm", _))) => disarm(context).await,
-        ("alarm", _) => {
-            let response = context.client.alarm(AlarmRequest::default()).await?;
-            context.print(alarm_lines(&response), &response)?;
-            Ok(ExitCode::SUCCESS)
-        }
-        ("defrag", _) => defrag(context, matches).await,
-        ("downgrade", Some((action, matches))) => downgrade(context, action, matches).await,
-        _ => move_leader(context, matches).await,
+impl DefragArgs {
+    /// Whether this is `defrag --data-dir`, which needs no connection.
+    pub fn is_offline(&self) -> bool {
+        self.data_dir.as_ref().is_some_and(|dir| !dir.is_empty())
     }
 }
 
-/// Sends one request for each active alarm, and prints those that were cleared.
-async fn disarm(context: &Context) -> Result<ExitCode, CommandError> {
+/// Manage cluster downgrades: validate, enable, cancel
+#[derive(clap::Subcommand)]
+pub enum DowngradeCommand {
+    /// Check whether the cluster can be downgraded to a version
+    Validate {
+        /// Target version, such as 3.4
+        version: String,
+    },
+    /// Enable a downgrade (etcd only; Pontoon does not need it)
+    Enable {
+        /// Target version, such as 3.4
+        version: String,
+    },
+    /// Cancel a downgrade
+    Cancel,
+}
+
+/// Transfer leadership to another member; --endpoints must include the current leader
+#[derive(clap::Args)]
+pub struct MoveLeaderArgs {
+    /// ID of the new leader, in hexadecimal, as shown by `member list`
+    id: String,
+}
+
+pub async fn alarm(context: &Context, command: AlarmCommand) -> Result<ExitCode, CommandError> {
     let active = context.client.alarm(AlarmRequest::default()).await?;
+    let response = match command {
+        AlarmCommand::List => active,
+        AlarmCommand::Disarm => disarm(context, active).await?,
+    };
+    context.print(alarm_lines(&response), &response)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Sends one request for each active alarm, and returns those that were cleared.
+async fn disarm(context: &Context, active: AlarmResponse) -> Result<AlarmResponse, CommandError> {
     let mut cleared = AlarmResponse::default();
     for alarm in active.alarms {
         let request = AlarmRequest {
@@ -93,32 +87,23 @@ async fn disarm(context: &Context) -> Result<ExitCode, CommandError> {
         };
         cleared.alarms.extend(context.client.alarm(request).await?.alarms);
     }
-    context.print(alarm_lines(&cleared), &cleared)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(cleared)
 }
 
-async fn downgrade(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let action = match verb {
-        "validate" => DowngradeAction::Validate,
-        "enable" => DowngradeAction::Enable,
-        _ => DowngradeAction::Cancel,
+pub async fn downgrade(context: &Context, command: DowngradeCommand) -> Result<ExitCode, CommandError> {
+    let (name, action, version) = match command {
+        DowngradeCommand::Validate { version } => ("validate", DowngradeAction::Validate, version),
+        DowngradeCommand::Enable { version } => ("enable", DowngradeAction::Enable, version),
+        DowngradeCommand::Cancel => ("cancel", DowngradeAction::Cancel, String::new()),
     };
     let request = DowngradeRequest {
         action: action as i32,
-        version: match action {
-            DowngradeAction::Cancel => String::new(),
-            _ => text(matches, "version").to_string(),
-        },
+        version,
     };
     let response = context.client.downgrade(request).await?;
-    let line = format!("Downgrade {verb} success, cluster version {}", response.version);
+    let line = format!("Downgrade {name} success, cluster version {}", response.version);
     context.print_line(line, &response)?;
     Ok(ExitCode::SUCCESS)
-}
-
-/// Whether this is `defrag --data-dir`, which needs no connection.
-pub fn is_offline_defrag(verb: &str, matches: &ArgMatches) -> bool {
-    verb == "defrag" && !text(matches, "data-dir").is_empty()
 }
 
 /// Succeeds, because init containers and `ExecStartPre` lines run it before they start a member.
@@ -127,9 +112,9 @@ pub fn offline_defrag() -> Result<ExitCode, CommandError> {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn defrag(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+pub async fn defrag(context: &Context, args: DefragArgs) -> Result<ExitCode, CommandError> {
     let mut failed = false;
-    for endpoint in endpoints(context, matches).await? {
+    for endpoint in endpoints(context, args.cluster).await? {
         match context
             .client
             .of(&endpoint)?
@@ -147,8 +132,8 @@ async fn defrag(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Com
 }
 
 /// Only the leader accepts this request, so this looks for the leader among the endpoints.
-async fn move_leader(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let target_id = parse_member_id(text(matches, "id"))?;
+pub async fn move_leader(context: &Context, args: MoveLeaderArgs) -> Result<ExitCode, CommandError> {
+    let target_id = parse_member_id(&args.id)?;
     for endpoint in context.client.endpoints() {
         let client = context.client.of(endpoint)?;
         let Ok(status) = client.status().await else {

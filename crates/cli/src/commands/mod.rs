@@ -1,29 +1,29 @@
-//! etcdctl's subcommands, one file per family, and the table of all commands that connect to a cluster.
+//! etcdctl's subcommands, one file per family, and the list of all commands that connect to a cluster.
 //!
 //! A subcommand belongs here if it sends a request or two and prints the response. Larger commands are in
-//! [`crate::tools`]. Each module has `commands()`, which returns the clap definitions, and `run()`.
+//! [`crate::tools`]. Each module defines its arguments as a type whose doc comments are the help text.
 
-pub mod auth;
-pub mod browse;
-pub mod check;
-pub mod endpoint;
-pub mod explain;
-pub mod kv;
-pub mod lease;
-pub mod lock;
-pub mod maintenance;
-pub mod member;
-pub mod shell_words;
-pub mod txn;
-pub mod watch;
+mod auth;
+mod browse;
+mod check;
+mod endpoint;
+mod explain;
+mod kv;
+mod lease;
+mod lock;
+mod maintenance;
+mod member;
+mod shell_words;
+mod txn;
+mod watch;
 
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{CommandFactory, Subcommand};
 use pontoon_proto::ETCD_VERSION;
 
-use crate::terminal::context::{Context, common_args};
+use crate::terminal::context::{Context, GlobalOptions};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
 use crate::tools::{bench, chaos, doctor, events, import, mirror, top};
@@ -40,120 +40,148 @@ pub fn is_called(name: &str) -> bool {
     called.is_some_and(|called| called == name)
 }
 
-/// Adds the client commands to `command`. The caller supplies `snapshot`, which needs the storage code.
-pub fn commands(command: Command, snapshot: Command) -> Command {
-    let verbs = [
-        kv::commands(),
-        vec![txn::command(), kv::compaction_command()],
-        watch::commands(),
-        browse::commands(),
-        lease::commands(),
-        lock::commands(),
-        member::commands(),
-        endpoint::commands(),
-        maintenance::commands(),
-        vec![snapshot],
-        auth::commands(),
-        vec![auth::user_keys::login_proof_command()],
-        mirror::commands(),
-        vec![import::command()],
-        check::commands(),
-        vec![
-            events::command(),
-            top::command(),
-            bench::command(),
-            chaos::command(),
-        ],
-        vec![doctor::command(), explain::command()],
-        vec![
-            Command::new("version").about("Print version information"),
-            Command::new("options").about("Print the options shared by all client commands"),
-        ],
-    ];
-    let global = |arg: Arg| arg.global(true);
-    let verbs = verbs.into_iter().flatten();
-    // As in etcdctl, the last value of a repeated option wins.
-    let verbs = verbs.map(|verb| {
-        verb.args(common_args().into_iter().map(global))
-            .args_override_self(true)
-            // As in etcdctl, a subcommand can be abbreviated to any unique prefix.
-            .infer_subcommands(true)
-    });
-    // The shared options may also precede the subcommand. Commands such as `serve` do not accept them.
-    command
-        .args(common_args())
-        .args_override_self(true)
-        .infer_subcommands(true)
-        .subcommands(verbs)
+/// The client commands, in the order of the help. The caller defines `snapshot`, which needs the storage
+/// code.
+#[derive(Subcommand)]
+pub enum Command<Snapshot: Subcommand> {
+    Get(kv::GetArgs),
+    Put(kv::PutArgs),
+    Del(kv::DelArgs),
+    Txn(txn::Args),
+    Compaction(kv::CompactionArgs),
+    Watch(watch::Args),
+    Ls(browse::LsArgs),
+    Tree(browse::TreeArgs),
+    Exists(browse::ExistsArgs),
+    #[command(subcommand)]
+    Lease(lease::Command),
+    Lock(lock::LockArgs),
+    Elect(lock::ElectArgs),
+    #[command(subcommand)]
+    Member(member::Command),
+    Endpoint(endpoint::Args),
+    /// Check whether a member is healthy; exits with 1 if not
+    Health,
+    #[command(subcommand)]
+    Alarm(maintenance::AlarmCommand),
+    Defrag(maintenance::DefragArgs),
+    #[command(subcommand)]
+    Downgrade(maintenance::DowngradeCommand),
+    MoveLeader(maintenance::MoveLeaderArgs),
+    #[command(subcommand, arg_required_else_help = false)]
+    Snapshot(Snapshot),
+    #[command(subcommand)]
+    Auth(auth::AuthCommand),
+    #[command(subcommand)]
+    User(auth::UserCommand),
+    #[command(subcommand)]
+    Role(auth::RoleCommand),
+    LoginProof(auth::user_keys::LoginProofArgs),
+    MakeMirror(mirror::Args),
+    Import(import::Args),
+    Check(check::Args),
+    Events(events::Args),
+    Top(top::Args),
+    Bench(bench::Args),
+    Chaos(chaos::Args),
+    Doctor(doctor::Args),
+    Explain(explain::Args),
+    /// Print version information
+    Version,
+    /// Print the options shared by all client commands
+    Options,
 }
 
-pub async fn run(matches: &ArgMatches, verb: &str, verb_matches: &ArgMatches) -> ExitCode {
-    let result = match verb {
-        // These need no connection.
-        "explain" => explain::run(verb_matches),
-        "options" => print_options(),
-        _ if maintenance::is_offline_defrag(verb, verb_matches) => maintenance::offline_defrag(),
-        _ => match Context::new(matches, verb_matches).await {
-            Ok(context) => dispatch(&context, verb, verb_matches).await,
-            Err(failed) => Err(failed),
-        },
-    };
-    exit_code(result)
-}
-
-/// Prints the error, if any, and returns the exit code of the process.
-pub fn exit_code(result: Result<ExitCode, CommandError>) -> ExitCode {
-    match result {
-        Ok(code) => code,
-        Err(failed) => {
-            if !failed.message.is_empty() {
-                output::error_line(format!("Error: {}", failed.message));
-                print_explain_hint(&failed.message);
+impl<Snapshot: Subcommand> Command<Snapshot> {
+    /// Adds the global options to `root` and to its client commands. Other subcommands, such as `serve`, do
+    /// not accept them.
+    pub fn add_global_options(root: clap::Command) -> clap::Command {
+        let options = GlobalOptions::command();
+        let options = || options.get_arguments().cloned();
+        root.args(options()).mut_subcommands(|subcommand| {
+            if Self::has_subcommand(subcommand.get_name()) {
+                subcommand.args(options().map(|option| option.global(true)))
+            } else {
+                subcommand
             }
-            ExitCode::from(failed.code)
+        })
+    }
+
+    /// Runs the command, prints its error if it fails, and returns the exit code of the process.
+    pub async fn run(
+        self,
+        global: &GlobalOptions,
+        run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+    ) -> ExitCode {
+        self.dispatch(global, run_snapshot).await.unwrap_or_else(|error| {
+            if !error.message.is_empty() {
+                output::error_line(format!("Error: {}", error.message));
+                print_explain_hint(&error.message);
+            }
+            ExitCode::from(error.code)
+        })
+    }
+
+    async fn dispatch(
+        self,
+        global: &GlobalOptions,
+        run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+    ) -> Result<ExitCode, CommandError> {
+        let context = || Context::new(global, None);
+        let success = |()| ExitCode::SUCCESS;
+        match self {
+            Self::Get(args) => kv::get(&context().await?, args).await,
+            Self::Put(args) => kv::put(&context().await?, args).await,
+            Self::Del(args) => kv::del(&context().await?, args).await,
+            Self::Txn(args) => txn::run(&context().await?, args).await,
+            Self::Compaction(args) => kv::compaction(&context().await?, args).await,
+            Self::Watch(args) => watch::run(&context().await?, args).await,
+            Self::Ls(args) => browse::ls(&context().await?, args).await,
+            Self::Tree(args) => browse::tree(&context().await?, args).await,
+            Self::Exists(args) => browse::exists(&context().await?, args).await,
+            Self::Lease(command) => lease::run(&context().await?, command).await.map(success),
+            Self::Lock(args) => lock::lock(&context().await?, args).await,
+            Self::Elect(args) => lock::elect(&context().await?, args).await,
+            Self::Member(command) => member::run(&context().await?, command).await.map(success),
+            Self::Endpoint(args) => endpoint::run(&context().await?, args).await,
+            Self::Health => endpoint::local_health(&context().await?).await,
+            Self::Alarm(command) => maintenance::alarm(&context().await?, command).await,
+            Self::Defrag(args) if args.is_offline() => maintenance::offline_defrag(),
+            Self::Defrag(args) => maintenance::defrag(&context().await?, args).await,
+            Self::Downgrade(command) => maintenance::downgrade(&context().await?, command).await,
+            Self::MoveLeader(args) => maintenance::move_leader(&context().await?, args).await,
+            Self::Snapshot(command) => run_snapshot(&context().await?, command).await.map(success),
+            Self::Auth(command) => auth::run_auth(&context().await?, command).await.map(success),
+            Self::User(command) => auth::run_user(&context().await?, command).await.map(success),
+            Self::Role(command) => auth::run_role(&context().await?, command).await.map(success),
+            Self::LoginProof(args) => auth::user_keys::login_proof(global, args).await.map(success),
+            Self::MakeMirror(args) => mirror::run(&context().await?, args).await,
+            Self::Import(args) => import::run(&context().await?, args).await,
+            Self::Check(args) => check::run(&context().await?, args).await,
+            Self::Events(args) => events::run(&context().await?, args).await,
+            Self::Top(args) => top::run(&context().await?, args).await,
+            Self::Bench(args) => bench::run(&context().await?, args).await,
+            Self::Chaos(args) => chaos::run(&context().await?, args).await,
+            Self::Doctor(args) => doctor::run(&context().await?, args).await,
+            Self::Explain(args) => explain::run(args),
+            // Invalid global options are an error here too.
+            Self::Version => context().await.and_then(|_| version()),
+            Self::Options => print_options().map(success),
         }
     }
 }
 
-fn print_options() -> Result<ExitCode, CommandError> {
-    let mut all = Command::new("options")
-        .args(common_args())
+fn print_options() -> Result<(), CommandError> {
+    let mut options = GlobalOptions::command()
         .disable_help_flag(true)
         .help_template("{options}\n");
-    output::write(all.render_help().to_string().as_bytes()).map(|()| ExitCode::SUCCESS)
+    output::write(options.render_help().to_string().as_bytes())
 }
 
 /// Prints no hint when invoked as etcdctl, because scripts may compare its output.
 fn print_explain_hint(message: &str) {
     if let Some(code) = explain::error_code_in(message).filter(|_| !is_called(ETCDCTL)) {
         output::error_line(format!("What it means: pontoon explain {code}"));
-    }
-}
-
-async fn dispatch(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    match verb {
-        "get" | "put" | "del" | "compaction" => kv::run(context, verb, matches).await,
-        "txn" => txn::run(context, matches).await,
-        "watch" => watch::run(context, matches).await,
-        "ls" | "tree" | "exists" => browse::run(context, verb, matches).await,
-        "lease" => lease::run(context, matches).await,
-        "lock" | "elect" => lock::run(context, verb, matches).await,
-        "member" => member::run(context, matches).await,
-        "endpoint" | "health" => endpoint::run(context, verb, matches).await,
-        "alarm" | "defrag" | "move-leader" | "downgrade" => maintenance::run(context, verb, matches).await,
-        "auth" | "user" | "role" => auth::run(context, verb, matches).await,
-        "login-proof" => auth::user_keys::print_login_proof(context)
-            .await
-            .map(|()| ExitCode::SUCCESS),
-        "import" => import::run(context, matches).await,
-        "make-mirror" => mirror::run(context, matches).await,
-        "check" => check::run(context, matches).await,
-        "events" => events::run(context, matches).await,
-        "top" => top::run(context, matches).await,
-        "bench" => bench::run(context, matches).await,
-        "chaos" => chaos::run(context, matches).await,
-        "doctor" => doctor::run(context, matches).await,
-        _ => version(),
     }
 }
 

@@ -15,13 +15,12 @@ use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use clap::{ArgMatches, Command};
+use clap::Parser;
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{Compare, RequestOp, TxnRequest};
 
 use super::{kv, shell_words};
-use crate::terminal::args::flag;
 use crate::terminal::args::parse_lease_id;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
@@ -46,16 +45,27 @@ the requests to run if all comparisons succeed, and the requests to run otherwis
 A comparison tests a key's create, mod, version, value or lease with =, !=, < or >. The requests are \
 get, put and del, with their usual options.";
 
-pub fn command() -> Command {
-    Command::new("txn")
-        .about("Read a transaction from stdin and run it")
-        .arg(flag("interactive", "Prompt for each part").short('i'))
-        .after_help(HELP_TXN)
+/// Read a transaction from stdin and run it
+#[derive(clap::Args)]
+#[command(after_help = HELP_TXN)]
+pub struct Args {
+    /// Prompt for each part
+    #[arg(short, long)]
+    interactive: bool,
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+/// A request in a transaction, written as on the command line.
+#[derive(Parser)]
+#[command(no_binary_name = true)]
+enum Op {
+    Get(kv::GetArgs),
+    Put(kv::PutArgs),
+    Del(kv::DelArgs),
+}
+
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     let stdin = std::io::stdin();
-    let interactive = matches.get_flag("interactive") || stdin.is_terminal();
+    let interactive = args.interactive || stdin.is_terminal();
     let lines = stdin.lock().split(b'\n').map_while(Result::ok);
     let request = read(lines, interactive)?;
     let response = context.client.txn(request).await?;
@@ -65,9 +75,9 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
 
 /// Reads a transaction. If `interactive`, prompts for each of its parts.
 fn read(mut lines: impl Iterator<Item = Vec<u8>>, interactive: bool) -> Result<TxnRequest, CommandError> {
-    let mut part = |question: &str| -> Result<Vec<Vec<u8>>, CommandError> {
+    let mut part = |prompt: &str| -> Result<Vec<Vec<u8>>, CommandError> {
         if interactive {
-            output::line(format!("{question}:"))?;
+            output::line(format!("{prompt}:"))?;
         }
         let mut part = Vec::new();
         loop {
@@ -140,33 +150,22 @@ fn parse_compare(line: &[u8]) -> Result<Compare, CommandError> {
 }
 
 fn parse_operator(rest: &[u8]) -> Option<(CompareResult, &[u8])> {
-    let signs: [(&[u8], CompareResult); 4] = [
+    let operators: [(&[u8], CompareResult); 4] = [
         (b"!=", CompareResult::NotEqual),
         (b"=", CompareResult::Equal),
         (b">", CompareResult::Greater),
         (b"<", CompareResult::Less),
     ];
-    let fits = |(sign, result): &(&[u8], CompareResult)| Some((*result, rest.strip_prefix(*sign)?));
-    signs.iter().find_map(fits)
+    let strip = |(operator, result): &(&[u8], CompareResult)| Some((*result, rest.strip_prefix(*operator)?));
+    operators.iter().find_map(strip)
 }
 
-/// get, put or del, as on the command line.
 fn parse_op(line: &[u8]) -> Result<RequestOp, CommandError> {
-    let malformed = || malformed_input("request", line);
     let words = shell_words::split(line).into_iter().map(OsString::from_vec);
-    let words: Vec<OsString> = words.collect();
-    let verb = words.first().and_then(|verb| verb.to_str()).unwrap_or_default();
-    let command = match verb {
-        "get" => kv::get_command(),
-        "put" => kv::put_command(),
-        "del" => kv::del_command(),
-        _ => return Err(malformed()),
-    };
-    let matches = command.try_get_matches_from(&words).map_err(|_| malformed())?;
-    let request = match verb {
-        "get" => Request::RequestRange(kv::get_request(&matches)?),
-        "put" => Request::RequestPut(kv::put_request(&matches, || Err(kv::no_value()))?),
-        _ => Request::RequestDeleteRange(kv::del_request(&matches)?),
+    let request = match Op::try_parse_from(words).map_err(|_| malformed_input("request", line))? {
+        Op::Get(args) => Request::RequestRange(kv::get_request(args)?),
+        Op::Put(args) => Request::RequestPut(kv::put_request(args, || Err(kv::no_value()))?),
+        Op::Del(args) => Request::RequestDeleteRange(kv::del_request(args)?),
     };
     Ok(RequestOp {
         request: Some(request),
@@ -183,8 +182,9 @@ mod tests {
 
     #[test]
     fn etcdctl_transaction_format_is_parsed() {
-        let text = "value(\"k\") = \"a b\"\nmod(\"k\") > \"3\"\n\nput k \"c d\" --lease 1f\nget --prefix k\n\ndel k\n\n";
-        let txn = read_text(text).expect("well formed");
+        let text = "value(\"k\") = \"a b\"\nmod(\"k\") > \"3\"\n\n\
+                    put k \"c d\" --lease 1f\nget --prefix k\n\ndel k\n\n";
+        let txn = read_text(text).unwrap();
         assert_eq!(
             (txn.compare.len(), txn.success.len(), txn.failure.len()),
             (2, 2, 1)
@@ -195,11 +195,11 @@ mod tests {
         );
         assert_eq!(txn.compare[1].target_union, Some(TargetUnion::ModRevision(3)));
         let Some(Request::RequestPut(put)) = &txn.success[0].request else {
-            panic!("not a put")
+            panic!("expected a put")
         };
         assert_eq!((&put.value[..], put.lease), (&b"c d"[..], 0x1f));
         let Some(Request::RequestRange(get)) = &txn.success[1].request else {
-            panic!("not a get")
+            panic!("expected a get")
         };
         assert_eq!((&get.key[..], &get.range_end[..]), (&b"k"[..], &b"l"[..]));
     }
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn keys_may_hold_any_bytes() {
-        let compare = parse_compare(br#"lease("a)\"\x00") != "7f""#).expect("well formed");
+        let compare = parse_compare(br#"lease("a)\"\x00") != "7f""#).unwrap();
         assert_eq!(&compare.key[..], b"a)\"\0");
         assert_eq!(compare.target_union, Some(TargetUnion::Lease(0x7f)));
         assert_eq!(compare.result, CompareResult::NotEqual as i32);

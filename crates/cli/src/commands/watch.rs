@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::process::{ExitCode, Stdio};
 
 use bytes::Bytes;
-use clap::{Arg, ArgMatches, Command};
+use clap::Parser;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use pontoon_client::WatchError;
@@ -16,7 +16,7 @@ use pontoon_proto::pb::mvccpb::Event;
 use tokio::sync::{mpsc, watch};
 
 use super::shell_words;
-use crate::terminal::args::{OPEN_END, flag, int, number, optional_bytes, positional, prefix_range};
+use crate::terminal::args::{OPEN_END, bytes_parser, prefix_range};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::{event_lines, quote, type_name};
@@ -44,40 +44,45 @@ With -i, these requests are read from stdin, one per line:
 
 Without KEY, the range is read from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END.";
 
-pub fn commands() -> Vec<Command> {
-    vec![command()]
+/// Watch a key or a range, and print changes as they happen
+#[derive(Parser)]
+#[command(after_help = HELP)]
+pub struct Args {
+    /// The key
+    #[arg(value_parser = bytes_parser())]
+    key: Option<Bytes>,
+    /// End of the range (exclusive)
+    #[arg(value_parser = bytes_parser())]
+    range_end: Option<Bytes>,
+    /// A command to run for each event
+    #[arg(value_name = "COMMAND", num_args = 0.., last = true)]
+    exec: Vec<OsString>,
+    /// Watch all keys with the prefix KEY
+    #[arg(long)]
+    prefix: bool,
+    /// Watch all keys greater than or equal to KEY
+    #[arg(long)]
+    from_key: bool,
+    /// Start at this revision
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    rev: Option<i64>,
+    /// Also print the previous key-value pair
+    #[arg(long)]
+    prev_kv: bool,
+    /// Request progress notifications while there are no changes
+    #[arg(long)]
+    progress_notify: bool,
+    /// Read watch requests from stdin
+    #[arg(short, long)]
+    interactive: bool,
 }
 
-fn command() -> Command {
-    let exec = Arg::new("exec")
-        .value_name("COMMAND")
-        .help("A command to run for each event")
-        .value_parser(clap::value_parser!(OsString))
-        .num_args(0..)
-        .last(true);
-    Command::new("watch")
-        .about("Watch a key or a range, and print changes as they happen")
-        .arg(positional("key", "The key"))
-        .arg(positional("range_end", "End of the range (exclusive)"))
-        .arg(exec)
-        .arg(flag("prefix", "Watch all keys with the prefix KEY"))
-        .arg(flag("from-key", "Watch all keys greater than or equal to KEY"))
-        .arg(number("rev", "Start at this revision"))
-        .arg(flag("prev-kv", "Also print the previous key-value pair"))
-        .arg(flag(
-            "progress-notify",
-            "Request progress notifications while there are no changes",
-        ))
-        .arg(flag("interactive", "Read watch requests from stdin").short('i'))
-        .after_help(HELP)
-}
-
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    if matches.get_flag("interactive") {
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    if args.interactive {
         return interactive(context).await;
     }
     let has_separator = std::env::args_os().any(|arg| arg == "--");
-    let target = WatchTarget::of(matches, has_separator)?;
+    let target = WatchTarget::new(args, has_separator)?;
     let (_progress, progress_requests) = watch::channel(());
     match follow(context, target, progress_requests).await {
         Err(WatchEnd::Failed(failed)) => Err(failed),
@@ -96,32 +101,33 @@ struct WatchTarget {
 }
 
 impl WatchTarget {
-    fn of(matches: &ArgMatches, has_separator: bool) -> Result<WatchTarget, CommandError> {
-        let exec = matches.get_many::<OsString>("exec").unwrap_or_default().cloned();
-        let exec: Vec<OsString> = exec.collect();
-        if has_separator && exec.is_empty() {
+    fn new(args: Args, has_separator: bool) -> Result<WatchTarget, CommandError> {
+        if has_separator && args.exec.is_empty() {
             return Err(CommandError::bad_arguments(
                 "bad number of arguments (found separator --, but no commands)",
             ));
         }
-        let (key, range_end) = watched_range(matches)?;
+        let (key, range_end) = watched_range(&args)?;
         let request = WatchCreateRequest {
             key,
             range_end,
-            start_revision: int(matches, "rev"),
-            progress_notify: matches.get_flag("progress-notify"),
-            prev_kv: matches.get_flag("prev-kv"),
+            start_revision: args.rev.unwrap_or(0),
+            progress_notify: args.progress_notify,
+            prev_kv: args.prev_kv,
             ..WatchCreateRequest::default()
         };
-        Ok(WatchTarget { request, exec })
+        Ok(WatchTarget {
+            request,
+            exec: args.exec,
+        })
     }
 }
 
 /// Reads the range from the arguments, falling back to the environment.
-fn watched_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
+fn watched_range(args: &Args) -> Result<(Bytes, Bytes), CommandError> {
     let from_environment = |name: &str| std::env::var_os(name).map(|value| Bytes::from(value.into_vec()));
-    let (key, end) = match optional_bytes(matches, "key") {
-        Some(key) => (Some(key), optional_bytes(matches, "range_end")),
+    let (key, end) = match args.key.clone() {
+        Some(key) => (Some(key), args.range_end.clone()),
         None => (
             from_environment("ETCDCTL_WATCH_KEY"),
             from_environment("ETCDCTL_WATCH_RANGE_END"),
@@ -130,7 +136,7 @@ fn watched_range(matches: &ArgMatches) -> Result<(Bytes, Bytes), CommandError> {
     let Some(key) = key else {
         return Err(CommandError::bad_arguments("bad number of arguments"));
     };
-    match (matches.get_flag("prefix"), matches.get_flag("from-key"), end) {
+    match (args.prefix, args.from_key, end) {
         (true, true, _) | (true, _, Some(_)) | (_, true, Some(_)) => Err(CommandError::bad_arguments(
             "RANGE_END, `--prefix` and `--from-key` are mutually exclusive",
         )),
@@ -267,7 +273,7 @@ async fn interactive(context: &Context) -> Result<ExitCode, CommandError> {
 }
 
 fn parse_watch(words: &[OsString]) -> Result<WatchTarget, String> {
-    let matches = command().try_get_matches_from(words).map_err(|error| {
+    let args = Args::try_parse_from(words).map_err(|error| {
         let text = error.to_string();
         text.lines()
             .next()
@@ -276,7 +282,7 @@ fn parse_watch(words: &[OsString]) -> Result<WatchTarget, String> {
             .to_string()
     })?;
     let has_separator = words.iter().any(|word| word == OsStr::new("--"));
-    WatchTarget::of(&matches, has_separator).map_err(|failed| failed.message)
+    WatchTarget::new(args, has_separator).map_err(|failed| failed.message)
 }
 
 /// Reads stdin on a dedicated thread, because reading from a terminal blocks.

@@ -1,106 +1,105 @@
 //! The options that all client commands share, and the client that is built from them.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use pontoon_client::{Client, Identity, Options};
 use pontoon_transport::address::is_encrypted;
-use pontoon_transport::dns::Resolver;
-use pontoon_transport::dns::parse_servers;
+use pontoon_transport::dns::{Resolver, parse_servers};
 use pontoon_transport::tls::{ClientTls, Files};
 
-use super::args::{flag, optional, parse_duration, value};
+use super::args::parse_duration;
 use super::error::{CommandError, exit};
 use super::format::{self, OutputFormat, Printable, Style};
 use super::{output, password};
 
-/// The operand of `login-proof`.
-pub const LOGIN_PROOF_USER: &str = "login-proof-user";
 /// The SRV service under which etcd publishes client URLs.
 const SERVICE: &str = "etcd-client";
 
-pub fn common_args() -> Vec<Arg> {
-    let given = [
-        value("endpoints", "Endpoints to connect to, comma-separated")
-            .default_value("127.0.0.1:2379")
-            .value_delimiter(',')
-            .action(ArgAction::Append),
-        value(
-            "user",
-            "User to authenticate as, NAME:PASSWORD; prompts for the password if it is omitted",
-        ),
-        value("password", "Password; if set, --user must contain only the name"),
-        value(
-            "identity",
-            "Authenticate with an SSH key instead of a password: a private key such as ~/.ssh/id_ed25519, \
-             or the public key if ssh-agent holds the private key",
-        ),
-        value(
-            "write-out",
-            "Output format: simple, json, fields, table or protobuf",
-        )
-        .short('w')
-        .default_value("simple"),
-        flag("hex", "Print bytes in hexadecimal"),
-        value(
-            "auth-jwt-token",
-            "Authenticate with this externally signed JWT instead of logging in",
-        ),
-        value(
-            "max-request-bytes",
-            "Accepted for compatibility with etcdctl; this client has no such limit",
-        )
-        .hide(true),
-        value(
-            "max-recv-bytes",
-            "Accepted for compatibility with etcdctl; this client has no such limit",
-        )
-        .hide(true),
-        value("dial-timeout", "Timeout for each connection attempt").default_value("800ms"),
-        value("command-timeout", "Timeout for each request").default_value("10s"),
-        value(
-            "keepalive-time",
-            "How long a connection may be idle before it is pinged",
-        )
-        .default_value("10s"),
-        value("keepalive-timeout", "How long to wait for a ping response").default_value("6s"),
-        value(
-            "cacert",
-            "TLS: CA certificates to trust (PEM) [default: the public web CAs]",
-        ),
-        value("cert", "TLS: client certificate (PEM)"),
-        value("key", "TLS: private key for --cert (PEM)").id("key-file"),
-        flag(
-            "insecure-skip-tls-verify",
-            "TLS: accept any server certificate, without verifying the server's identity",
-        ),
-        optional(
-            "insecure-transport",
-            "If false, use https:// for endpoints without a scheme",
-        ),
-        flag("debug", "Log each request to stderr"),
-    ];
-    let discovery = [
-        value(
-            "discovery-srv",
-            "Domain whose DNS SRV records list the endpoints; replaces --endpoints",
-        )
-        .short('d'),
-        value(
-            "discovery-srv-name",
-            "Suffix of the SRV service names: _etcd-client-NAME and _etcd-client-ssl-NAME",
-        ),
-        value(
-            "discovery-nameserver",
-            "DNS servers to query, such as 127.0.0.1:8600, comma-separated [default: the system's resolvers]",
-        ),
-        optional("insecure-discovery", "If false, ignore SRV records without TLS"),
-    ];
-    let all = given.into_iter().chain(discovery);
-    all.map(|arg| arg.help_heading("Global options")).collect()
+/// The options that all client commands accept, before or after the subcommand.
+#[derive(clap::Parser)]
+#[command(next_help_heading = "Global options")]
+pub struct GlobalOptions {
+    /// Endpoints to connect to, comma-separated
+    #[arg(
+        long,
+        value_name = "VALUE",
+        default_value = "127.0.0.1:2379",
+        value_delimiter = ','
+    )]
+    endpoints: Vec<String>,
+    /// User to authenticate as, NAME:PASSWORD; prompts for the password if it is omitted
+    #[arg(long, value_name = "VALUE")]
+    user: Option<String>,
+    /// Password; if set, --user must contain only the name
+    #[arg(long, value_name = "VALUE")]
+    password: Option<String>,
+    /// Authenticate with an SSH key instead of a password: a private key such as ~/.ssh/id_ed25519, or the
+    /// public key if ssh-agent holds the private key
+    #[arg(long, value_name = "VALUE")]
+    identity: Option<String>,
+    /// Output format: simple, json, fields, table or protobuf
+    #[arg(short, long, value_name = "VALUE", default_value = "simple")]
+    write_out: String,
+    /// Print bytes in hexadecimal
+    #[arg(long)]
+    hex: bool,
+    /// Authenticate with this externally signed JWT instead of logging in
+    #[arg(long, value_name = "VALUE")]
+    auth_jwt_token: Option<String>,
+    /// Accepted for compatibility with etcdctl; this client has no such limit
+    #[arg(long, value_name = "VALUE", hide = true)]
+    max_request_bytes: Option<String>,
+    /// Accepted for compatibility with etcdctl; this client has no such limit
+    #[arg(long, value_name = "VALUE", hide = true)]
+    max_recv_bytes: Option<String>,
+    /// Timeout for each connection attempt
+    #[arg(long, value_name = "VALUE", default_value = "800ms")]
+    dial_timeout: String,
+    /// Timeout for each request
+    #[arg(long, value_name = "VALUE", default_value = "10s")]
+    command_timeout: String,
+    /// How long a connection may be idle before it is pinged
+    #[arg(long, value_name = "VALUE", default_value = "10s")]
+    keepalive_time: String,
+    /// How long to wait for a ping response
+    #[arg(long, value_name = "VALUE", default_value = "6s")]
+    keepalive_timeout: String,
+    /// TLS: CA certificates to trust (PEM) [default: the public web CAs]
+    #[arg(long, value_name = "VALUE")]
+    cacert: Option<String>,
+    /// TLS: client certificate (PEM)
+    #[arg(long, value_name = "VALUE")]
+    cert: Option<String>,
+    /// TLS: private key for --cert (PEM)
+    #[arg(long = "key", value_name = "VALUE")]
+    key_file: Option<String>,
+    /// TLS: accept any server certificate, without verifying the server's identity
+    #[arg(long)]
+    insecure_skip_tls_verify: bool,
+    /// If false, use https:// for endpoints without a scheme
+    #[arg(long, value_name = "VALUE")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    insecure_transport: Option<String>,
+    /// Log each request to stderr
+    #[arg(long)]
+    debug: bool,
+    /// Domain whose DNS SRV records list the endpoints; replaces --endpoints
+    #[arg(short, long, value_name = "VALUE")]
+    discovery_srv: Option<String>,
+    /// Suffix of the SRV service names: _etcd-client-NAME and _etcd-client-ssl-NAME
+    #[arg(long, value_name = "VALUE")]
+    discovery_srv_name: Option<String>,
+    /// DNS servers to query, such as 127.0.0.1:8600, comma-separated [default: the system's resolvers]
+    #[arg(long, value_name = "VALUE")]
+    discovery_nameserver: Option<String>,
+    /// If false, ignore SRV records without TLS
+    #[arg(long, value_name = "VALUE")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    insecure_discovery: Option<String>,
 }
 
 /// The state that a command needs in addition to its own arguments.
@@ -113,58 +112,58 @@ pub struct Context {
 }
 
 impl Context {
-    /// Options may appear before the subcommand (`root`) or after it (`verb`).
-    pub async fn new(root: &ArgMatches, verb: &ArgMatches) -> Result<Context, CommandError> {
-        let settings = Settings { root, verb };
-        let format = settings.get("write-out");
-        let format = OutputFormat::parse(&format).ok_or_else(|| {
+    /// If `key_user` is set, the client authenticates as that user with an SSH key, even without
+    /// `--identity`.
+    pub(crate) async fn new(global: &GlobalOptions, key_user: Option<&str>) -> Result<Context, CommandError> {
+        let format = &global.write_out;
+        let format = OutputFormat::parse(format).ok_or_else(|| {
             CommandError::unsupported(format!(
                 "--write-out {format:?}: expected simple, json, fields, table or protobuf"
             ))
         })?;
-        let endpoints = settings.endpoints().await?;
-        let identity = settings.identity()?;
+        let endpoints = global.endpoints().await?;
+        let identity = global.identity(key_user)?;
         let options = Options {
-            dial_timeout: settings.duration("dial-timeout")?,
-            timeout: settings.duration("command-timeout")?,
-            keepalive_time: settings.duration("keepalive-time")?,
-            keepalive_timeout: settings.duration("keepalive-timeout")?,
+            dial_timeout: parse_duration("dial-timeout", &global.dial_timeout)?,
+            timeout: parse_duration("command-timeout", &global.command_timeout)?,
+            keepalive_time: parse_duration("keepalive-time", &global.keepalive_time)?,
+            keepalive_timeout: parse_duration("keepalive-timeout", &global.keepalive_timeout)?,
             login: match &identity {
                 Some(_) => None,
-                None => login(&settings.get("user"), &settings.get("password"))?,
+                None => login(or_empty(&global.user), or_empty(&global.password))?,
             },
             identity,
-            tls: settings.tls(&endpoints)?,
+            tls: global.tls(&endpoints)?,
         };
-        if settings.is_set("debug") {
-            log_calls();
+        if global.debug {
+            log_requests();
         }
         let client = Client::with(&endpoints, options.clone())?;
-        let token = settings.get("auth-jwt-token");
+        let token = or_empty(&global.auth_jwt_token);
         if !token.is_empty() {
-            client.use_token(token);
+            client.use_token(token.to_string());
         }
         Ok(Context {
             client: Arc::new(client),
             options,
             format,
             style: Style {
-                hex: settings.is_set("hex"),
+                hex: global.hex,
                 ..Style::default()
             },
         })
     }
 
     /// Prints a response in the format selected by `-w`. `simple` is its human-readable text.
-    pub fn print(&self, simple: Vec<u8>, answer: &impl Printable) -> Result<(), CommandError> {
-        match format::render(self.format, simple, answer) {
+    pub fn print(&self, simple: Vec<u8>, response: &impl Printable) -> Result<(), CommandError> {
+        match format::render(self.format, simple, response) {
             Some(bytes) => output::write(&bytes),
             None => Err(self.unsupported_format()),
         }
     }
 
-    pub fn print_line(&self, simple: String, answer: &impl Printable) -> Result<(), CommandError> {
-        self.print((simple + "\n").into_bytes(), answer)
+    pub fn print_line(&self, simple: String, response: &impl Printable) -> Result<(), CommandError> {
+        self.print((simple + "\n").into_bytes(), response)
     }
 
     /// The error for a command that does not support the selected format. For example, `get` has no table
@@ -174,48 +173,39 @@ impl Context {
     }
 }
 
-/// Reads an option from the command line, then from `PONTOONCTL_…` or `ETCDCTL_…` in the environment, and
-/// falls back to its default.
-struct Settings<'a> {
-    root: &'a ArgMatches,
-    verb: &'a ArgMatches,
-}
-
-impl Settings<'_> {
-    fn get(&self, name: &str) -> String {
-        let typed = |matches: &ArgMatches| matches.value_source(name) == Some(ValueSource::CommandLine);
-        let given = |matches: &ArgMatches| match matches.try_get_many::<String>(name) {
-            Ok(values) => values.unwrap_or_default().cloned().collect::<Vec<_>>().join(","),
-            Err(_) => if matches.get_flag(name) { "true" } else { "" }.to_string(),
-        };
-        match [self.verb, self.root].into_iter().find(|matches| typed(matches)) {
-            Some(matches) => given(matches),
-            None => env_value(name).unwrap_or_else(|| given(self.root)),
-        }
+impl GlobalOptions {
+    /// Takes each option from the command line, then from `PONTOONCTL_…` or `ETCDCTL_…` in the environment,
+    /// and falls back to its default. `matches` are those of the root command.
+    ///
+    /// Clap's `env` is not used: it supports only one variable per option, and it counts a variable as an
+    /// argument, so a command without arguments would no longer print its help.
+    pub fn resolve(matches: &ArgMatches) -> Result<GlobalOptions, clap::Error> {
+        let command = GlobalOptions::command().mut_args(|arg| {
+            let id = arg.get_id().as_str();
+            if matches.value_source(id) == Some(ValueSource::CommandLine) {
+                let values = matches.get_raw(id).unwrap_or_default();
+                return arg.default_values(values.map(OsString::from));
+            }
+            match arg.get_long().and_then(env_value) {
+                Some(value) if arg.get_action().takes_values() => arg.default_value(value),
+                Some(value) if value == "true" || value == "1" => arg.default_value("true"),
+                _ => arg,
+            }
+        });
+        GlobalOptions::from_arg_matches(&command.try_get_matches_from(["pontoon"])?)
     }
 
-    fn is_set(&self, name: &str) -> bool {
-        matches!(self.get(name).as_str(), "true" | "1")
-    }
-
-    fn duration(&self, name: &str) -> Result<Duration, CommandError> {
-        parse_duration(name, &self.get(name))
-    }
-
-    /// The key to authenticate with, if `--identity` is set or the command is `login-proof`.
-    fn identity(&self) -> Result<Option<Identity>, CommandError> {
-        let key = self.get("identity");
-        let user = self.get("user");
-        let to_prove = self.verb.try_get_one::<String>(LOGIN_PROOF_USER).ok().flatten();
-        let user = to_prove.cloned().unwrap_or(user);
-        let key = match (key.is_empty(), to_prove) {
-            (true, None) => return Ok(None),
-            (true, Some(_)) => own_key().ok_or_else(|| {
+    /// The SSH key to authenticate with, if `--identity` or `key_user` is set.
+    fn identity(&self, key_user: Option<&str>) -> Result<Option<Identity>, CommandError> {
+        let user = key_user.unwrap_or(or_empty(&self.user)).to_string();
+        let key = match (or_empty(&self.identity), key_user) {
+            ("", None) => return Ok(None),
+            ("", Some(_)) => default_ssh_key().ok_or_else(|| {
                 CommandError::bad_arguments(
                     "neither ~/.ssh/id_ed25519 nor ~/.ssh/id_ecdsa exists: specify a key with --identity",
                 )
             })?,
-            (false, _) => PathBuf::from(key),
+            (key, _) => PathBuf::from(key),
         };
         if user.is_empty() {
             Err(CommandError::bad_arguments(
@@ -228,22 +218,22 @@ impl Settings<'_> {
 
     /// TLS is enabled by any certificate option or https:// endpoint.
     fn tls(&self, endpoints: &[String]) -> Result<Option<Arc<ClientTls>>, CommandError> {
-        let path = |name| PathBuf::from(self.get(name));
+        let path = |option| PathBuf::from(or_empty(option));
         let files = Files {
-            ca: path("cacert"),
-            cert: path("cert"),
+            ca: path(&self.cacert),
+            cert: path(&self.cert),
             // Without `--cert`, `user add` treats `--key` as an SSH public key.
-            key: if self.get("cert").is_empty() {
+            key: if or_empty(&self.cert).is_empty() {
                 PathBuf::new()
             } else {
-                path("key-file")
+                path(&self.key_file)
             },
             ..Files::default()
         };
-        let skip_verify = self.is_set("insecure-skip-tls-verify");
+        let skip_verify = self.insecure_skip_tls_verify;
         let use_tls = files != Files::default()
             || skip_verify
-            || self.get("insecure-transport") == "false"
+            || or_empty(&self.insecure_transport) == "false"
             || endpoints.iter().any(|endpoint| is_encrypted(endpoint));
         tls(files, skip_verify, use_tls)
     }
@@ -251,32 +241,23 @@ impl Settings<'_> {
     /// `--endpoints`, or the endpoints discovered by DNS. Fails if DNS returns no allowed endpoint, because
     /// the default endpoint could belong to another cluster.
     async fn endpoints(&self) -> Result<Vec<String>, CommandError> {
-        let domain = self.get("discovery-srv");
+        let domain = or_empty(&self.discovery_srv);
         if domain.is_empty() {
-            let endpoints = self.get("endpoints");
-            let named = endpoints
-                .split(',')
-                .map(str::trim)
-                .filter(|endpoint| !endpoint.is_empty());
-            return Ok(named.map(str::to_string).collect());
+            let endpoints = self.endpoints.iter().map(|endpoint| endpoint.trim().to_string());
+            return Ok(endpoints.filter(|endpoint| !endpoint.is_empty()).collect());
         }
-        let servers = parse_servers(&self.get("discovery-nameserver"));
+        let servers = parse_servers(or_empty(&self.discovery_nameserver));
         let servers = servers
             .map_err(|error| CommandError::bad_arguments(format!("--discovery-nameserver: {error:#}")))?;
         let found = Resolver::new(&servers)
-            .urls(SERVICE, &self.get("discovery-srv-name"), &domain)
+            .urls(SERVICE, or_empty(&self.discovery_srv_name), domain)
             .await;
         let mut urls = found
             .map_err(|error| CommandError::new(exit::BAD_CONNECTION, format!("--discovery-srv: {error}")))?;
-        let is_allowed = |url: &String| {
-            if self.get("insecure-discovery") == "false" {
-                url.starts_with("https://")
-            } else {
-                true
-            }
-        };
         let all = urls.len();
-        urls.retain(is_allowed);
+        if or_empty(&self.insecure_discovery) == "false" {
+            urls.retain(|url| url.starts_with("https://"));
+        }
         match (urls.is_empty(), all) {
             (false, _) => Ok(urls),
             (true, 0) => Err(CommandError::new(
@@ -293,16 +274,21 @@ impl Settings<'_> {
     }
 }
 
+/// An empty option means the same as an absent one.
+fn or_empty(option: &Option<String>) -> &str {
+    option.as_deref().unwrap_or_default()
+}
+
 /// Pontoon's variables take precedence over etcdctl's.
-fn env_value(name: &str) -> Option<String> {
-    let upper = name.trim_end_matches("-file").to_uppercase().replace('-', "_");
-    let ours = ["PONTOONCTL_", "ETCDCTL_"];
-    ours.iter()
-        .find_map(|prefix| std::env::var(format!("{prefix}{upper}")).ok())
+fn env_value(flag: &str) -> Option<String> {
+    let name = flag.to_uppercase().replace('-', "_");
+    ["PONTOONCTL_", "ETCDCTL_"]
+        .iter()
+        .find_map(|prefix| std::env::var(format!("{prefix}{name}")).ok())
 }
 
 /// The user's SSH key, in OpenSSH's default location.
-fn own_key() -> Option<PathBuf> {
+fn default_ssh_key() -> Option<PathBuf> {
     let directory = std::env::home_dir()?.join(".ssh");
     let keys = ["id_ed25519", "id_ecdsa"].map(|name| directory.join(name));
     keys.into_iter().find(|key| key.exists())
@@ -334,7 +320,7 @@ pub fn login(user: &str, password: &str) -> Result<Option<(String, String)>, Com
     }
 }
 
-fn log_calls() {
+fn log_requests() {
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter("pontoon=debug")
         .with_writer(std::io::stderr);

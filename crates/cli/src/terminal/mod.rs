@@ -1,17 +1,17 @@
 //! Building blocks for client commands: arguments, the cluster connection, output formats and exit codes.
 //!
-//! Code belongs here if both etcdctl's subcommands ([`crate::commands`]) and the cluster tools ([`crate::tools`])
-//! need it. It uses the client, and depends on neither of those modules.
+//! Code belongs here if both etcdctl's subcommands ([`crate::commands`]) and the cluster tools
+//! ([`crate::tools`]) need it. It uses the client, and depends on neither of those modules.
 //!
 //! Data goes to stdout, everything else to stderr.
 
-pub mod args;
+pub(crate) mod args;
 pub mod context;
 pub mod error;
 pub mod format;
-pub mod health;
+pub(crate) mod health;
 pub mod output;
-pub mod password;
-pub mod shown;
-pub mod signals;
+pub(crate) mod password;
+pub(crate) mod shown;
+pub(crate) mod signals;
 pub mod text_file;

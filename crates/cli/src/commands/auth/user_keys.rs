@@ -5,7 +5,6 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
-use clap::{ArgMatches, Command};
 use pontoon_proto::pb::authpb::PublicKey;
 use pontoon_proto::pb::pontoon::client::{
     AddKeyRequest, ListKeysRequest, ListKeysResponse, RevokeKeyRequest,
@@ -13,8 +12,7 @@ use pontoon_proto::pb::pontoon::client::{
 use sha2::{Digest, Sha256};
 use ssh_key::PublicKey as SshKey;
 
-use crate::terminal::args::{positional_text, text};
-use crate::terminal::context::{Context, LOGIN_PROOF_USER};
+use crate::terminal::context::{Context, GlobalOptions};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
 use crate::terminal::shown::shown;
@@ -28,24 +26,23 @@ the agent holds the key.
 Example:
   etcdctl --user alice --password \"$(pontoon login-proof alice)\" get app/ --prefix";
 
-pub fn login_proof_command() -> Command {
-    Command::new("login-proof")
-        .about("Print a one-time login signature to use in place of a password")
-        .arg(
-            positional_text(LOGIN_PROOF_USER, "User to authenticate as")
-                .value_name("USER")
-                .required(true),
-        )
-        .after_help(HELP_LOGIN_PROOF)
+/// Print a one-time login signature to use in place of a password
+#[derive(clap::Args)]
+#[command(after_help = HELP_LOGIN_PROOF)]
+pub struct LoginProofArgs {
+    /// User to authenticate as
+    #[arg(value_name = "USER")]
+    username: String,
 }
 
-pub async fn print_login_proof(context: &Context) -> Result<(), CommandError> {
+pub async fn login_proof(global: &GlobalOptions, args: LoginProofArgs) -> Result<(), CommandError> {
+    let context = Context::new(global, Some(&args.username)).await?;
     output::line(context.client.login_proof().await?)
 }
 
 /// Reads the keys in a file, one per line, as in `id_ed25519.pub` and `authorized_keys`.
 pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
-    let unusable = |why: String| CommandError::bad_arguments(format!("{path}: {why}"));
+    let invalid = |reason: String| CommandError::bad_arguments(format!("{path}: {reason}"));
     let bytes = match path {
         "-" => {
             let mut bytes = Vec::new();
@@ -53,17 +50,17 @@ pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
         }
         _ => std::fs::read(Path::new(path)),
     };
-    let bytes = bytes.map_err(|error| unusable(error.to_string()))?;
-    let file = crate::terminal::text_file::decode(&bytes).map_err(|error| unusable(error.to_string()))?;
+    let bytes = bytes.map_err(|error| invalid(error.to_string()))?;
+    let file = crate::terminal::text_file::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
     let lines = file.lines().map(str::trim);
     let keys: Result<Vec<_>, _> = lines
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
         .map(parse_key)
         .collect();
     match keys {
-        Ok(keys) if keys.is_empty() => Err(unusable("no public key found".to_string())),
+        Ok(keys) if keys.is_empty() => Err(invalid("no public key found".to_string())),
         Ok(keys) => Ok(keys),
-        Err(error) => Err(unusable(format!(
+        Err(error) => Err(invalid(format!(
             "invalid public key; expected a file such as ~/.ssh/id_ed25519.pub ({error})"
         ))),
     }
@@ -91,9 +88,7 @@ pub async fn add(context: &Context, user: &str, keys: Vec<PublicKey>) -> Result<
 }
 
 /// Revokes a key, identified by its fingerprint or its file.
-pub async fn revoke(context: &Context, matches: &ArgMatches) -> Result<(), CommandError> {
-    let user = text(matches, "username");
-    let wanted = text(matches, "public-key");
+pub async fn revoke(context: &Context, user: &str, wanted: &str) -> Result<(), CommandError> {
     let keys = if wanted.starts_with("SHA256:") {
         let known = list_keys(context, user).await?.keys;
         let key = known.into_iter().find(|key| fingerprint(key) == wanted);
@@ -147,7 +142,7 @@ mod tests {
     fn openssh_public_keys_are_parsed() {
         let line =
             "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGxWHjYVkwBv2yc5WdDE+SOImJKQN1aUj0LwIFt8GZSa alice@laptop";
-        let key = parse_key(line).expect("a key");
+        let key = parse_key(line).unwrap();
         assert_eq!((&key.comment[..], key.blob.len()), ("alice@laptop", 51));
         for bad in ["", "ssh-ed25519", "alice:secret", "ssh-ed25519 AAAA x"] {
             assert!(parse_key(bad).is_err(), "{bad}");

@@ -11,31 +11,25 @@ mod startup;
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Command};
 use pontoon_proto::error::Error;
 
 use self::advice::advice;
 use self::others::{ALIASES, OTHERS};
 use self::startup::STARTUP;
-use crate::terminal::args::{positional_text, text};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
 
-pub fn command() -> Command {
-    Command::new("explain")
-        .about("Explain an error: its meaning, its usual cause and how to fix it")
-        .long_about(
-            "Explain an error: its meaning, its usual cause and how to fix it.\n\nCODE is the code printed \
-             with an error, or the error message. Without CODE, all codes are listed.",
-        )
-        .arg(positional_text(
-            "code",
-            "Error code or message, such as no-space or \"etcdserver: mvcc: database space exceeded\"",
-        ))
+/// Explain an error: its meaning, its usual cause and how to fix it.
+///
+/// CODE is the code printed with an error, or the error message. Without CODE, all codes are listed.
+#[derive(clap::Args)]
+pub struct Args {
+    /// Error code or message, such as no-space or "etcdserver: mvcc: database space exceeded"
+    code: Option<String>,
 }
 
-pub fn run(matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let wanted = text(matches, "code");
+pub fn run(args: Args) -> Result<ExitCode, CommandError> {
+    let wanted = args.code.as_deref().unwrap_or_default();
     if wanted.is_empty() {
         let width = explanations()
             .iter()
@@ -129,8 +123,8 @@ fn explanations() -> Vec<Explanation> {
 
 fn kebab(name: &str) -> String {
     let mut kebab = String::new();
-    for (at, letter) in name.char_indices() {
-        if letter.is_uppercase() && at > 0 {
+    for (index, letter) in name.char_indices() {
+        if letter.is_uppercase() && index > 0 {
             kebab.push('-');
         }
         kebab.extend(letter.to_lowercase());
@@ -141,6 +135,7 @@ fn kebab(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::path::Path;
 
     use super::*;
 
@@ -170,19 +165,19 @@ mod tests {
         let mut depth = 0;
         let mut text = String::new();
         let mut in_text = false;
-        let mut in_place = false;
+        let mut in_placeholder = false;
         let mut letters = source.chars();
         while let Some(letter) = letters.next() {
             match letter {
                 '"' if in_text => return Some(text),
                 '"' => in_text = true,
                 '\\' if in_text => text.extend(letters.next()),
-                '{' if in_text => in_place = true,
-                '}' if in_place => {
-                    in_place = false;
+                '{' if in_text => in_placeholder = true,
+                '}' if in_placeholder => {
+                    in_placeholder = false;
                     text.push('X');
                 }
-                _ if in_place => {}
+                _ if in_placeholder => {}
                 _ if in_text => text.push(letter),
                 '(' => depth += 1,
                 ')' if depth == 1 => return None,
@@ -195,17 +190,18 @@ mod tests {
 
     #[test]
     fn every_status_message_has_an_explanation() {
-        let mut dirs = vec!["src/api".into(), "src/http".into()];
+        let server = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../src");
+        let mut dirs = vec![server.join("api"), server.join("http")];
         let mut unknown = Vec::new();
         let mut known = 0;
         while let Some(dir) = dirs.pop() {
-            for entry in std::fs::read_dir::<std::path::PathBuf>(dir).expect("a directory") {
-                let path = entry.expect("an entry").path();
+            for entry in std::fs::read_dir(dir).unwrap() {
+                let path = entry.unwrap().path();
                 if path.is_dir() {
                     dirs.push(path);
                     continue;
                 }
-                let source = std::fs::read(&path).expect("a file");
+                let source = std::fs::read(&path).unwrap();
                 let source = String::from_utf8_lossy(&source);
                 let product = source.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
                 for call in product.split("Status::").skip(1) {

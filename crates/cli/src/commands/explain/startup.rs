@@ -7,7 +7,8 @@ pub(super) const STARTUP: &[Other] = &[
         code: "takeover-failed",
         texts: &["cannot take over"],
         grpc: "none",
-        meaning: "The data directory has etcd's data, which Pontoon could not convert. etcd's files are unchanged.",
+        meaning: "The data directory has etcd's data, which Pontoon could not convert. etcd's files are \
+                  unchanged.",
         cause: "The rest of the message names the cause.",
         next: "Fix the cause and start again, or start etcd again; see docs/operating/from-etcd.md.",
     },
@@ -30,16 +31,19 @@ pub(super) const STARTUP: &[Other] = &[
         ],
         grpc: "none",
         meaning: "etcd's database may lack acknowledged writes, so Pontoon does not serve it.",
-        cause: "etcd crashed or was stopped during writes, or it is etcd 3.4 and the last write was not a put.",
+        cause: "etcd crashed or was stopped during writes, or it is etcd 3.4 and the last write was not a \
+                put.",
         next: "Start etcd again on all members, put any key, shut etcd down gracefully, and start Pontoon.",
     },
     Other {
         code: "etcd-wal-missing",
         texts: &["etcd's WAL was not found"],
         grpc: "none",
-        meaning: "Without the WAL, Pontoon can't determine etcd's members or check that the database is complete.",
+        meaning: "Without the WAL, Pontoon can't determine etcd's members or check that the database is \
+                  complete.",
         cause: "etcd ran with --wal-dir and Pontoon does not, or only the database was copied.",
-        next: "Set --wal-dir as it was for etcd, or run pontoon snapshot restore --skip-hash-check with the database.",
+        next: "Set --wal-dir as it was for etcd, or run pontoon snapshot restore --skip-hash-check with the \
+               database.",
     },
     Other {
         code: "takeover-waiting",
@@ -49,10 +53,11 @@ pub(super) const STARTUP: &[Other] = &[
             "the data of a different etcd cluster",
         ],
         grpc: "none",
-        meaning: "The new cluster starts once all of etcd's voters run Pontoon at the peer URLs that etcd stored.",
+        meaning: "The new cluster starts once all of etcd's voters run Pontoon at the peer URLs that etcd \
+                  stored.",
         cause: "A voter is down, still runs etcd, or failed its own takeover.",
-        next: "Start Pontoon on that voter, with an empty data directory if its data is lost; or start etcd again and remove \
-               the member.",
+        next: "Start Pontoon on that voter, with an empty data directory if its data is lost; or start etcd \
+               again and remove the member.",
     },
     Other {
         code: "takeover-left-out",
@@ -62,9 +67,10 @@ pub(super) const STARTUP: &[Other] = &[
         ],
         grpc: "none",
         meaning: "This member's etcd data is not part of the new cluster.",
-        cause: "The member was removed from etcd or never caught up, or a backup was restored on this member only.",
-        next: "To join the cluster, remove member/ from the data directory and start with --join. To restore a backup, \
-               restore it on all members.",
+        cause: "The member was removed from etcd or never caught up, or a backup was restored on this member \
+                only.",
+        next: "To join the cluster, remove member/ from the data directory and start with --join. To restore \
+               a backup, restore it on all members.",
     },
     Other {
         code: "members-differ",
@@ -74,24 +80,30 @@ pub(super) const STARTUP: &[Other] = &[
             "a quorum of etcd's voters has no data",
         ],
         grpc: "none",
-        meaning: "The members can't determine which data the new cluster should start with, so none of them serves.",
-        cause: "They were restored from different files, etcd's members had diverged, or too many data directories are empty.",
-        next: "Choose one backup or member/snap/db, run pontoon snapshot restore with it on one member, and start the others \
-               with empty data directories.",
+        meaning: "The members can't determine which data the new cluster should start with, so none of them \
+                  serves.",
+        cause: "They were restored from different files, etcd's members had diverged, or too many data \
+                directories are empty.",
+        next: "Choose one backup or member/snap/db, run pontoon snapshot restore with it on one member, and \
+               start the others with empty data directories.",
     },
     Other {
         code: "two-members",
         texts: &["holds two members"],
         grpc: "none",
-        meaning: "The data directory has a Pontoon member and other data. Serving either one could lose writes.",
-        cause: "etcd ran on the directory after the takeover, or a backup was restored alongside the member's files.",
-        next: "Decide which data is current, and move the other files out of the directory, as the message describes.",
+        meaning: "The data directory has a Pontoon member and other data. Serving either one could lose \
+                  writes.",
+        cause: "etcd ran on the directory after the takeover, or a backup was restored alongside the \
+                member's files.",
+        next: "Decide which data is current, and move the other files out of the directory, as the message \
+               describes.",
     },
     Other {
         code: "etcd-fenced",
         texts: &["member/snap/.touch: not a directory"],
         grpc: "none",
-        meaning: "etcd refused to start on a data directory that Pontoon uses, where it would have served stale data.",
+        meaning: "etcd refused to start on a data directory that Pontoon uses, where it would have served \
+                  stale data.",
         cause: "An upgrade, such as kubeadm upgrade, restored etcd's image or binary.",
         next: "Run Pontoon again, or follow Back to etcd in docs/operating/from-etcd.md.",
     },
@@ -100,7 +112,8 @@ pub(super) const STARTUP: &[Other] = &[
         texts: &["no healthy copy was found", "times in a row: replace its disk"],
         grpc: "none",
         meaning: "A file of the member's state or snapshot is damaged, and the member could not repair it.",
-        cause: "The disk is failing, and no other member provided a healthy copy, or the damage keeps coming back.",
+        cause: "The disk is failing, and no other member provided a healthy copy, or the damage keeps coming \
+                back.",
         next: "Start another member and then this one, or restore a backup; see docs/operating/members.md.",
     },
     Other {

@@ -1,12 +1,12 @@
 //! `lock` and `elect`: distributed locks and leader election.
 //!
-//! The command itself waits in the queue ([`queue`]), so it survives the failure of any member.
+//! The command itself waits in the queue (`queue.rs`), so it survives the failure of any member.
 //!
 //! Both depend on a [`Session`], a lease that is kept alive. If this process dies, the lease soon expires,
 //! which releases the lock or the leadership. On a graceful exit, including Ctrl-C, it revokes the lease, so
 //! the next waiter can proceed immediately.
 
-pub mod queue;
+mod queue;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -15,14 +15,13 @@ use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::{Arg, ArgMatches, Command};
 use pontoon_client::{ClientError, Session, retry};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 use pontoon_proto::pb::v3electionpb::LeaderRequest;
 use rustix::process::{Pid, kill_process};
 use tokio::process::Child;
 
-use crate::terminal::args::{bytes, flag, int, number, optional_bytes, positional};
+use crate::terminal::args::bytes_parser;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::pair_lines;
@@ -54,47 +53,41 @@ Examples:
   pontoon elect primary \"$(hostname)\"
   pontoon elect -l primary";
 
-pub fn commands() -> Vec<Command> {
-    let exec = Arg::new("exec")
-        .value_name("COMMAND")
-        .help("A command to run while the lock is held")
-        .value_parser(clap::value_parser!(OsString))
-        .num_args(0..)
-        .trailing_var_arg(true);
-    vec![
-        Command::new("lock")
-            .about("Acquire a lock, and optionally run a command while holding it")
-            .arg(positional("name", "Lock name").required(true))
-            .arg(exec)
-            .arg(
-                number(
-                    "ttl",
-                    "Seconds until the lock is released if its holder dies [default: 10]",
-                )
-                .default_value("10"),
-            )
-            .after_help(HELP_LOCK),
-        Command::new("elect")
-            .about("Campaign in a leader election, or observe it")
-            .arg(positional("name", "Election name").required(true))
-            .arg(positional(
-                "proposal",
-                "Value to publish while this candidate is the leader",
-            ))
-            .arg(flag("listen", "Observe the election and print each leader").short('l'))
-            .after_help(HELP_ELECT),
-    ]
+/// Acquire a lock, and optionally run a command while holding it
+#[derive(clap::Args)]
+#[command(after_help = HELP_LOCK)]
+pub struct LockArgs {
+    /// Lock name
+    #[arg(value_parser = bytes_parser())]
+    name: Bytes,
+    /// A command to run while the lock is held
+    #[arg(num_args = 0.., trailing_var_arg = true)]
+    command: Vec<OsString>,
+    /// Seconds until the lock is released if its holder dies
+    #[arg(long, value_name = "N", default_value_t = 10, allow_negative_numbers = true)]
+    ttl: i64,
 }
 
-pub async fn run(context: &Context, verb: &str, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    if verb == "lock" {
-        return lock(context, matches).await;
-    }
-    let proposal = optional_bytes(matches, "proposal");
-    match (matches.get_flag("listen"), proposal) {
-        (true, Some(_)) => Err(CommandError::bad_arguments("proposal given but -l is set")),
-        (_, None) => observe(context, matches).await,
-        (_, Some(value)) => campaign(context, bytes(matches, "name"), value).await,
+/// Campaign in a leader election, or observe it
+#[derive(clap::Args)]
+#[command(after_help = HELP_ELECT)]
+pub struct ElectArgs {
+    /// Election name
+    #[arg(value_parser = bytes_parser())]
+    name: Bytes,
+    /// Value to publish while this candidate is the leader
+    #[arg(value_parser = bytes_parser())]
+    proposal: Option<Bytes>,
+    /// Observe the election and print each leader
+    #[arg(short, long)]
+    listen: bool,
+}
+
+pub async fn elect(context: &Context, args: ElectArgs) -> Result<ExitCode, CommandError> {
+    match args.proposal {
+        Some(_) if args.listen => Err(CommandError::bad_arguments("proposal given but -l is set")),
+        Some(value) => campaign(context, args.name, value).await,
+        None => observe(context, args.name).await,
     }
 }
 
@@ -108,22 +101,19 @@ async fn campaign(context: &Context, name: Bytes, value: Bytes) -> Result<ExitCo
         signals.received().await;
         Ok(ExitCode::SUCCESS)
     };
-    let outcome = while_session_lives(&session, leading).await;
+    let outcome = unless_session_lost(&session, leading).await;
     close_session(session, outcome).await
 }
 
-async fn lock(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let name = bytes(matches, "name");
-    let ttl = int(matches, "ttl");
-    let command = matches.get_many::<OsString>("exec").unwrap_or_default().cloned();
-    let command: Vec<OsString> = command.collect();
+pub async fn lock(context: &Context, args: LockArgs) -> Result<ExitCode, CommandError> {
+    let LockArgs { name, command, ttl } = args;
     let mut signals = Signals::listen()?;
     let session = Session::open(context.client.clone(), ttl).await?;
     let locking = async {
         let turn = queue::wait_for_turn(&context.client, &name, session.lease(), Bytes::new(), report);
         signals.unless_interrupted(turn).await
     };
-    let outcome = match while_session_lives(&session, locking).await {
+    let outcome = match unless_session_lost(&session, locking).await {
         Err(failed) => Err(failed),
         Ok(owned) if command.is_empty() => {
             let holding = async {
@@ -131,7 +121,7 @@ async fn lock(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comma
                 signals.received().await;
                 Ok(ExitCode::SUCCESS)
             };
-            while_session_lives(&session, holding).await
+            unless_session_lost(&session, holding).await
         }
         Ok(owned) => run_command(&session, &mut signals, &command, &owned.key, owned.revision).await,
     };
@@ -139,7 +129,7 @@ async fn lock(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Comma
 }
 
 /// Runs `work`, unless the session is lost first.
-async fn while_session_lives<T>(
+async fn unless_session_lost<T>(
     session: &Session,
     work: impl Future<Output = Result<T, CommandError>>,
 ) -> Result<T, CommandError> {
@@ -234,8 +224,7 @@ fn exit_code(status: std::io::Result<ExitStatus>) -> Result<ExitCode, CommandErr
 }
 
 /// Prints each new leader. Fails over to another endpoint if the connection is lost.
-async fn observe(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
-    let name = bytes(matches, "name");
+async fn observe(context: &Context, name: Bytes) -> Result<ExitCode, CommandError> {
     let mut signals = Signals::listen()?;
     let observing = async {
         let mut last = 0;

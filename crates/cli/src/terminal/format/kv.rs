@@ -266,14 +266,15 @@ mod tests {
     #[test]
     fn fields_output_matches_etcdctl() {
         let fields = range().fields().map(|fields| fields.0).unwrap_or_default();
-        let (head, rest) = fields.split_once("\"Key\"").expect("a key");
+        let (head, rest) = fields.split_once("\"Key\"").unwrap();
         assert_eq!(
             head,
             "\"ClusterID\" : 1\n\"MemberID\" : 2\n\"Revision\" : 3\n\"RaftTerm\" : 4\n"
         );
         assert_eq!(
             rest,
-            " : \"k\"\n\"CreateRevision\" : 2\n\"ModRevision\" : 3\n\"Version\" : 2\n\"Value\" : \"v\"\n\"Lease\" : 0\n\
+            " : \"k\"\n\"CreateRevision\" : 2\n\"ModRevision\" : 3\n\"Version\" : 2\n\
+             \"Value\" : \"v\"\n\"Lease\" : 0\n\
              \"More\" : false\n\"Count\" : 1\n"
         );
     }

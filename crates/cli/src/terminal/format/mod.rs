@@ -4,12 +4,12 @@
 //! `fields`, `table` and `protobuf`. The human-readable format, `simple`, often includes parts of the
 //! request, so each command builds it.
 
-pub mod auth;
-pub mod cluster;
-pub mod endpoint;
-pub mod kv;
-pub mod lease;
-pub mod watch;
+mod auth;
+mod cluster;
+mod endpoint;
+mod kv;
+mod lease;
+mod watch;
 
 pub use auth::{range_name, role_lines};
 use base64::Engine;
@@ -204,7 +204,8 @@ macro_rules! only_header {
         $(
             impl crate::terminal::format::Printable for $response {
                 fn json(&self) -> serde_json::Value {
-                    crate::terminal::format::json_object_omitempty(vec![("header", crate::terminal::format::json_header(self.header.as_ref()))])
+                    let header = crate::terminal::format::json_header(self.header.as_ref());
+                    crate::terminal::format::json_object_omitempty(vec![("header", header)])
                 }
                 fn fields(&self) -> Option<crate::terminal::format::Fields> {
                     Some(crate::terminal::format::Fields::with_header(self.header.as_ref()))
