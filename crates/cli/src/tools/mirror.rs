@@ -174,8 +174,8 @@ impl Destination {
             key,
             range_end,
             start_revision: from,
-            // Progress notifications keep the watch's position current while the range is idle. Without them a
-            // reconnect could ask for a compacted revision.
+            // Progress notifications keep the watch's position current while the range is idle. Without them
+            // a reconnect could ask for a compacted revision.
             progress_notify: true,
             ..WatchCreateRequest::default()
         };

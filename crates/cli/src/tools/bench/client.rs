@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
-use pontoon_proto::pb::etcdserverpb::response_op::Response as Answer;
+use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
@@ -176,14 +176,14 @@ impl Client {
 
     async fn put(&mut self) -> Result<Outcome, Status> {
         let key = self.next_key();
-        let pair = self.put_request(key);
-        self.send_put(pair).await
+        let request = self.put_request(key);
+        self.send_put(request).await
     }
 
-    async fn send_put(&mut self, pair: PutRequest) -> Result<Outcome, Status> {
+    async fn send_put(&mut self, request: PutRequest) -> Result<Outcome, Status> {
         let at = self.next_connection();
-        let answer = self.grpc_clients[at].call_unary::<PutResponse>(Method::Put, &pair);
-        self.timeout.apply(answer).await?;
+        let response = self.grpc_clients[at].call_unary::<PutResponse>(Method::Put, &request);
+        self.timeout.apply(response).await?;
         Ok(Outcome::Done)
     }
 
@@ -210,8 +210,8 @@ impl Client {
         };
         let at = self.next_connection();
         let mut found = FieldCounter::of(RANGE_RESPONSE_KVS);
-        let answer = self.grpc_clients[at].call(Method::Range, &request, &mut found);
-        self.timeout.apply(answer).await?;
+        let response = self.grpc_clients[at].call(Method::Range, &request, &mut found);
+        self.timeout.apply(response).await?;
         Ok(if found.count()? == expected {
             Outcome::Done
         } else {
@@ -222,13 +222,13 @@ impl Client {
     async fn compare_and_swap(&mut self) -> Result<Outcome, Status> {
         let number = self.generator.next_key_number();
         let key = self.shared.plan.space.key(number);
-        let pair = self.put_request(key.clone());
-        let request = compare_and_swap_request(key, self.shared.revision(number), pair);
+        let put = self.put_request(key.clone());
+        let request = compare_and_swap_request(key, self.shared.revision(number), put);
         let at = self.next_connection();
-        let answer = self.grpc_clients[at].call_unary(Method::Txn, &request);
-        let answer: TxnResponse = self.timeout.apply(answer).await?;
-        self.shared.update_revision(number, revision_of(&answer));
-        Ok(if answer.succeeded {
+        let response = self.grpc_clients[at].call_unary(Method::Txn, &request);
+        let response: TxnResponse = self.timeout.apply(response).await?;
+        self.shared.update_revision(number, revision_of(&response));
+        Ok(if response.succeeded {
             Outcome::Done
         } else {
             Outcome::Missed
@@ -239,9 +239,9 @@ impl Client {
         let Some(fan_out) = self.shared.fan_out.clone() else {
             return Err(Status::internal("no watchers are running"));
         };
-        let mut pair = self.put_request(self.shared.plan.space.key(0));
-        pair.value = fan_out.with_timestamp(started, &pair.value);
-        let written = self.send_put(pair).await;
+        let mut request = self.put_request(self.shared.plan.space.key(0));
+        request.value = fan_out.with_timestamp(started, &request.value);
+        let written = self.send_put(request).await;
         fan_out.record_write(written.is_ok());
         written
     }
@@ -250,8 +250,8 @@ impl Client {
         let ttl = self.shared.plan.ttl_s;
         let at = self.next_connection();
         let request = LeaseGrantRequest { ttl, id: 0 };
-        let answer = self.grpc_clients[at].call_unary::<LeaseGrantResponse>(Method::Grant, &request);
-        Ok(self.timeout.apply(answer).await?.id)
+        let response = self.grpc_clients[at].call_unary::<LeaseGrantResponse>(Method::Grant, &request);
+        Ok(self.timeout.apply(response).await?.id)
     }
 
     async fn renew(&mut self) -> Result<Outcome, Status> {
@@ -290,14 +290,14 @@ impl Renewal {
     }
 
     async fn next_ttl(&mut self) -> Result<i64, Status> {
-        let answer: Option<LeaseKeepAliveResponse> = self.stream.next().await?;
+        let response: Option<LeaseKeepAliveResponse> = self.stream.next().await?;
         let ended = || Status::unavailable("the stream has ended");
-        Ok(answer.ok_or_else(ended)?.ttl)
+        Ok(response.ok_or_else(ended)?.ttl)
     }
 }
 
-/// Builds a transaction that puts `pair` if the key's revision is `known`, and otherwise reads the revision.
-fn compare_and_swap_request(key: Bytes, known: i64, pair: PutRequest) -> TxnRequest {
+/// Builds a transaction that runs `put` if the key's revision is `known`, and otherwise reads the revision.
+fn compare_and_swap_request(key: Bytes, known: i64, put: PutRequest) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
     };
@@ -314,18 +314,18 @@ fn compare_and_swap_request(key: Bytes, known: i64, pair: PutRequest) -> TxnRequ
             range_end: Bytes::new(),
             target_union: Some(TargetUnion::ModRevision(known)),
         }],
-        success: vec![op(Op::RequestPut(pair))],
+        success: vec![op(Op::RequestPut(put))],
         failure: vec![op(Op::RequestRange(read))],
     }
 }
 
 /// The key's revision after [`compare_and_swap_request`].
-fn revision_of(answer: &TxnResponse) -> i64 {
-    if answer.succeeded {
-        return answer.header.as_ref().map_or(0, |header| header.revision);
+fn revision_of(response: &TxnResponse) -> i64 {
+    if response.succeeded {
+        return response.header.as_ref().map_or(0, |header| header.revision);
     }
-    match answer.responses.first().and_then(|op| op.response.as_ref()) {
-        Some(Answer::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
+    match response.responses.first().and_then(|op| op.response.as_ref()) {
+        Some(OpResponse::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
         _ => 0,
     }
 }

@@ -1,8 +1,9 @@
 //! The delivery of events from one writer to many watchers.
 //!
-//! All watchers watch the key that is written. Its value begins with the time of the write, so each watcher knows the
-//! event's latency. An operation of this workload is the delivery of one event to one watcher. The writer may be only a
-//! few writes ahead of the watchers; otherwise the benchmark would measure the length of queues.
+//! All watchers watch the key that is written. Its value begins with the time of the write, so each watcher
+//! can compute the event's latency. An operation of this workload is the delivery of one event to one
+//! watcher. The writer may be only a few writes ahead of the watchers; otherwise the benchmark would measure
+//! the length of queues.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -208,10 +209,10 @@ mod tests {
         };
         let message = message.encode_to_vec();
         let record = || fan_out.record_events(&message, from, &interval, &stats);
-        record().expect("a message");
+        record().unwrap();
         assert_eq!(fan_out.capacity.available_permits(), 0);
-        record().expect("a message");
+        record().unwrap();
         assert_eq!(fan_out.capacity.available_permits(), 1);
-        assert_eq!(lock(&stats).answered, 2);
+        assert_eq!(lock(&stats).completed, 2);
     }
 }

@@ -1,7 +1,7 @@
 //! The keys of a benchmark: their names, their distribution, and the values written to them.
 //!
-//! Keys are numbers below the size of the key space, with a prefix and leading zeros. So all keys have the same length
-//! and sort by number: key 17 of `/bench/`, 12 bytes long, is `/bench/00017`.
+//! Keys are numbers below the size of the key space, with a prefix and leading zeros. So all keys have the
+//! same length and sort by number: key 17 of `/bench/`, 12 bytes long, is `/bench/00017`.
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -162,7 +162,7 @@ mod tests {
     }
 
     fn generator(distribution: Distribution, client: u64) -> DataGenerator {
-        DataGenerator::new(distribution, 1000, 7, client, 4).expect("valid parameters")
+        DataGenerator::new(distribution, 1000, 7, client, 4).unwrap()
     }
 
     fn numbers(distribution: Distribution, client: u64, count: usize) -> Vec<u64> {
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn keys_have_equal_length_and_sort_by_number() {
-        let space = space(8, 10_000).expect("the keys fit");
+        let space = space(8, 10_000).unwrap();
         assert_eq!(space.key(17), "/b/00017");
         assert!(space.key(99) < space.key(100));
         assert_eq!(space.number_of(b"/b/00017"), Some(17));
@@ -211,9 +211,9 @@ mod tests {
     fn zipf_has_a_few_scattered_hot_keys() {
         let mut times = vec![0; 1000];
         for number in numbers(Distribution::Zipf { skew: 0.99 }, 0, 20_000) {
-            times[usize::try_from(number).expect("small")] += 1;
+            times[usize::try_from(number).unwrap()] += 1;
         }
-        let second = usize::try_from(SCATTER % 1000).expect("small");
+        let second = usize::try_from(SCATTER % 1000).unwrap();
         // The hottest key has a seventh of all accesses, the second half as many.
         assert!((2000..4000).contains(&times[0]), "{}", times[0]);
         assert!((1000..2000).contains(&times[second]), "{}", times[second]);

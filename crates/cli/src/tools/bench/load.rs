@@ -1,4 +1,4 @@
-//! Runs a load from its first operation to its last, and collects the statistics.
+//! Runs a workload and collects the statistics.
 
 use std::io::{IsTerminal, Write};
 use std::pin::pin;
@@ -125,7 +125,8 @@ impl<'a> Load<'a> {
         }
     }
 
-    /// Operations that started in time may end later. Those that do not end within the timeout count as errors.
+    /// Operations that started in time may end later. Those that do not end within the timeout count as
+    /// errors.
     async fn await_stragglers(&mut self, timeout: Duration) {
         let _ = tokio::time::timeout(timeout + GRACE, join_all(&mut self.clients)).await;
         let from = self.schedule.interval.from;

@@ -14,8 +14,8 @@
 //! [`grpc_client`]). It scans responses instead of decoding them ([`grpc_client::wire`]), and its threads
 //! share nothing ([`workers`]).
 //!
-//! Memory depends on the number of clients and threads, not on the number of operations. Only `txn` keeps a revision
-//! for each key.
+//! Memory depends on the number of clients and threads, not on the number of operations. Only `txn` keeps a
+//! revision for each key.
 
 pub mod args;
 pub mod client;
@@ -76,7 +76,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     };
     let table = report.table().unwrap_or_default();
     context.print(table.into_bytes(), &report)?;
-    Ok(ExitCode::from(match report.results.stats.answered {
+    Ok(ExitCode::from(match report.results.stats.completed {
         0 => exit::ERROR,
         _ => 0,
     }))

@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn options_have_defaults() {
-        let plan = plan("put").expect("no option is needed");
+        let plan = plan("put").unwrap();
         assert_eq!((plan.clients, plan.connections, plan.rate), (1, None, None));
         assert_eq!((plan.value_size, plan.space.size), (256, 100_000));
         assert_eq!(plan.length.end, End::After(Duration::from_secs(10)));
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn workloads_have_their_own_options() {
-        let workload = |line: &str| plan(line).expect("good options").workload;
+        let workload = |line: &str| plan(line).unwrap().workload;
         assert_eq!(workload("mixed --reads 50"), Workload::Mixed { reads: 50 });
         assert_eq!(workload("range --keys 10"), Workload::Range { keys: 10 });
         let watchers = 7;
@@ -257,13 +257,10 @@ mod tests {
             workload("watch --watchers 7"),
             Workload::Watch { watchers, streams }
         );
-        assert_eq!(
-            plan("range --keys 10 --key-space 10").expect("good").start_keys(),
-            1
-        );
-        assert!(plan("get --consistency s").expect("good").serializable);
-        assert_eq!(plan("put --pids 1,2 --pid 3").expect("good").pids, [1, 2, 3]);
-        assert_eq!(plan("put --total 5").expect("good").length.end, End::Total(5));
+        assert_eq!(plan("range --keys 10 --key-space 10").unwrap().start_keys(), 1);
+        assert!(plan("get --consistency s").unwrap().serializable);
+        assert_eq!(plan("put --pids 1,2 --pid 3").unwrap().pids, [1, 2, 3]);
+        assert_eq!(plan("put --total 5").unwrap().length.end, End::Total(5));
     }
 
     #[test]

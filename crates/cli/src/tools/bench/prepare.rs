@@ -145,8 +145,8 @@ async fn call<T: Message + Default>(
     request: &impl Message,
 ) -> Result<T, CommandError> {
     let mut client = GrpcClient::new(connection).await;
-    let answer = CallTimeout::new(shared.timeout)
+    let response = CallTimeout::new(shared.timeout)
         .apply(client.call_unary(method, request))
         .await;
-    answer.map_err(|status| ClientError::Server(status).into())
+    response.map_err(|status| ClientError::Server(status).into())
 }

@@ -61,9 +61,7 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
 
 /// The number in the line that begins with `name`.
 fn field_value(text: &str, name: &str) -> Option<u64> {
-    let value = text
-        .lines()
-        .find_map(|field_value| field_value.strip_prefix(name))?;
+    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     value.split_ascii_whitespace().next()?.parse().ok()
 }
 
@@ -80,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_found_by_their_name() {
+    fn fields_are_found_by_name() {
         let status = "Name:\tx\nVmHWM:\t  900 kB\nVmRSS:\t  512 kB\n";
         assert_eq!(field_value(status, "VmRSS:"), Some(512));
         assert_eq!(
@@ -107,7 +105,7 @@ mod tests {
 
     #[test]
     fn usage_of_the_current_process_is_readable() {
-        let usage = Usage::read(std::process::id()).expect("this process runs");
+        let usage = Usage::read(std::process::id()).unwrap();
         assert!(usage.resident_bytes > 0);
         assert!(Usage::read(u32::MAX).is_err());
     }

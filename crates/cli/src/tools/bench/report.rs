@@ -46,7 +46,7 @@ impl SecondStats {
     pub fn of(at_s: u64, stats: &LoadStats) -> SecondStats {
         SecondStats {
             at_s,
-            operations: stats.answered,
+            operations: stats.completed,
             errors: stats.failed(),
             p50_ms: stats.percentile_ms(50.0),
             p99_ms: stats.percentile_ms(99.0),
@@ -88,7 +88,7 @@ impl Report {
 
     fn cpu_us_per_op<'a>(&self, usages: impl IntoIterator<Item = &'a Usage>) -> f64 {
         let cpu_s: f64 = usages.into_iter().map(|usage| usage.cpu_s).sum();
-        cpu_s * 1e6 / self.results.stats.answered.max(1) as f64
+        cpu_s * 1e6 / self.results.stats.completed.max(1) as f64
     }
 
     fn servers(&self) -> impl Iterator<Item = &Usage> {
@@ -98,7 +98,7 @@ impl Report {
     /// Bytes written to disk per operation; `None` if the counters cannot be read.
     fn written_per_op(&self) -> Option<f64> {
         let written: Option<u64> = self.servers().map(|usage| usage.written_bytes).sum();
-        written.map(|written| written as f64 / self.results.stats.answered.max(1) as f64)
+        written.map(|written| written as f64 / self.results.stats.completed.max(1) as f64)
     }
 
     fn unit(&self) -> &'static str {
@@ -173,13 +173,13 @@ impl Report {
         );
         row("seed", plan.seed.to_string());
         row("measured", format!("{:.2} s", self.results.elapsed.as_secs_f64()));
-        row(self.unit(), grouped(stats.answered as f64));
+        row(self.unit(), grouped(stats.completed as f64));
         row(
             "a second",
-            grouped(per_second(stats.answered, self.results.elapsed)),
+            grouped(per_second(stats.completed, self.results.elapsed)),
         );
         if let Some((writes, missing)) = &self.results.writes {
-            row("writes", grouped(writes.answered as f64));
+            row("writes", grouped(writes.completed as f64));
             row("events missing", grouped(*missing as f64));
         }
         if stats.missed > 0 {
@@ -231,8 +231,8 @@ impl Printable for Report {
         field("workload", json!(self.plan.name));
         field("settings", self.settings());
         field("elapsed_s", json!(rounded(elapsed.as_secs_f64())));
-        field("operations", json!(stats.answered));
-        field("ops_per_s", json!(rounded(per_second(stats.answered, elapsed))));
+        field("operations", json!(stats.completed));
+        field("ops_per_s", json!(rounded(per_second(stats.completed, elapsed))));
         field("missed", json!(stats.missed));
         field("not_started", json!(self.results.not_started));
         field("errors", json!(self.errors().errors));
@@ -240,7 +240,7 @@ impl Printable for Report {
         if let Some((writes, missing)) = &self.results.writes {
             field(
                 "writes",
-                json!({"operations": writes.answered, "latency_ms": latency_json(writes)}),
+                json!({"operations": writes.completed, "latency_ms": latency_json(writes)}),
             );
             field("events_missing", json!(missing));
         }
@@ -330,7 +330,7 @@ mod tests {
             written_bytes: Some(300_000),
         };
         Report {
-            plan: plan(line).expect("good options"),
+            plan: plan(line).unwrap(),
             endpoints: vec!["http://a:1".to_string(), "http://b:2".to_string()],
             connections: 4,
             results: BenchResults {
@@ -373,7 +373,7 @@ mod tests {
         for name in ["servers", "seconds", "writes", "events_missing"] {
             assert!(json.get(name).is_none(), "{name}");
         }
-        let table = report.table().expect("a table");
+        let table = report.table().unwrap();
         assert!(
             !table.contains("servers") && !table.contains("not started"),
             "{table}"
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn table_has_the_main_results() {
-        let table = report("put --rate 500").table().expect("a table");
+        let table = report("put --rate 500").table().unwrap();
         for words in [
             "500/s due",
             "4 to 2",

@@ -1,10 +1,10 @@
 //! Schedules the start of each operation.
 //!
-//! **Closed loop**: each client starts its next operation when the last one has ended, so the request rate depends on
-//! the servers' speed. **Open loop**: operations are due at a fixed rate, the n-th at `n / rate`. A client takes the
-//! next one that is due; if all clients are busy, it starts late. Its latency counts from the due time. So a server
-//! that hangs for a second is charged with everything that was due in that second, not just with the few operations
-//! that were pending ("coordinated omission").
+//! **Closed loop**: each client starts its next operation when the last one has ended, so the request rate
+//! depends on the servers' speed. **Open loop**: operations are due at a fixed rate, the n-th at `n / rate`.
+//! A client takes the next one that is due; if all clients are busy, it starts late. Its latency counts from
+//! the due time. So a server that hangs for a second is charged with everything that was due in that second,
+//! not just with the few operations that were pending ("coordinated omission").
 //!
 //! ```text
 //!  begin            from                                until
@@ -12,7 +12,8 @@
 //!    0    1    2    3    4    5    6    7    8    9   10       due operations, open loop
 //! ```
 //!
-//! Operations that were due before `until`, but for which no client was free by then, are counted as not started.
+//! Operations that were due before `until`, but for which no client was free by then, are counted as not
+//! started.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};

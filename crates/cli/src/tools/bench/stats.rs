@@ -1,8 +1,9 @@
 //! Benchmark statistics in constant memory: operation counts by outcome, and latencies.
 //!
-//! Two rules define what belongs to the measured interval. An operation is **counted** if it ended within the interval,
-//! so that throughput and the servers' CPU time refer to the same span. Its **latency** is recorded if it started (or
-//! was due) within the interval, even if it ends later, so that slow operations at the end are not lost.
+//! Two rules define what belongs to the measured interval. An operation is **counted** if it ended within the
+//! interval, so that throughput and the servers' CPU time refer to the same span. Its **latency** is recorded
+//! if it started (or was due) within the interval, even if it ends later, so that slow operations at the end
+//! are not lost.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -30,8 +31,8 @@ pub enum Outcome {
 #[derive(Clone)]
 pub struct LoadStats {
     latencies: Histogram<u64>,
-    /// Answered operations, including missed ones.
-    pub answered: u64,
+    /// Operations that got a response, including missed ones.
+    pub completed: u64,
     pub missed: u64,
     /// Failed operations by gRPC code.
     pub errors: BTreeMap<String, u64>,
@@ -42,7 +43,7 @@ impl Default for LoadStats {
         LoadStats {
             latencies: Histogram::new_with_bounds(LOWEST_NS, HIGHEST_NS, DIGITS)
                 .expect("the bounds are valid"),
-            answered: 0,
+            completed: 0,
             missed: 0,
             errors: BTreeMap::new(),
         }
@@ -61,9 +62,9 @@ impl LoadStats {
                 *self.errors.entry(format!("{code:?}")).or_default() += 1;
             }
             Outcome::Failed(_) => {}
-            answer => {
-                self.answered += u64::from(ended_inside);
-                self.missed += u64::from(ended_inside && answer == Outcome::Missed);
+            outcome => {
+                self.completed += u64::from(ended_inside);
+                self.missed += u64::from(ended_inside && outcome == Outcome::Missed);
                 if started_inside {
                     let took = ended.saturating_duration_since(started).as_nanos();
                     self.latencies
@@ -77,7 +78,7 @@ impl LoadStats {
         self.latencies
             .add(&other.latencies)
             .expect("all histograms have the same bounds");
-        self.answered += other.answered;
+        self.completed += other.completed;
         self.missed += other.missed;
         for (code, count) in &other.errors {
             *self.errors.entry(code.clone()).or_default() += count;
@@ -88,7 +89,7 @@ impl LoadStats {
     pub fn take(&mut self) -> LoadStats {
         let taken = self.clone();
         self.latencies.reset();
-        (self.answered, self.missed) = (0, 0);
+        (self.completed, self.missed) = (0, 0);
         self.errors.clear();
         taken
     }
@@ -146,7 +147,7 @@ mod tests {
         other.record(&interval, from, from + MS, Outcome::Failed(Code::Unavailable));
         other.record(&interval, from, from + MS, Outcome::Missed);
         one.add(&other);
-        assert_eq!((one.answered, one.missed, one.failed()), (101, 1, 1));
+        assert_eq!((one.completed, one.missed, one.failed()), (101, 1, 1));
         assert_eq!(one.errors["Unavailable"], 1);
         assert!(near(one.percentile_ms(50.0), 50.0), "{}", one.percentile_ms(50.0));
         assert!(near(one.percentile_ms(99.0), 99.0));
@@ -160,7 +161,7 @@ mod tests {
         let mut stats = LoadStats::default();
         stats.record(&interval, from, from + MS, Outcome::Done);
         assert_eq!(stats.take().recorded(), 1);
-        assert_eq!((stats.recorded(), stats.answered), (0, 0));
+        assert_eq!((stats.recorded(), stats.completed), (0, 0));
     }
 
     #[test]
@@ -171,7 +172,7 @@ mod tests {
         let mut stats = LoadStats::default();
         let mut record = |started: Instant, ended: Instant| {
             stats.record(&interval, started, ended, Outcome::Done);
-            (stats.answered, stats.recorded())
+            (stats.completed, stats.recorded())
         };
         assert_eq!(record(from - 9 * MS, from - MS), (0, 0));
         assert_eq!(record(from - MS, from + MS), (1, 0));

@@ -1,7 +1,7 @@
 //! Worker threads and their connections.
 //!
-//! Each worker is a thread with connections and clients of its own. Workers share nothing, so no request passes from
-//! one core to another on its way.
+//! Each worker is a thread with connections and clients of its own. Workers share nothing, so no request
+//! moves between cores.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -84,7 +84,8 @@ fn watch_streams(plan: &Plan) -> u64 {
 }
 
 impl Worker {
-    /// A single-threaded runtime has one queue: all clients that a connection has woken run before the connection does.
+    /// A single-threaded runtime has one queue: all clients that a connection has woken run before the
+    /// connection does.
     fn start() -> Result<Worker, CommandError> {
         let failed = |error| CommandError::other(format!("cannot start a thread: {error}"));
         let runtime = Builder::new_current_thread()

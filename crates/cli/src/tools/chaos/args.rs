@@ -8,29 +8,30 @@ use crate::tools::cluster::DATA_DIR;
 
 const HELP: &str = "\
 Each round injects a fault into one member, waits until writes are acknowledged again, heals the fault, and \
-waits until the member has caught up. If the member was the leader, a new leader must acknowledge the write. \
-Meanwhile 8 writers and 4 readers use all members. At the end, every member is checked for every acknowledged \
-write.
+waits until the member has caught up. If the member was the leader, a new leader must acknowledge the \
+write. Meanwhile 8 writers and 4 readers use all members. At the end, every member is checked for every \
+acknowledged write.
 
-Times are in milliseconds. Three count from the fault: until a member detected the loss of the leader (detect), \
-until a new leader was elected (elect), and until the first write that started after the fault was acknowledged. \
-catch-up counts from healing until the member has applied the leader's log. pause is the longest gap between \
-acknowledged writes. detect and elect come from the members' events, which etcd does not have.
+Times are in milliseconds. Three count from the fault: until a member detected the loss of the leader \
+(detect), until a new leader was elected (elect), and until the first write that started after the fault \
+was acknowledged. catch-up counts from healing until the member has applied the leader's log. pause is the \
+longest gap between acknowledged writes. detect and elect come from the members' events, which etcd does \
+not have.
 
 A cluster that `pontoon cluster` runs is found by its directory:
   pontoon chaos kill-leader --times 20
   pontoon chaos slow-disk-leader --disk-delay 800ms
   pontoon chaos rolling-restart --cluster /tmp/pontoon-cluster -w json
 
-Members do not accept faults from clients. For any other cluster, give commands that inject and heal the fault. \
-{name} stands for the member's name:
+Members do not accept faults from clients. For any other cluster, give commands that inject and heal the \
+fault. {name} stands for the member's name:
   pontoon chaos kill-leader --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 \\
     --kill-with 'docker compose kill -s KILL {name}' --restart-with 'docker compose start {name}'
 If a command leaves a process running, redirect that process's output.
 
-Exits with 0 if no write was lost and no read was stale; with 1 if one was, or if the cluster did not recover; \
-with 2 if the run could not start; and with 5 after Ctrl-C. The first Ctrl-C heals the fault, checks the writes \
-acknowledged so far and removes the keys. A second one exits without waiting for that.";
+Exits with 0 if no write was lost and no read was stale; with 1 if one was, or if the cluster did not \
+recover; with 2 if the run could not start; and with 5 after Ctrl-C. The first Ctrl-C heals the fault, \
+checks the writes acknowledged so far and removes the keys. A second one exits without waiting for that.";
 
 #[derive(clap::Args)]
 #[command(about = "Inject faults, measure the failover, and check for lost writes", after_help = HELP)]
@@ -44,7 +45,7 @@ pub struct Args {
     /// Number of repetitions; one rolling restart covers all voters
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
     pub times: u16,
-    /// Directory of the `pontoon cluster` to break
+    /// Directory of the `pontoon cluster` to inject faults into
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     pub cluster: String,
     #[command(flatten)]
@@ -57,7 +58,7 @@ pub struct Args {
         conflicts_with = "slow_disk_with"
     )]
     pub disk_delay: String,
-    /// How long a failover, or a member's return, may take
+    /// Timeout for a failover, and for a member's recovery
     #[arg(long, value_name = "VALUE", default_value = "60s")]
     pub limit: String,
     /// Prefix of the keys to write; a random part follows it

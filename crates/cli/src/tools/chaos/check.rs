@@ -1,5 +1,5 @@
-//! The final check: every acknowledged write must be on every member, both in the member's own state (serializable
-//! reads) and in the cluster's (linearizable reads).
+//! The final check: every acknowledged write must be on every member, both in the member's own state
+//! (serializable reads) and in the cluster's (linearizable reads).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ pub async fn find_lost_writes(
         let error_message = |error: ClientError| format!("cannot read through {}: {error}", member.name);
         let client =
             Client::with(std::slice::from_ref(&member.url), options.clone()).map_err(error_message)?;
-        // A learner answers only serializable reads.
+        // A learner serves only serializable reads.
         let kinds = [(true, "serializable"), (false, "linearizable")];
         for (serializable, kind) in kinds.into_iter().filter(|kind| kind.0 || member.is_voter) {
             let location = format!("{} ({kind})", member.name);
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_that_several_members_miss_is_one_lost_write() {
+    fn write_missing_on_several_members_counts_once() {
         let mut lost = LostWrites::default();
         lost.add(1, [7, 9], "node1 (serializable)");
         lost.add(1, [9], "node2 (linearizable)");

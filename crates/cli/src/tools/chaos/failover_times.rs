@@ -1,7 +1,8 @@
-//! When a failover was detected and when it was over, from the journals of the surviving members.
+//! Detection and election times of a failover, from the journals of the surviving members.
 //!
-//! Their clocks may differ from ours. Each member's offset is estimated from the time in the fastest of several
-//! responses. A result may be late by that response's latency, and the journal's resolution is a millisecond.
+//! Their clocks may differ from ours. Each member's offset is estimated from the time in the fastest of
+//! several responses. A result may be late by that response's latency, and the journal's resolution is a
+//! millisecond.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -16,9 +17,9 @@ const CLOCK_SAMPLES: usize = 8;
 /// Milliseconds since the fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct FailoverTimes {
-    /// When the first member missed the leader or started an election.
+    /// When the first member detected the loss of the leader or started an election.
     pub detect_ms: Option<f64>,
-    /// When the first member knew the new leader.
+    /// When the first member recorded the new leader.
     pub elect_ms: Option<f64>,
 }
 
@@ -49,10 +50,10 @@ impl FailoverTimes {
     /// From the records of one member, whose clock is ahead by `ahead_ms`.
     fn from_records(records: &[Value], fault_ms: f64, ahead_ms: f64) -> FailoverTimes {
         let first = |kinds: &[&str]| {
-            let is_it = |record: &&Value| kinds.iter().any(|kind| record["kind"] == *kind);
+            let is_wanted = |record: &&Value| kinds.iter().any(|kind| record["kind"] == *kind);
             let since = |record: &Value| Some(record["at"].as_f64()? - ahead_ms - fault_ms);
             // Journals have a resolution of a millisecond.
-            let since_fault = records.iter().filter(is_it).filter_map(since);
+            let since_fault = records.iter().filter(is_wanted).filter_map(since);
             let first = since_fault.filter(|since| *since >= -1.0).reduce(f64::min);
             first.map(|since| since.max(0.0).round())
         };
@@ -97,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failover_starts_after_the_fault_and_ends_with_a_leader() {
+    fn failover_times_use_the_first_events_after_the_fault() {
         let records = [
             record(1000, "leader-elected"),
             record(5000, "link-down"),
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_earliest_report_counts() {
+    fn earliest_report_counts() {
         let times = |detect_ms, elect_ms| FailoverTimes { detect_ms, elect_ms };
         let both = times(Some(900.0), None).earliest(times(Some(950.0), Some(960.0)));
         assert_eq!(both, times(Some(900.0), Some(960.0)));

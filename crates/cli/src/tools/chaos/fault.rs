@@ -7,9 +7,9 @@ use clap::builder::PossibleValue;
 pub enum FaultKind {
     /// SIGKILL.
     Kill,
-    /// SIGTERM: it shuts down gracefully.
+    /// SIGTERM: a graceful shutdown.
     Stop,
-    /// SIGSTOP: it hangs without noticing.
+    /// SIGSTOP: the process is paused.
     Pause,
     /// A network partition between the member and all others.
     Cut,
@@ -125,7 +125,7 @@ impl Fault {
         }
     }
 
-    /// The index of the voter to break.
+    /// The index of the voter to inject the fault into.
     pub fn victim(&self, round: usize, leader: usize, voters: usize) -> usize {
         match self.target {
             Target::Leader => leader,
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_target_is_the_leader_or_each_in_turn_or_a_random_one() {
+    fn victim_is_the_leader_random_or_round_robin() {
         let by_name = |name| Fault::from_str(name, false).unwrap();
         assert_eq!(by_name("kill-leader").victim(5, 2, 3), 2);
         assert_eq!(by_name("kill-leader").rounds(4, 3), 4);

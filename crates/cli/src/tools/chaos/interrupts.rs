@@ -1,7 +1,7 @@
 //! Waiting for a condition, with a time limit, until Ctrl-C.
 //!
-//! A run repairs what it broke, however it ends. So the first Ctrl-C ends only the current wait, and the run then
-//! finishes in order. A second one ends that too.
+//! A run always heals its faults, so the first Ctrl-C only cancels the current wait, and the run then shuts
+//! down gracefully. A second Ctrl-C cancels the shutdown.
 
 use std::time::Duration;
 
@@ -76,8 +76,10 @@ impl Interrupts {
             }
         };
         tokio::select! {
-            found = tokio::time::timeout(limit, found) => found
-                .map_err(|_| Aborted::Failed(format!("timed out after {} waiting for {what}", humantime::format_duration(limit)))),
+            found = tokio::time::timeout(limit, found) => found.map_err(|_| {
+                let limit = humantime::format_duration(limit);
+                Aborted::Failed(format!("timed out after {limit} waiting for {what}"))
+            }),
             () = self.next() => Err(Aborted::Interrupted),
         }
     }
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wait_ends_with_success_a_timeout_or_an_interrupt() {
+    async fn wait_ends_with_success_a_timeout_or_an_interrupt() {
         let (sender, interrupts) = interrupts();
         let mut polls = 0;
         let third_poll = interrupts.wait_until(LONG, "the third poll", async || {
@@ -105,20 +107,20 @@ mod tests {
         assert_eq!(third_poll.await, Ok(3));
         let never = async || None::<()>;
         let late = interrupts
-            .wait_until(Duration::from_millis(5), "Godot", never)
+            .wait_until(Duration::from_millis(5), "a leader", never)
             .await;
-        let why = "timed out after 5ms waiting for Godot".to_string();
+        let why = "timed out after 5ms waiting for a leader".to_string();
         assert_eq!(late, Err(Aborted::Failed(why)));
         sender.send_replace(1);
         assert_eq!(
-            interrupts.wait_until(LONG, "Godot", never).await,
+            interrupts.wait_until(LONG, "a leader", never).await,
             Err(Aborted::Interrupted)
         );
         let later = interrupts.later();
         assert_eq!(later.wait_until(LONG, "this", async || Some(1)).await, Ok(1));
         sender.send_replace(2);
         assert_eq!(
-            later.wait_until(LONG, "Godot", never).await,
+            later.wait_until(LONG, "a leader", never).await,
             Err(Aborted::Interrupted)
         );
     }

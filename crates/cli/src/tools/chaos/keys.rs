@@ -1,4 +1,4 @@
-//! The keys of a run, below a prefix that no other run has.
+//! The keys of a run, under a prefix that is unique to the run.
 //!
 //! ```text
 //! pontoon/chaos/5b1f09aa/counter/03          000000000017
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn reads_and_cleanup_cover_the_written_keys() {
         let keys = Keys::with_prefix("a/");
         let txn = keys.write(3, 17);
         let puts: Vec<&PutRequest> = txn

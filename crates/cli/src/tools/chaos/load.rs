@@ -1,10 +1,10 @@
 //! The load during a run: writers and readers, spread over all members.
 //!
-//! Each client starts every round at a member of its own and switches to the next one when that cannot serve, as any
-//! client does. So there are always clients at the broken member and at the others.
+//! Each client starts every round at its assigned member and fails over to the next one on errors. So there
+//! are always clients at both the faulty member and the healthy ones.
 //!
-//! A request that hangs does not hold up its client for long: the client starts the next one soon, as a new client
-//! would. If a write arrives after its successor, it has no effect (see [`super::write_history`]).
+//! A request that hangs does not hold up its client for long: the client starts the next one soon, as a new
+//! client would. If a write arrives after its successor, it has no effect (see [`super::write_history`]).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,11 +22,13 @@ use super::write_history::{ReadFloors, StaleRead, WriteHistory};
 pub const WRITERS: usize = 8;
 const READERS: usize = 4;
 /// The interval between two requests of a client. The writers are staggered, so together they send about one
-/// write a millisecond. That is the resolution of the measurements, and it leaves most of the CPU to the members.
+/// write a millisecond. That is the resolution of the measurements, and it leaves most of the CPU to the
+/// members.
 const CALL_INTERVAL: Duration = Duration::from_millis(10);
 /// Longer than a failover. It limits the time that a client spends on a hanging member.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// A client does not wait longer than this before its next request. So at most thirty of its requests are pending.
+/// A client does not wait longer than this before its next request. So at most thirty of its requests are
+/// pending.
 const NEXT_CALL_AFTER: Duration = Duration::from_millis(100);
 /// Acknowledged writes at the start of a round that are not measured.
 const WARM_UP_WRITES: usize = 4 * WRITERS;
@@ -139,8 +141,8 @@ impl Load {
         (0..WRITERS).all(|writer| self.shared.history(writer).acknowledged() > 0)
     }
 
-    /// Starts a round: all clients return to their first members. If the leader is to be broken, `term` is its term,
-    /// else 0. The first write must be acknowledged in a later term.
+    /// Starts a round: all clients return to their first members. If the fault targets the leader, `term` is
+    /// its term, else 0. The first write must be acknowledged in a later term.
     pub fn begin_round(&self, term: u64) {
         *lock(&self.shared.write_gap) = WriteGap {
             term,
@@ -156,8 +158,8 @@ impl Load {
         lock(&self.shared.write_gap).warm_up == 0
     }
 
-    /// The first write must start after this call. Recording an acknowledgement takes the same lock, so none that
-    /// starts later is missed.
+    /// The first write must start after this call. Recording an acknowledgement takes the same lock, so none
+    /// that starts later is missed.
     pub fn expect_first_write(&self) -> Instant {
         lock(&self.shared.write_gap).begin()
     }
@@ -208,7 +210,7 @@ impl Shared {
         Client::with(&endpoints, self.options.clone()).ok().map(Arc::new)
     }
 
-    /// Leaves a member that does not answer, so that the next request goes to another one.
+    /// Abandons a member that does not respond, so that the next request goes to another one.
     fn handle_error(&self, client: &Client, error: &ClientError) {
         *lock(&self.last_error) = Some(error.to_string());
         // If the member is unreachable, the client has switched already.
@@ -320,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_write_is_one_that_started_after_the_fault() {
+    fn first_write_is_one_that_started_after_the_fault() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut write_gap = WriteGap {
@@ -331,7 +333,7 @@ mod tests {
         write_gap.acknowledge(at(1), at(2), 3);
         write_gap.from = Some(at(10));
         write_gap.acknowledge(at(9), at(1000), 4);
-        assert_eq!(write_gap.first_write, None, "it started before the fault");
+        assert_eq!(write_gap.first_write, None, "the write started before the fault");
         write_gap.acknowledge(at(10), at(1000), 3);
         assert_eq!(write_gap.first_write, None, "the old leader acknowledged it");
         write_gap.acknowledge(at(10), at(1001), 4);

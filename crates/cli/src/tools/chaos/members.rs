@@ -1,4 +1,4 @@
-//! The members: their identity, where each is reached, which one leads, and how far each has applied the log.
+//! The members: their IDs, endpoints and applied indexes, and the current leader.
 
 use std::time::{Duration, Instant};
 
@@ -37,8 +37,8 @@ pub struct Liveness {
 }
 
 impl Members {
-    /// Finds all members of the cluster behind these endpoints. Each must answer at one of them or at an advertised
-    /// URL.
+    /// Finds all members of the cluster behind these endpoints. Each must be reachable at one of them or at
+    /// an advertised URL.
     pub async fn find(given: &[String], options: &Options) -> Result<Members, String> {
         let list = Client::with(given, options.clone()).map_err(|error| error.to_string())?;
         let list = list.member_list_as(MemberListRequest { linearizable: false });
@@ -61,7 +61,7 @@ impl Members {
             let index = reached.iter().position(|(id, ..)| *id == listed.id);
             let (id, url, client) = index.map(|index| reached.swap_remove(index)).ok_or_else(|| {
                 format!(
-                    "{} does not answer at {}: start it, or give the addresses of all members by --endpoints",
+                    "{} does not answer at {}: start it, or list all members in --endpoints",
                     listed.name,
                     listed.client_ur_ls.join(",")
                 )
@@ -93,11 +93,11 @@ impl Members {
 
     async fn statuses(&self) -> Vec<Option<StatusResponse>> {
         let requests = self.0.iter().map(|member| member.client.status());
-        let answers = futures::future::join_all(requests).await;
-        answers.into_iter().map(Result::ok).collect()
+        let responses = futures::future::join_all(requests).await;
+        responses.into_iter().map(Result::ok).collect()
     }
 
-    /// The leader, provided that all members answer, agree on it, and have applied what it had applied.
+    /// The leader, provided that all members respond, agree on it, and have applied what it had applied.
     pub async fn healthy_leader(&self) -> Option<Leader> {
         let before = self.statuses().await;
         let leader = before.first()?.as_ref()?.leader;
@@ -108,8 +108,8 @@ impl Members {
                 status.leader == leader && status.raft_applied_index >= before.raft_applied_index
             })
         };
-        let all_are = self.statuses().await.into_iter().all(is_caught_up);
-        all_are.then_some(Leader {
+        let all_caught_up = self.statuses().await.into_iter().all(is_caught_up);
+        all_caught_up.then_some(Leader {
             index,
             term: before.raft_term,
         })
@@ -130,8 +130,8 @@ impl Members {
 }
 
 impl Member {
-    /// Runs `during` and probes the member meanwhile. `before_probe` is called before each probe that may turn
-    /// out to be the first unsuccessful one.
+    /// Runs `during` and probes the member meanwhile. `before_probe` is called before each probe that may
+    /// turn out to be the first unsuccessful one.
     pub async fn probe_during<T>(
         &self,
         during: impl Future<Output = T>,

@@ -1,18 +1,20 @@
-//! `pontoon chaos`: injects faults into a cluster, measures the failover, and checks that no acknowledged write is
-//! lost.
+//! `pontoon chaos`: injects faults into a cluster, measures the failover, and checks that no acknowledged
+//! write is lost.
 //!
-//! Writers and readers work through all members during the whole run. Once each writer has had a write acknowledged,
-//! the first round begins. A round breaks one member, waits until writes are acknowledged again, repairs the member,
-//! and waits until it has caught up. In the end every acknowledged write must be on every member. A read that returns
-//! an older value than was known before it began is stale.
+//! Writers and readers use all members during the whole run. Once each writer has had a write acknowledged,
+//! the first round begins. A round injects a fault into one member, waits until writes are acknowledged
+//! again, heals the fault, and waits until the member has caught up. At the end, every acknowledged write
+//! must be on every member. A read that returns an older value than was known before it began is stale.
 //!
-//! Every wait is for a condition, with a time limit. A round repairs what it broke, however it ends.
+//! Every wait is for a condition, with a time limit. A round always heals its fault.
 //!
-//! - Faults: [`fault`] lists them. [`fault_injector`] makes them, through `pontoon cluster` or by commands
+//! - Faults: [`fault`] lists them. [`fault_injector`] injects them, through `pontoon cluster` or by commands
 //!   ([`fault_injector::template`], [`fault_injector::shell`]).
 //! - Load: [`load`], with the keys of [`keys`]. [`write_history`] records what was acknowledged.
-//! - Rounds: [`round`], with [`members`] (who leads, who has caught up) and [`interrupts`] (waiting, Ctrl-C).
-//! - Results: [`failover_times`] from the members' journals, [`check`] for lost writes, [`summary`] and [`report`].
+//! - Rounds: [`round`], with [`members`] (leader and replication status) and [`interrupts`] (waiting,
+//!   Ctrl-C).
+//! - Results: [`failover_times`] from the members' journals, [`check`] for lost writes, [`summary`] and
+//!   [`report`].
 
 mod args;
 pub mod check;
@@ -54,7 +56,7 @@ use crate::terminal::output;
 
 /// Time limit for the cluster to be healthy before the first round.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// With fewer voters, the loss of one is the loss of the majority.
+/// With fewer voters, one failure loses quorum.
 const MIN_VOTERS: usize = 3;
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
@@ -81,7 +83,10 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     let finished = check_consistency(context, &members, load, limit, &second_interrupt, args.keep);
     let (consistency, unhealthy) = tokio::select! {
         finished = finished => finished,
-        () = second_interrupt.next() => return Err(CommandError::new(exit::INTERRUPTED, "interrupted: the keys that were written may remain")),
+        () = second_interrupt.next() => {
+            let message = "interrupted: the keys that were written may remain";
+            return Err(CommandError::new(exit::INTERRUPTED, message));
+        }
     };
     let report = Report {
         fault,
@@ -91,7 +96,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         consistency,
     };
     context.print(report.text().into_bytes(), &report)?;
-    Ok(match (report.is_good(), report.is_interrupted()) {
+    Ok(match (report.passed(), report.is_interrupted()) {
         (true, _) => ExitCode::SUCCESS,
         (_, true) => ExitCode::from(exit::INTERRUPTED),
         _ => ExitCode::from(exit::ERROR),
@@ -135,7 +140,7 @@ async fn choose_injector(
     };
     let control = ControlClient::open(dir.as_ref()).map_err(unreachable)?;
     let state = control.state().await.map_err(|error| {
-        unreachable(error.context(format!("the `pontoon cluster` in {dir} does not answer")))
+        unreachable(error.context(format!("the `pontoon cluster` in {dir} is unreachable")))
     })?;
     let members = state["members"].as_array().into_iter().flatten();
     let urls = members.filter_map(|member| member["url"].as_str().map(str::to_string));
@@ -161,7 +166,8 @@ async fn find_members(
         return Err(CommandError::new(
             exit::BAD_CONNECTION,
             format!(
-                "{} voters cannot tolerate a failure: chaos needs a cluster of {MIN_VOTERS}, such as: pontoon cluster",
+                "{} voters cannot tolerate a failure: chaos needs a cluster of {MIN_VOTERS}, \
+                 such as: pontoon cluster",
                 members.voters().len()
             ),
         ));
@@ -217,7 +223,7 @@ async fn check_consistency(
     keep: bool,
 ) -> (ConsistencyResult, Option<Aborted>) {
     let probe = async || members.healthy_leader().await;
-    let what = "all members to be back";
+    let what = "all members to recover";
     let recovered = interrupts.wait_until(limit, what, probe).await;
     let load = load.end().await;
     // The last acknowledged writes may not be applied on every member yet.
@@ -239,7 +245,7 @@ async fn check_consistency(
         stale: load.stale(),
     };
     if keep {
-        output::error_line(format!("the keys are below {}", load.keys.prefix()))
+        output::error_line(format!("the keys are under {}", load.keys.prefix()))
     } else {
         remove_keys(context, members, &load.keys).await
     }

@@ -53,8 +53,8 @@ pub fn header() -> String {
 }
 
 pub fn round_line(number: usize, fault: Fault, round: &Round) -> String {
-    let led = if round.led { ", the leader" } else { "" };
-    let what = format!("{} {}{led}", round.member, fault.kind.past_tense());
+    let role = if round.was_leader { ", the leader" } else { "" };
+    let what = format!("{} {}{role}", round.member, fault.kind.past_tense());
     let values = MEASURES.map(|(_, _, of)| format!("{:>12}", format_ms(of(round))));
     format!("{:>5}  {what:<36}{}", number + 1, values.concat())
 }
@@ -95,7 +95,7 @@ impl ConsistencyResult {
 }
 
 impl Report {
-    pub fn is_good(&self) -> bool {
+    pub fn passed(&self) -> bool {
         self.aborted.is_none() && self.consistency.holds()
     }
 
@@ -139,7 +139,7 @@ impl Report {
     fn summary_row(&self, (name, _, of): &Measure) -> Option<Vec<String>> {
         let summary = Summary::of(self.values(*of))?;
         let values = [summary.min, summary.median, summary.p90, summary.max];
-        let cells = values.iter().map(|figure| format_ms(Some(*figure)));
+        let cells = values.iter().map(|value| format_ms(Some(*value)));
         Some(std::iter::once(name.to_string()).chain(cells).collect())
     }
 
@@ -165,7 +165,7 @@ impl Report {
 impl Printable for Report {
     fn json(&self) -> Value {
         let round = |(number, round): (usize, &Round)| {
-            let mut json = json!({"round": number + 1, "member": round.member, "led": round.led});
+            let mut json = json!({"round": number + 1, "member": round.member, "led": round.was_leader});
             for (_, name, of) in MEASURES {
                 json[name] = json!(of(round));
             }
@@ -201,7 +201,7 @@ impl Printable for Report {
             },
             "reads": {"linearizable": consistency.reads, "stale": consistency.stale.0},
             "broken": consistency.violations(),
-            "good": self.is_good(),
+            "good": self.passed(),
             "verdict": self.verdict(),
         })
     }
@@ -213,9 +213,9 @@ mod tests {
     use super::*;
 
     fn report() -> Report {
-        let round = |member: &str, led, elect_ms, first_write_ms| Round {
+        let round = |member: &str, was_leader, elect_ms, first_write_ms| Round {
             member: member.to_string(),
-            led,
+            was_leader,
             failover: FailoverTimes {
                 detect_ms: elect_ms,
                 elect_ms,
@@ -249,28 +249,29 @@ mod tests {
     }
 
     #[test]
-    fn a_round_is_one_line() {
+    fn round_is_one_line() {
         let report = report();
         let lines = [0, 1].map(|at| round_line(at, report.fault, &report.rounds[at]));
         assert_eq!(
             lines[0],
-            "    1  n1 killed, the leader                       1000        1000        1043         300        1043"
+            "    1  n1 killed, the leader                       1000        1000        1043         300        \
+             1043"
         );
         assert!(lines[1].contains("n2 killed ") && lines[1].contains(" - "));
         assert!(header().find("elect").is_some());
     }
 
     #[test]
-    fn a_lost_write_fails_the_run_and_is_listed() {
+    fn lost_write_fails_the_run_and_is_listed() {
         let mut report = report();
-        assert!(report.is_good());
+        assert!(report.passed());
         assert!(
             report.text().ends_with("no read was stale.\n"),
             "{}",
             report.text()
         );
         report.consistency.lost = lost();
-        assert!(!report.is_good());
+        assert!(!report.passed());
         let text = report.text();
         assert!(text.contains("1 lost") && text.contains("FAILED"), "{text}");
         assert!(
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_read_or_a_missing_check_fails_the_run() {
+    fn stale_read_or_a_missing_check_fails_the_run() {
         let mut stale = report();
         let example = StaleRead {
             counter: 2,
@@ -288,19 +289,19 @@ mod tests {
             read: 8,
         };
         stale.consistency.stale = (1, vec![example]);
-        assert!(!stale.is_good());
+        assert!(!stale.passed());
         assert!(stale.text().contains("counter 2 was read as 8 when 9 was known"));
         let mut unchecked = report();
         unchecked.consistency.lost = None;
-        assert!(!unchecked.is_good());
+        assert!(!unchecked.passed());
         assert!(unchecked.text().contains("? lost"));
     }
 
     #[test]
-    fn an_interrupted_run_is_neither_good_nor_failed() {
+    fn interrupted_run_neither_passes_nor_fails() {
         let mut report = report();
         report.aborted = Some(Aborted::Interrupted);
-        assert!(!report.is_good() && report.is_interrupted());
+        assert!(!report.passed() && report.is_interrupted());
         report.consistency.lost = lost();
         assert!(!report.is_interrupted());
         report.aborted = Some(Aborted::Failed("n1 is gone".to_string()));
@@ -326,7 +327,7 @@ mod tests {
             (&json["good"], &json["reads"]["stale"]),
             (&json!(true), &json!(0))
         );
-        let rounds = json["first_write_histogram"].as_array().expect("bars");
+        let rounds = json["first_write_histogram"].as_array().unwrap();
         let rounds: u64 = rounds.iter().filter_map(|bar| bar["rounds"].as_u64()).sum();
         assert_eq!(rounds, 2);
     }

@@ -1,7 +1,7 @@
 //! Statistics over all rounds: minimum, median, 90th percentile, maximum, and a histogram.
 //!
-//! There is one value for each round, so all are kept and sorted. Each percentile is a measured value, not the bound of
-//! a bucket.
+//! There is one value for each round, so all are kept and sorted. Each percentile is a measured value, not
+//! the bound of a bucket.
 
 const MAX_BARS: f64 = 12.0;
 /// In milliseconds. Writes are not spaced more evenly than this.
@@ -19,8 +19,8 @@ pub struct Summary {
 
 impl Summary {
     /// None if there are no values.
-    pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Summary> {
-        let mut sorted: Vec<f64> = figures.into_iter().collect();
+    pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Summary> {
+        let mut sorted: Vec<f64> = values.into_iter().collect();
         sorted.sort_by(f64::total_cmp);
         Some(Summary {
             count: sorted.len(),
@@ -48,8 +48,8 @@ pub struct Bar {
 }
 
 /// Bars of equal width, which is a round number.
-pub fn histogram(figures: &[f64]) -> Vec<Bar> {
-    let Some(all) = Summary::of(figures.iter().copied()) else {
+pub fn histogram(values: &[f64]) -> Vec<Bar> {
+    let Some(all) = Summary::of(values.iter().copied()) else {
         return Vec::new();
     };
     let width = round_width((all.max - all.min) / MAX_BARS);
@@ -60,9 +60,9 @@ pub fn histogram(figures: &[f64]) -> Vec<Bar> {
         Bar {
             from: number * width,
             to: (number + 1.0) * width,
-            count: figures
+            count: values
                 .iter()
-                .filter(|figure| (**figure / width).floor() == number)
+                .filter(|value| (**value / width).floor() == number)
                 .count(),
         }
     };
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn percentiles_are_measured_values() {
         let twenty = (1..=20).rev().map(f64::from);
-        let summary = Summary::of(twenty).expect("figures");
+        let summary = Summary::of(twenty).unwrap();
         assert_eq!(
             summary,
             Summary {
@@ -116,16 +116,16 @@ mod tests {
                 max: 20.0,
             }
         );
-        let one = Summary::of([7.5]).expect("a figure");
+        let one = Summary::of([7.5]).unwrap();
         assert_eq!((one.min, one.median, one.p90, one.max), (7.5, 7.5, 7.5, 7.5));
         assert_eq!(Summary::of([]), None);
     }
 
     #[test]
     fn every_value_is_in_one_bar() {
-        let figures = [912.0, 950.0, 999.9, 1000.0, 1043.0, 1990.0];
-        let bars = histogram(&figures);
-        assert_eq!(bars.iter().map(|bar| bar.count).sum::<usize>(), figures.len());
+        let values = [912.0, 950.0, 999.9, 1000.0, 1043.0, 1990.0];
+        let bars = histogram(&values);
+        assert_eq!(bars.iter().map(|bar| bar.count).sum::<usize>(), values.len());
         assert_eq!(
             bars[0],
             Bar {
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_bar_fits_and_the_shortest_is_visible() {
+    fn longest_bar_fits_and_the_shortest_is_visible() {
         let bars = [1, 0, 400].map(|count| Bar {
             from: 0.0,
             to: 1.0,

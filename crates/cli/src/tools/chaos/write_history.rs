@@ -1,15 +1,15 @@
-//! What the cluster has acknowledged: which writes must exist, and how old a value a read may return.
+//! The history of acknowledged writes: which writes must exist, and how old a value a read may return.
 //!
-//! Writer `w` makes its writes one after another, numbered from 1. Each is a transaction that sets the writer's counter
-//! and a key of its own, provided that the counter is lower:
+//! Writer `w` makes its writes one after another, numbered from 1. Each is a transaction that sets the
+//! writer's counter and a key of its own, provided that the counter is lower:
 //!
 //! ```text
 //! if counter w < 17   then   counter w = 17,  write w/17 = 17
 //! ```
 //!
-//! A failed write may still have been applied, or may be applied later, so the check expects neither its presence nor
-//! its absence. The comparison keeps a late write from setting the counter back: if a later write was applied first,
-//! the late one has no effect.
+//! A failed write may still have been applied, or may be applied later, so the check expects neither its
+//! presence nor its absence. The comparison keeps a late write from setting the counter back: if a later
+//! write was applied first, the late one has no effect.
 //!
 //! Memory is used for each unacknowledged write, not for acknowledged ones.
 
@@ -59,8 +59,8 @@ impl WriteHistory {
     }
 }
 
-/// For each counter, the highest value that was acknowledged or read so far. A read that starts now must not return
-/// less.
+/// For each counter, the highest value that was acknowledged or read so far. A read that starts now must not
+/// return less.
 #[derive(Debug)]
 pub struct ReadFloors(Vec<AtomicU64>);
 
@@ -113,12 +113,16 @@ mod tests {
         );
         assert!(history.missing(&[1, 2, 4].into()).is_empty());
         assert!(history.missing(&[1, 2, 3, 4, 5].into()).is_empty());
-        assert_eq!(history.missing(&[1, 3, 5].into()), [2, 4], "lost writes are seen");
+        assert_eq!(
+            history.missing(&[1, 3, 5].into()),
+            [2, 4],
+            "lost writes are detected"
+        );
         assert!(WriteHistory::default().missing(&BTreeSet::new()).is_empty());
     }
 
     #[test]
-    fn a_read_is_stale_if_it_returns_less_than_was_known_when_it_started() {
+    fn read_below_the_floor_at_its_start_is_stale() {
         let floors = ReadFloors::new(2);
         floors.raise(0, 7);
         let known = floors.minimum(0);
@@ -142,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_was_read_raises_the_minimum() {
+    fn value_that_was_read_raises_the_minimum() {
         let floors = ReadFloors::new(1);
         assert_eq!(floors.check_read(0, floors.minimum(0), 12), None);
         assert!(floors.check_read(0, floors.minimum(0), 11).is_some());

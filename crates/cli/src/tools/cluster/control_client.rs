@@ -1,5 +1,5 @@
-//! The client of [`super::control_server`], for commands in the terminal. It finds the address and the token in a file
-//! of the cluster's directory, which only the owner may read.
+//! The client of [`super::control_server`], for commands in the terminal. It finds the address and the token
+//! in a file of the cluster's directory, which only the owner may read.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -52,7 +52,7 @@ impl ControlClient {
         let (address, token) = text
             .trim()
             .split_once(' ')
-            .with_context(|| format!("{} is damaged", path.display()))?;
+            .with_context(|| format!("{} is malformed", path.display()))?;
         Ok(ControlClient {
             address: address.to_string(),
             token: token.to_string(),

@@ -15,8 +15,8 @@
 //! Requests can kill processes, so access is narrow:
 //!
 //! - The server listens on loopback only.
-//! - Each request needs the token of this run. The terminal prints it within the fragment of the page's URL, which
-//!   browsers do not send to servers.
+//! - Each request needs the token of this run. The terminal prints it within the fragment of the page's URL,
+//!   which browsers do not send to servers.
 //! - The `Host` header must be the server's own address. This stops pages that reach it by DNS rebinding.
 //! - The `Origin` header, if there is one, must be that of a member's page.
 
@@ -103,7 +103,7 @@ pub fn new_token() -> String {
 pub async fn serve(cluster: Arc<LocalCluster>, listener: TcpListener) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            // The usual cause is a lack of file descriptors, which passes.
+            // The usual cause is a temporary lack of file descriptors.
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };

@@ -1,15 +1,18 @@
-//! The network between the members of `pontoon cluster`. Each member dials each other one through a TCP proxy here, so
-//! that links can be cut or slowed, in one direction or in both, without root.
+//! The network between the members of `pontoon cluster`. Each member dials each other one through a TCP proxy
+//! here, so that links can be cut or slowed, in one direction or in both, without root.
 //!
-//! A *link* leads from one member to another and carries all bytes in that direction: requests on the sender's own
-//! connections, and responses on the receiver's. A cut link holds bytes back, as a network that loses packets does:
-//! connections stay open, no end gets an error, and the bytes arrive once the link is up again.
+//! A *link* leads from one member to another and carries all bytes in that direction: requests on the
+//! sender's own connections, and responses on the receiver's. A cut link holds bytes back, as a network that
+//! loses packets does: connections stay open, no end gets an error, and the bytes arrive once the link is up
+//! again.
 //!
 //! A *firewall* acts on connections instead: it blocks those that a member dials (outbound) or those that are
-//! dialled to it (inbound). A blocked connection passes no bytes in either direction, while connections dialled
-//! the other way work fully. Unlike a real firewall, the proxy still accepts a connection and passes on its close.
+//! dialled to it (inbound). A blocked connection passes no bytes in either direction, while connections
+//! dialled the other way work fully. Unlike a real firewall, the proxy still accepts a connection and passes
+//! on its close.
 //!
-//! While a member is down, its proxies do not listen either. Dialling it is refused, as it would be without a proxy.
+//! While a member is down, its proxies do not listen either. Dialling it is refused, as it would be without a
+//! proxy.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -98,7 +101,7 @@ impl LinkProxies {
             firewalls: vec![Firewall::Open; count],
         });
         let running: Vec<_> = peer_ports.iter().map(|_| watch::channel(false).0).collect();
-        // Binding all of them before any is closed gives each link a port of its own.
+        // Binding all of them before any is closed gives each link a unique port.
         let free = |_| std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
         let listeners = pairs.iter().map(free).collect::<io::Result<Vec<_>>>()?;
         let mut addresses = BTreeMap::new();
@@ -279,15 +282,15 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
-    /// A server that answers each byte with its successor.
+    /// A server that replies to each byte with its successor.
     async fn member() -> u16 {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port");
-        let port = listener.local_addr().expect("an address").port();
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let port = listener.local_addr().unwrap().port();
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 tokio::spawn(async move {
                     while let Ok(byte) = stream.read_u8().await {
-                        stream.write_u8(byte + 1).await.expect("written");
+                        stream.write_u8(byte + 1).await.unwrap();
                     }
                 });
             }
@@ -296,7 +299,7 @@ mod tests {
     }
 
     async fn dial(links: &LinkProxies, from: usize, to: usize) -> TcpStream {
-        let address = links.address(from, to).expect("an address");
+        let address = links.address(from, to).unwrap();
         let dialled = async {
             loop {
                 if let Ok(stream) = TcpStream::connect(address).await {
@@ -305,91 +308,87 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, dialled)
-            .await
-            .expect("a connection")
+        tokio::time::timeout(TIMEOUT, dialled).await.unwrap()
     }
 
-    async fn answer(stream: &mut TcpStream) -> u8 {
+    async fn read_reply(stream: &mut TcpStream) -> u8 {
         let byte = tokio::time::timeout(TIMEOUT, stream.read_u8());
-        byte.await.expect("in time").expect("a byte")
+        byte.await.unwrap().unwrap()
     }
 
     #[tokio::test]
-    async fn each_link_has_an_address_of_its_own() {
+    async fn each_link_has_a_unique_address() {
         // So many that ports would collide if they were chosen one by one.
-        let links = LinkProxies::open(&[1; 25]).expect("open");
+        let links = LinkProxies::open(&[1; 25]).unwrap();
         let addresses: BTreeSet<SocketAddr> = links.addresses.values().copied().collect();
         assert_eq!(addresses.len(), 25 * 24);
     }
 
     #[tokio::test]
-    async fn a_cut_link_holds_back_requests_and_responses() {
+    async fn cut_link_holds_back_requests_and_responses() {
         let ports = [member().await, member().await];
-        let links = LinkProxies::open(&ports).expect("open");
+        let links = LinkProxies::open(&ports).unwrap();
         assert!(
-            TcpStream::connect(links.address(0, 1).expect("an address"))
-                .await
-                .is_err(),
-            "the member does not run"
+            TcpStream::connect(links.address(0, 1).unwrap()).await.is_err(),
+            "the member is not running"
         );
         links.set_running(0, true);
         links.set_running(1, true);
-        let mut asks = dial(&links, 0, 1).await;
-        let mut answers = dial(&links, 1, 0).await;
-        asks.write_u8(1).await.expect("sent");
-        assert_eq!(answer(&mut asks).await, 2);
+        let mut outbound = dial(&links, 0, 1).await;
+        let mut inbound = dial(&links, 1, 0).await;
+        outbound.write_u8(1).await.unwrap();
+        assert_eq!(read_reply(&mut outbound).await, 2);
 
         let cut = LinkState {
             mode: LinkMode::Cut,
             ..LinkState::default()
         };
         assert!(links.set(0, 1, cut) && !links.set(0, 0, cut) && !links.set(0, 7, cut));
-        asks.write_u8(10).await.expect("sent");
-        answers.write_u8(20).await.expect("sent");
+        outbound.write_u8(10).await.unwrap();
+        inbound.write_u8(20).await.unwrap();
         let silent = |stream: &mut TcpStream| {
             let mut byte = [0];
             matches!(stream.try_read(&mut byte), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
         };
         // A request in the other direction arrives, but its response takes the cut link.
         let mut third = dial(&links, 1, 0).await;
-        third.write_u8(30).await.expect("sent");
+        third.write_u8(30).await.unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
-        assert!(silent(&mut asks) && silent(&mut answers) && silent(&mut third));
+        assert!(silent(&mut outbound) && silent(&mut inbound) && silent(&mut third));
         links.set(0, 1, LinkState::default());
         assert_eq!(
             [
-                answer(&mut asks).await,
-                answer(&mut answers).await,
-                answer(&mut third).await
+                read_reply(&mut outbound).await,
+                read_reply(&mut inbound).await,
+                read_reply(&mut third).await
             ],
             [11, 21, 31]
         );
     }
 
     #[tokio::test]
-    async fn a_firewall_blocks_only_connections_dialled_in_one_direction() {
-        let links = LinkProxies::open(&[member().await, member().await]).expect("open");
+    async fn firewall_blocks_only_connections_dialled_in_one_direction() {
+        let links = LinkProxies::open(&[member().await, member().await]).unwrap();
         links.set_running(0, true);
         links.set_running(1, true);
         for (firewall, from, to) in [(Firewall::Outbound, 0, 1), (Firewall::Inbound, 1, 0)] {
             let mut blocked = dial(&links, from, to).await;
             let mut open = dial(&links, to, from).await;
             links.set_firewall(0, firewall);
-            blocked.write_u8(1).await.expect("sent");
-            open.write_u8(10).await.expect("sent");
-            assert_eq!(answer(&mut open).await, 11);
+            blocked.write_u8(1).await.unwrap();
+            open.write_u8(10).await.unwrap();
+            assert_eq!(read_reply(&mut open).await, 11);
             let response = tokio::time::timeout(Duration::from_millis(50), blocked.read_u8());
             assert!(response.await.is_err(), "{firewall:?}");
             links.set_firewall(0, Firewall::Open);
-            assert_eq!(answer(&mut blocked).await, 2);
+            assert_eq!(read_reply(&mut blocked).await, 2);
         }
     }
 
     #[tokio::test]
-    async fn a_slow_link_delays_and_a_link_to_a_stopped_member_closes() {
+    async fn slow_link_delays_and_a_link_to_a_stopped_member_closes() {
         let ports = [member().await, member().await];
-        let links = LinkProxies::open(&ports).expect("open");
+        let links = LinkProxies::open(&ports).unwrap();
         links.set_running(1, true);
         let mut stream = dial(&links, 0, 1).await;
         let slow = LinkState {
@@ -398,11 +397,11 @@ mod tests {
         };
         links.set(0, 1, slow);
         let began = Instant::now();
-        stream.write_u8(1).await.expect("sent");
-        assert_eq!(answer(&mut stream).await, 2);
+        stream.write_u8(1).await.unwrap();
+        assert_eq!(read_reply(&mut stream).await, 2);
         assert!(began.elapsed() >= slow.delay);
         links.set_running(1, false);
         let ended = tokio::time::timeout(TIMEOUT, stream.read_u8()).await;
-        assert!(ended.expect("in time").is_err());
+        assert!(ended.unwrap().is_err());
     }
 }

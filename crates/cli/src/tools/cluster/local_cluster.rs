@@ -37,7 +37,7 @@ impl LocalCluster {
         Ok(child)
     }
 
-    /// Asks the supervisor to start a member again.
+    /// Requests a restart from the supervisor.
     pub fn request_start(&self, name: &str) -> anyhow::Result<String> {
         let index = self.index_of(name)?;
         if self.members[index].state().0 != ProcessState::Stopped {
@@ -47,7 +47,7 @@ impl LocalCluster {
         Ok(format!("{name} is starting"))
     }
 
-    /// Asks the current leader to transfer the leadership to this member.
+    /// Transfers leadership to this member.
     pub async fn transfer_leadership(&self, name: &str) -> anyhow::Result<String> {
         let target = &self.members[self.index_of(name)?];
         let client = |url: String| Client::new(&[url], Duration::from_secs(1), LEADER_TRANSFER_TIMEOUT);

@@ -22,7 +22,7 @@ pub enum MemberAction {
     Kill,
     /// SIGTERM.
     Stop,
-    /// SIGSTOP: the process hangs without noticing.
+    /// SIGSTOP: the process is paused.
     Pause,
     /// SIGCONT.
     Resume,
@@ -44,13 +44,13 @@ pub struct Member {
     pub client_port: u16,
     pub peer_port: u16,
     pub log: PathBuf,
-    /// The file with its process id. It exists while the process runs, so that `kill $(cat …)` cannot hit another
-    /// process.
+    /// The file with its process id. It exists while the process runs, so that `kill $(cat …)` cannot hit
+    /// another process.
     pub pid: PathBuf,
     pub data_dir: PathBuf,
     /// Arguments of `pontoon`.
     pub args: Vec<String>,
-    /// What the member learns about the local cluster through its environment.
+    /// The settings passed to the member through its environment.
     pub playground: Playground,
     info: Mutex<ProcessInfo>,
     disk: Mutex<DiskControl>,
@@ -70,8 +70,8 @@ impl DiskControl {
     fn send(&self, state: DiskState) -> anyhow::Result<()> {
         let Some(stdin) = &self.stdin else { return Ok(()) };
         let line = serde_json::to_string(&state)? + "\n";
-        // The pipe is non-blocking, and such a short write is atomic. It can only fill up while the process is
-        // paused.
+        // The pipe is non-blocking, and such a short write is atomic. It can only fill up while the process
+        // is paused.
         match rustix::io::write(stdin, line.as_bytes()) {
             // A process that has just exited gets the state when it restarts.
             Ok(_) | Err(rustix::io::Errno::PIPE) => Ok(()),
@@ -90,7 +90,8 @@ struct ProcessInfo {
 impl Member {
     /// The member with this number, counted from 0. `base` is the client port of the first one.
     pub fn new(number: u16, base: u16, dir: &Path) -> anyhow::Result<Member> {
-        // 2379, 22379, 32379 as in docker-compose.yml; above 10000 there is no room for that, and ports are 10 apart.
+        // 2379, 22379, 32379 as in docker-compose.yml; above 10000 there is no room for that, and ports are
+        // 10 apart.
         let spread: [u16; 3] = [0, 20_000, 30_000];
         let offset = match spread.get(usize::from(number)) {
             Some(offset) if base < 10_000 => *offset,
@@ -163,8 +164,8 @@ impl Member {
             .stdout(Stdio::null())
             .stderr(log)
             .kill_on_drop(true)
-            // Out of the terminal's process group: Ctrl-C reaches only the parent, which then stops the members in
-            // order.
+            // Out of the terminal's process group: Ctrl-C reaches only the parent, which then shuts the
+            // members down gracefully.
             .process_group(0);
         let mut child = process.spawn().context("cannot start a member")?;
         {
@@ -184,8 +185,8 @@ impl Member {
         Ok(child)
     }
 
-    /// Records that the process has exited; its id may soon belong to another one. Returns whether the exit was
-    /// requested.
+    /// Records that the process has exited; its id may soon belong to another one. Returns whether the exit
+    /// was requested.
     pub fn mark_exited(&self) -> bool {
         // An error means that the file was never written.
         let _ = std::fs::remove_file(&self.pid);
@@ -247,7 +248,7 @@ impl Member {
         // An error means that it is not running.
         let _ = self.perform(MemberAction::Stop);
         if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
-            eprintln!("{} did not stop in time and is killed", self.name);
+            eprintln!("{} did not stop in time; killing it", self.name);
             // An error means that it has exited.
             let _ = child.kill().await;
         }

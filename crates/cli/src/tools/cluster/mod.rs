@@ -1,8 +1,9 @@
-//! `pontoon cluster`: a local cluster of real processes, to try and to break.
+//! `pontoon cluster`: a local cluster of real processes, for evaluation and fault injection.
 //!
-//! The members are separate processes, started with ordinary arguments. This process supervises them ([`member`]),
-//! proxies the connections between them ([`link_proxy`]), and injects faults on behalf of the status page and of other
-//! commands ([`control_server`], [`control_client`]). Only disk faults need the member's help (`cli/faulty_disk.rs`).
+//! The members are separate processes, started with ordinary arguments. This process supervises them
+//! ([`member`]), proxies the connections between them ([`link_proxy`]), and injects faults on behalf of the
+//! status page and of other commands ([`control_server`], [`control_client`]). Only disk faults need the
+//! member's help (`cli/faulty_disk.rs`).
 
 pub mod control_client;
 pub mod control_server;
@@ -35,17 +36,17 @@ const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const LOG_TAIL_LINES: usize = 10;
 
 #[derive(clap::Args)]
-#[command(about = "Run a whole cluster on this machine, to try it and to break it")]
+#[command(about = "Run a local cluster for evaluation and fault injection")]
 #[group(skip)]
 pub struct Args {
-    /// How many members, 1 to 7
+    /// Number of members, 1 to 7
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=7))]
     nodes: u16,
-    /// Directory for the data of the members
+    /// Directory for the members' data
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: String,
-    /// Client port of member 1. The next ones have 20000 and 30000 more, as with docker compose; from 10000
-    /// on, 10 and 20
+    /// Client port of member 1. Members 2 and 3 add 20000 and 30000, as in docker compose, or 10 and 20 if
+    /// the port is 10000 or higher
     #[arg(long, value_name = "PORT", default_value_t = 2379, value_parser = value_parser!(u16).range(1..))]
     base_port: u16,
 }
@@ -101,14 +102,14 @@ fn check_ports(members: &[Member]) -> anyhow::Result<()> {
         .flat_map(|member| [member.client_port, member.peer_port])
     {
         if let Err(error) = TcpListener::bind(("127.0.0.1", port)) {
-            bail!("port {port} is not free ({error}): stop what uses it, or choose others with --base-port");
+            bail!("port {port} is not free ({error}): stop the process using it, or set --base-port");
         }
     }
     Ok(())
 }
 
-/// Waits until the cluster is ready, and prints how to use it. Then reports crashed members, and starts those that the
-/// user wants to run again. Returns once all have crashed.
+/// Waits until the cluster is ready, and prints how to use it. Then reports crashed members, and restarts
+/// members on request. Returns once all have crashed.
 async fn supervise(
     cluster: &LocalCluster,
     children: &mut [Option<Child>],
@@ -137,7 +138,11 @@ async fn supervise(
             (index, status) = next_exit(children), if any_running => {
                 children[index] = None;
                 cluster.links.set_running(index, false);
-                if cluster.members[index].mark_exited() { any_stop_requested = true } else { report_crash(&cluster.members[index], &status) }
+                if cluster.members[index].mark_exited() {
+                    any_stop_requested = true;
+                } else {
+                    report_crash(&cluster.members[index], &status);
+                }
                 if children.iter().all(Option::is_none) && !any_stop_requested {
                     bail!("no member is left");
                 }
@@ -209,17 +214,17 @@ fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
     let pid = members[0].pid.display();
     let dir = dir.display();
     format!(
-        "A cluster of {count} is ready. Everything it keeps is in {dir}.\n\n\
+        "A cluster of {count} is ready. Its data and logs are in {dir}.\n\n\
          {each}\n\
-         Watch it, and break it, in a browser:\n  {page}/#token={token}\n\n\
+         Monitor it and inject faults in a browser:\n  {page}/#token={token}\n\n\
          In another terminal:\n  \
          pontoon put hello world --endpoints {first}\n  \
          pontoon get hello --endpoints {last}\n  \
          pontoon endpoint status -w table --endpoints {all}\n  \
          pontoon top --cluster {dir} --endpoints {all}\n  \
          pontoon events --follow --endpoints {all}\n  \
-         kill -9 $(cat {pid})      one member dies; the others carry on\n\n\
-         Ctrl-C stops all of it; the same command starts it again.\n"
+         kill -9 $(cat {pid})      crash one member; the others keep serving\n\n\
+         Ctrl-C stops all of it; the same command restarts it.\n"
     )
 }
 
@@ -235,11 +240,11 @@ fn report_crash(member: &Member, status: &str) {
     for line in &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
         eprintln!("  {line}");
     }
-    eprintln!("The others carry on while they are a majority. You can start it again on the status page.");
+    eprintln!("The cluster keeps serving while it has a quorum. Restart the member on the status page.");
 }
 
 async fn stop_members(cluster: &LocalCluster, mut children: Vec<Option<Child>>) {
-    // All at once, as the last one would have nobody to transfer the leadership to.
+    // All at once, because the last member would have no peer to transfer leadership to.
     let running = children.iter_mut().enumerate();
     let running =
         running.filter_map(|(index, child)| Some(cluster.members[index].shut_down(child.as_mut()?)));

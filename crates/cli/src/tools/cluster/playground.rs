@@ -1,4 +1,5 @@
-//! Extra settings for the members of `pontoon cluster`: the address of its control API, and the proxies to its peers.
+//! Extra settings for the members of `pontoon cluster`: the address of its control API, and the proxies to
+//! its peers.
 //!
 //! They come in the variable [`VARIABLE`], not as flags, because they are never set by hand. The process that
 //! started the members injects the faults: it proxies the peer connections, sends the signals, and sets disk
@@ -16,7 +17,7 @@ pub const VARIABLE: &str = "PONTOON_PLAYGROUND";
 /// The content of [`VARIABLE`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Playground {
-    /// The URL of the control API, for the web page. It requires a token, which the members do not know.
+    /// The URL of the control API, for the web page. It requires a token, which the members do not have.
     pub control: String,
     /// Peer URLs, each with the URL to dial instead.
     #[serde(rename = "detours")]

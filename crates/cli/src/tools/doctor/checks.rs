@@ -12,14 +12,15 @@ use super::finding::Finding;
 use super::health;
 use super::machine::SYNC_FAILS_ABOVE;
 
-/// A larger difference disturbs certificates and makes logs hard to compare. The protocol does not depend on clocks.
+/// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
+/// depend on clocks.
 const MAX_CLOCK_DIFFERENCE_S: i64 = 2;
 /// A busy member may be this far behind.
 const MAX_LAG_ENTRIES: u64 = 5000;
 const MAX_OPEN_FILES_PERCENT: u64 = 80;
 
 pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
-    let availability = [reach, leader, health::last_election, health::serving];
+    let availability = [reachability, leader, health::last_election, health::serving];
     let others = [lag, alarms, repairs, resources, versions, clocks, disks, files];
     let mut findings = vec![quorum(cluster)];
     findings.extend(availability.iter().filter_map(|check| check(cluster)));
@@ -28,7 +29,7 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     findings
 }
 
-fn answering(cluster: &ClusterView) -> impl Iterator<Item = (&MemberView, &StatusResponse)> {
+fn reachable(cluster: &ClusterView) -> impl Iterator<Item = (&MemberView, &StatusResponse)> {
     let members = cluster.members.iter();
     members.filter_map(|member| Some((member, member.status.as_ref().ok()?)))
 }
@@ -43,21 +44,21 @@ fn per_member<'a>(members: impl Iterator<Item = (&'a MemberView, String)>) -> St
 
 fn quorum(cluster: &ClusterView) -> Finding {
     let voters = cluster.members.iter().filter(|member| member.is_voter).count();
-    let answering = || answering(cluster).filter(|(member, _)| member.is_voter);
+    let voting = || reachable(cluster).filter(|(member, _)| member.is_voter);
     // A partitioned member responds to clients, but does not count for the quorum.
-    let newest = answering().max_by_key(|(_, status)| (status.leader != 0, status.raft_term));
+    let newest = voting().max_by_key(|(_, status)| (status.leader != 0, status.raft_term));
     let leader = newest.map_or(0, |(_, status)| status.leader);
-    let partitioned: Vec<&str> = answering()
+    let partitioned: Vec<&str> = voting()
         .filter(|(_, status)| leader != 0 && status.leader != leader)
         .map(|(member, _)| member.name.as_str())
         .collect();
-    let answer = answering().count() - partitioned.len();
+    let available = voting().count() - partitioned.len();
     let majority = voters / 2 + 1;
     let found = if partitioned.is_empty() {
-        format!("{answer} of {voters} voters are reachable")
+        format!("{available} of {voters} voters are reachable")
     } else {
         format!(
-            "{answer} of {voters} voters are reachable and follow the leader, not {}",
+            "{available} of {voters} voters are reachable and follow the leader, not {}",
             partitioned.join(", ")
         )
     };
@@ -65,13 +66,16 @@ fn quorum(cluster: &ClusterView) -> Finding {
     if !reads().any(Result::is_ok) {
         let error = reads().find_map(|read| read.as_ref().err());
         let error = error.map_or("no voter is reachable", String::as_str);
-        let next = if answer < majority {
+        let next = if available < majority {
             format!(
-                "start {} more: {majority} are needed; if their disks are lost for good: pontoon recover --help",
-                majority - answer
+                "start {} more: {majority} are needed; if their disks are permanently lost, \
+                 see pontoon recover --help",
+                majority - available
             )
         } else {
-            "check the members' logs: they are running but have no quorum, so they may be unable to reach each other's peer URLs".to_string()
+            "check the members' logs: they are running but have no quorum, so they may be \
+             unable to reach each other's peer URLs"
+                .to_string()
         };
         return Finding::fail("quorum", format!("{found}, and none can read: {error}"), next);
     }
@@ -83,7 +87,7 @@ fn quorum(cluster: &ClusterView) -> Finding {
             next,
         );
     }
-    match answer.saturating_sub(majority) {
+    match available.saturating_sub(majority) {
         0 if voters == 1 => Finding::ok(
             "quorum",
             format!("{found}; a single member cannot tolerate a failure"),
@@ -91,7 +95,7 @@ fn quorum(cluster: &ClusterView) -> Finding {
         0 => Finding::warn(
             "quorum",
             format!("{found}; one more failure loses quorum"),
-            "bring the others back, or add members, to an odd number of at least three",
+            "restart the other members, or grow the cluster to an odd size of at least three",
         ),
         spare => Finding::ok(
             "quorum",
@@ -100,7 +104,7 @@ fn quorum(cluster: &ClusterView) -> Finding {
     }
 }
 
-fn reach(cluster: &ClusterView) -> Option<Finding> {
+fn reachability(cluster: &ClusterView) -> Option<Finding> {
     let unreachable: Vec<&MemberView> = cluster
         .members
         .iter()
@@ -119,36 +123,37 @@ fn reach(cluster: &ClusterView) -> Option<Finding> {
     Some(Finding::warn(
         "reach",
         unreachable.iter().map(error).collect::<Vec<_>>().join("; "),
-        "start them, or check their logs; if they run, their --advertise-client-urls do not lead there from here; to \
-         give up a lost member: pontoon member remove",
+        "start them or check their logs; if they are running, check their --advertise-client-urls; \
+         remove a permanently lost member with pontoon member remove",
     ))
 }
 
 fn leader(cluster: &ClusterView) -> Option<Finding> {
-    let leaders: BTreeSet<u64> = answering(cluster).map(|(_, status)| status.leader).collect();
+    let leaders: BTreeSet<u64> = reachable(cluster).map(|(_, status)| status.leader).collect();
     let name = |id: u64| {
         if id == 0 {
             return "none".to_string();
         }
-        let is_it = |status: &StatusResponse| {
+        let is_leader = |status: &StatusResponse| {
             status
                 .header
                 .as_ref()
                 .is_some_and(|header| header.member_id == id)
         };
-        let found = answering(cluster).find(|(_, status)| is_it(status));
+        let found = reachable(cluster).find(|(_, status)| is_leader(status));
         found.map_or(format!("{id:x}"), |(member, _)| member.name.clone())
     };
     let leaders_seen =
-        || per_member(answering(cluster).map(|(member, status)| (member, name(status.leader))));
+        || per_member(reachable(cluster).map(|(member, status)| (member, name(status.leader))));
     match leaders.first() {
         Some(0) => Some(Finding::fail(
             "leader",
             format!("some members have no leader: {}", leaders_seen()),
-            "see whether a majority runs, and whether they reach each other's peer URLs (pontoon member list)",
+            "check that a majority is running and can reach each other's peer URLs \
+             (pontoon member list)",
         )),
         Some(only) if leaders.len() == 1 => {
-            let term = answering(cluster)
+            let term = reachable(cluster)
                 .map(|(_, status)| status.raft_term)
                 .max()
                 .unwrap_or(0);
@@ -159,16 +164,16 @@ fn leader(cluster: &ClusterView) -> Option<Finding> {
         }
         _ => Some(Finding::warn(
             "leader",
-            format!("members name different leaders: {}", leaders_seen()),
-            "ask again in some seconds; if it stays so, there is a partition: check the network between them",
+            format!("members report different leaders: {}", leaders_seen()),
+            "retry in a few seconds; if this persists, check for a network partition",
         )),
     }
 }
 
 fn lag(cluster: &ClusterView) -> Option<Finding> {
     let applied = |status: &StatusResponse| status.raft_applied_index;
-    let most = answering(cluster).map(|(_, status)| applied(status)).max()?;
-    let behind: Vec<(&MemberView, String)> = answering(cluster)
+    let most = reachable(cluster).map(|(_, status)| applied(status)).max()?;
+    let behind: Vec<(&MemberView, String)> = reachable(cluster)
         .map(|(member, status)| (member, most - applied(status)))
         .filter(|(_, behind)| *behind > MAX_LAG_ENTRIES)
         .map(|(member, behind)| (member, format!("{behind} entries behind")))
@@ -189,7 +194,7 @@ fn lag(cluster: &ClusterView) -> Option<Finding> {
 
 fn alarms(cluster: &ClusterView) -> Option<Finding> {
     // Another check reports members without a leader.
-    let errors: BTreeSet<&String> = answering(cluster)
+    let errors: BTreeSet<&String> = reachable(cluster)
         .flat_map(|(_, status)| &status.errors)
         .filter(|error| error.as_str() != Error::NoLeader.text())
         .collect();
@@ -204,7 +209,7 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
     let next = if found.contains("NOSPACE") {
         "writes are refused: compact, pontoon defrag, then pontoon alarm disarm; see pontoon explain no-space"
     } else if found.contains("CORRUPT") {
-        "members differ: see pontoon endpoint hashkv --cluster, and pontoon explain corrupt"
+        "the members' data differs: see pontoon endpoint hashkv --cluster, and pontoon explain corrupt"
     } else {
         "see the members' logs"
     };
@@ -218,11 +223,12 @@ fn repairs(cluster: &ClusterView) -> Option<Finding> {
         Some(format!("{}: {repair}", member["name"].as_str()?))
     };
     let found: Vec<String> = members.iter().filter_map(repair).collect();
-    let next = "no data was lost, but check that member's disk and replace it if it is failing; a restart clears this warning";
+    let next = "no data was lost, but check that member's disk and replace it if it is failing; \
+                a restart clears this warning";
     (!found.is_empty()).then(|| Finding::warn("repair", found.join("; "), next))
 }
 
-/// Space and certificates. The member says what is too little.
+/// Disk space and certificate expiry. The member applies the thresholds.
 fn resources(cluster: &ClusterView) -> Option<Finding> {
     let state = cluster.state.as_ref()?;
     let warnings: Vec<&str> = state["warnings"]
@@ -234,8 +240,8 @@ fn resources(cluster: &ClusterView) -> Option<Finding> {
         return Some(Finding::warn(
             "space",
             warnings.join("; "),
-            "before it is used up, compact and defragment, raise --quota-backend-bytes, or make room on the disk; a \
-             certificate is read again when its file is replaced",
+            "compact and defragment, raise --quota-backend-bytes, or free disk space; to renew a \
+             certificate, replace its file, which is reloaded automatically",
         ));
     }
     let members = state["members"].as_array()?.iter().filter_map(|member| {
@@ -247,7 +253,7 @@ fn resources(cluster: &ClusterView) -> Option<Finding> {
                 .map(|bytes| ByteSize(bytes).to_string())
         };
         Some(format!(
-            "{}: {} of data, {} of the disk free",
+            "{}: {} of data, {} of free disk space",
             member["name"].as_str()?,
             size("bytes")?,
             size("free_disk")?
@@ -263,12 +269,12 @@ fn versions(cluster: &ClusterView) -> Option<Finding> {
         None => format!("etcd {}", status.version),
     };
     let all: BTreeMap<String, usize> =
-        answering(cluster).fold(BTreeMap::new(), |mut all, (member, status)| {
+        reachable(cluster).fold(BTreeMap::new(), |mut all, (member, status)| {
             *all.entry(version(member, status)).or_default() += 1;
             all
         });
     let only = all.keys().next()?;
-    let level = match answering(cluster).map(|(_, status)| status.feature_level).min()? {
+    let level = match reachable(cluster).map(|(_, status)| status.feature_level).min()? {
         0 => String::new(),
         level => format!(", feature level {level}"),
     };
@@ -276,14 +282,14 @@ fn versions(cluster: &ClusterView) -> Option<Finding> {
         1 => Finding::ok("versions", format!("all run {only}{level}")),
         _ => Finding::warn(
             "versions",
-            per_member(answering(cluster).map(|(member, status)| (member, version(member, status)))),
+            per_member(reachable(cluster).map(|(member, status)| (member, version(member, status)))),
             "finish the upgrade, one member at a time: mixed versions are meant for upgrades only",
         ),
     })
 }
 
 fn clocks(cluster: &ClusterView) -> Option<Finding> {
-    let ahead = || answering(cluster).filter_map(|(member, _)| Some((member, member.metrics.clock_ahead_s?)));
+    let ahead = || reachable(cluster).filter_map(|(member, _)| Some((member, member.metrics.clock_ahead_s?)));
     let most = ahead().map(|(_, ahead)| ahead).max()?;
     let least = ahead().map(|(_, ahead)| ahead).min()?;
     Some(
@@ -298,15 +304,18 @@ fn clocks(cluster: &ClusterView) -> Option<Finding> {
         } else {
             Finding::warn(
                 "clocks",
-                per_member(ahead().map(|(member, ahead)| (member, format!("{ahead:+} s from here")))),
-                "run chrony or ntpd on each: data is not in danger, but certificates and tokens go by the clock",
+                per_member(
+                    ahead().map(|(member, ahead)| (member, format!("{ahead:+} s from the local clock"))),
+                ),
+                "run chrony or ntpd on each member: data is safe, but certificate and token expiry depend \
+                 on the clock",
             )
         },
     )
 }
 
 fn disks(cluster: &ClusterView) -> Option<Finding> {
-    let syncs = || answering(cluster).filter_map(|(member, _)| Some((member, member.metrics.fsync_p99_s?)));
+    let syncs = || reachable(cluster).filter_map(|(member, _)| Some((member, member.metrics.fsync_p99_s?)));
     let slowest = syncs()
         .map(|(_, fsync_p99_s)| fsync_p99_s)
         .fold(None, |most: Option<f64>, fsync_p99_s| {
@@ -321,13 +330,14 @@ fn disks(cluster: &ClusterView) -> Option<Finding> {
         Finding::warn(
             "syncs",
             found,
-            "every write waits for them: run pontoon doctor --data-dir DIR there to see the disk alone",
+            "every write waits for an fsync: run pontoon doctor --data-dir DIR on that machine to measure \
+             its disk",
         )
     })
 }
 
 fn files(cluster: &ClusterView) -> Option<Finding> {
-    let files = || answering(cluster).filter_map(|(member, _)| Some((member, member.metrics.open_files?)));
+    let files = || reachable(cluster).filter_map(|(member, _)| Some((member, member.metrics.open_files?)));
     files().next()?;
     let near: Vec<(&MemberView, String)> = files()
         .filter(|(_, (used, most))| used * 100 > most * MAX_OPEN_FILES_PERCENT)
@@ -336,16 +346,16 @@ fn files(cluster: &ClusterView) -> Option<Finding> {
     Some(if near.is_empty() {
         Finding::ok(
             "open",
-            format!("no member uses more than {MAX_OPEN_FILES_PERCENT} % of the files that it may open"),
+            format!("no member uses more than {MAX_OPEN_FILES_PERCENT}% of its file descriptor limit"),
         )
     } else {
         Finding::warn(
             "open",
             format!(
-                "nearly all files that may be open are: {}",
+                "close to the file descriptor limit: {}",
                 per_member(near.into_iter())
             ),
-            "raise the limit where they are started (LimitNOFILE=65536), or find the clients that keep connections open",
+            "raise the limit (LimitNOFILE=65536), or find the clients that leak connections",
         )
     })
 }
@@ -409,11 +419,11 @@ mod tests {
     }
 
     fn status(cluster: &mut ClusterView, member: usize) -> &mut StatusResponse {
-        cluster.members[member].status.as_mut().expect("it answers")
+        cluster.members[member].status.as_mut().unwrap()
     }
 
     #[test]
-    fn a_healthy_cluster_has_no_problems() {
+    fn healthy_cluster_has_no_problems() {
         assert_eq!(problems(&healthy_cluster()), []);
     }
 
@@ -433,9 +443,12 @@ mod tests {
             ("versions", Verdict::Warn, "b: pontoon 0.2.0", |cluster| {
                 cluster.members[1].metrics.version = Some("0.2.0".to_string());
             }),
-            ("clocks", Verdict::Warn, "c: -9 s from here", |cluster| {
-                cluster.members[2].metrics.clock_ahead_s = Some(-9)
-            }),
+            (
+                "clocks",
+                Verdict::Warn,
+                "c: -9 s from the local clock",
+                |cluster| cluster.members[2].metrics.clock_ahead_s = Some(-9),
+            ),
             ("syncs", Verdict::Warn, "a: up to 512 ms", |cluster| {
                 cluster.members[0].metrics.fsync_p99_s = Some(0.512)
             }),
@@ -454,8 +467,8 @@ mod tests {
     }
 
     #[test]
-    fn a_partitioned_member_does_not_count_for_the_quorum() {
-        for (leader, said) in [(0, "c: none"), (2, "c: b")] {
+    fn partitioned_member_does_not_count_for_the_quorum() {
+        for (leader, expected) in [(0, "c: none"), (2, "c: b")] {
             let mut cluster = healthy_cluster();
             status(&mut cluster, 2).leader = leader;
             status(&mut cluster, 2).raft_term = 3;
@@ -463,7 +476,10 @@ mod tests {
             assert_eq!((found[0].0, found[0].1), ("quorum", Verdict::Warn), "{found:?}");
             assert!(found[0].2.contains("follow the leader, not c"), "{found:?}");
             assert!(found[0].2.ends_with("one more failure loses quorum"), "{found:?}");
-            assert!(found[1].0 == "leader" && found[1].2.contains(said), "{found:?}");
+            assert!(
+                found[1].0 == "leader" && found[1].2.contains(expected),
+                "{found:?}"
+            );
         }
     }
 
@@ -473,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_that_cannot_serve_fails_with_the_reason() {
+    fn voter_that_cannot_serve_fails_with_the_reason() {
         let mut cluster = healthy_cluster();
         set_figures(
             &mut cluster,
@@ -490,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_that_several_members_report_is_one_finding() {
+    fn problem_that_several_members_report_is_one_finding() {
         let mut cluster = healthy_cluster();
         let problem = |kind: &str| serde_json::json!({"member": "1", "problem": kind, "says": kind});
         let blocked = problem("inbound-blocked");
@@ -498,7 +514,7 @@ mod tests {
         set_figures(&mut cluster, 1, serde_json::json!({"problems": [blocked, slow]}));
         set_figures(&mut cluster, 2, serde_json::json!({"problems": [blocked]}));
         let expected =
-            ["inbound-blocked", "slow-log"].map(|says| ("health", Verdict::Warn, says.to_string()));
+            ["inbound-blocked", "slow-log"].map(|message| ("health", Verdict::Warn, message.to_string()));
         assert_eq!(problems(&cluster), expected);
     }
 

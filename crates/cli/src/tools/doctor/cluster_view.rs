@@ -93,14 +93,14 @@ impl ClusterView {
             .collect()
     }
 
-    /// Whether no member answers.
+    /// Whether no member responds.
     pub fn is_unreachable(&self) -> bool {
         self.members.iter().all(|member| member.status.is_err())
     }
 }
 
 pub async fn collect(context: &Context) -> ClusterView {
-    // Without a majority, or asked of a member that is cut off, there is still the list that this member has.
+    // A serializable request also works without a quorum, and on a partitioned member.
     let list = MemberListRequest { linearizable: false };
     let list = context.client.member_list_as(list).await;
     let is_listed = list.is_ok();
@@ -171,7 +171,7 @@ fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
     }
 }
 
-/// Uses the first URL that answers.
+/// Uses the first URL that responds.
 async fn probe(context: &Context, mut member: MemberView) -> MemberView {
     for url in member.urls.clone() {
         let status = async {
@@ -203,7 +203,7 @@ async fn probe(context: &Context, mut member: MemberView) -> MemberView {
     member
 }
 
-/// Without TLS, etcd serves `/metrics` by HTTP/1 only. Then there are none.
+/// Without TLS, etcd serves `/metrics` only over HTTP/1, so this returns None.
 async fn fetch_metrics(context: &Context, url: &str) -> Option<MemberMetrics> {
     let channel = context.options.connect(url, Some(METRICS_TIMEOUT)).await.ok()?;
     let (date, text) = fetch(channel, "/metrics").await?;

@@ -28,7 +28,7 @@ pub struct Finding {
     pub check: &'static str,
     pub verdict: Verdict,
     pub found: String,
-    /// What to do; empty if nothing is wrong.
+    /// The suggested fix; empty if nothing is wrong.
     pub next: String,
 }
 

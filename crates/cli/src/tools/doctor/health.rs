@@ -13,7 +13,7 @@ pub struct Problem<'a> {
     pub member: &'a str,
     pub kind: &'a str,
     /// A sentence that names the member, the direction and the cause.
-    pub says: &'a str,
+    pub message: &'a str,
 }
 
 /// The problems in these statuses. Every member reports on the whole cluster, so duplicates are removed.
@@ -23,11 +23,13 @@ pub fn reported_problems<'a>(statuses: impl Iterator<Item = &'a Value>) -> Vec<P
         .filter_map(|status| status["problems"].as_array())
         .flatten()
     {
-        let [member, kind, says] =
+        let [member, kind, message] =
             ["member", "problem", "says"].map(|field| entry[field].as_str().unwrap_or_default());
-        problems
-            .entry((member, kind))
-            .or_insert(Problem { member, kind, says });
+        problems.entry((member, kind)).or_insert(Problem {
+            member,
+            kind,
+            message,
+        });
     }
     problems.into_values().collect()
 }
@@ -51,8 +53,8 @@ pub fn serving(cluster: &ClusterView) -> Option<Finding> {
         Finding::fail(
             "serving",
             reasons.join("; "),
-            "send clients to the other members (/readyz fails on these), and fix the cause that the other checks \
-         report",
+            "send clients to the other members (/readyz fails on these), and fix the cause that the other \
+             checks report",
         )
     })
 }
@@ -67,27 +69,28 @@ pub fn problems(cluster: &ClusterView) -> Vec<Finding> {
             "no member reports a network, disk or apply problem",
         )];
     }
-    let finding = |problem: &Problem| Finding::warn("health", problem.says, advice(problem.kind));
+    let finding = |problem: &Problem| Finding::warn("health", problem.message, advice(problem.kind));
     problems.iter().map(finding).collect()
 }
 
 fn advice(kind: &str) -> &'static str {
     match kind {
         "inbound-blocked" => {
-            "allow incoming connections to its peer port in the firewall, and check that its peer URL (pontoon \
-             member list) leads to its --listen-peer-urls"
+            "allow incoming connections to its peer port in the firewall, and check that its peer URL \
+             (pontoon member list) points to its --listen-peer-urls"
         }
         "outbound-blocked" => {
-            "allow outgoing connections from its machine to the other members' peer ports, and check its routes, \
-             DNS and peer client certificate"
+            "allow outgoing connections from its machine to the other members' peer ports, and check its \
+             routes, DNS and peer client certificate"
         }
         "partitioned" => {
-            "check that it is running, then the network and firewalls between these members in both directions"
+            "check that it is running, then the network and firewalls between these members in both \
+             directions"
         }
         "packet-loss" => "check its network interface and links for errors, congestion and MTU mismatches",
         "slow-log" => {
-            "check the disk that holds its log for errors and competing I/O; pontoon doctor --data-dir DIR on its \
-             machine measures the disk"
+            "check the disk that holds its log for errors and competing I/O; pontoon doctor --data-dir DIR \
+             on its machine measures the disk"
         }
         "slow-apply" => {
             "check its CPU, memory and data disk, and look for very large transactions or deletions"

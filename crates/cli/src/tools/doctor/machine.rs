@@ -1,5 +1,5 @@
-//! Checks on this machine: how fast its disk syncs, free space, the limit for open files, and what listens at endpoints
-//! where no member answers.
+//! Checks on this machine: how fast its disk syncs, free space, the limit for open files, and what listens at
+//! endpoints where no member responds.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -34,17 +34,15 @@ pub fn open_files() -> Finding {
     match limit.maximum {
         Some(limit) if limit < MIN_OPEN_FILES => Finding::warn(
             "files",
-            format!("{limit} files and connections may be open, of a process that is started from here"),
-            format!(
-                "raise it where members are started: ulimit -n 65536, or LimitNOFILE=65536; at least {MIN_OPEN_FILES}"
-            ),
+            format!("the open file limit is {limit} for processes started from this shell"),
+            format!("raise it to at least {MIN_OPEN_FILES}: ulimit -n 65536, or LimitNOFILE=65536"),
         ),
-        Some(limit) => Finding::ok("files", format!("{limit} files and connections may be open")),
-        None => Finding::ok("files", "any number of files and connections may be open"),
+        Some(limit) => Finding::ok("files", format!("the open file limit is {limit}")),
+        None => Finding::ok("files", "there is no open file limit"),
     }
 }
 
-/// Measures writes and syncs as the log makes them, on the disk of the data directory.
+/// Measures WAL-like writes and fsyncs on the disk of the data directory.
 pub fn disk_syncs(dir: &Path) -> Finding {
     let write_failed = |error: io::Error| {
         Finding::fail(
@@ -103,7 +101,7 @@ fn rate_syncs(dir: &Path, took: Vec<Duration>) -> Finding {
     let median = at(50).copied().unwrap_or_default();
     let slow = at(99).copied().unwrap_or_default();
     let found = format!(
-        "{}: a sync takes {median:.1?}, 99 of 100 take at most {slow:.1?} ({} tried)",
+        "{}: fsync median {median:.1?}, p99 {slow:.1?} ({} samples)",
         dir.display(),
         took.len()
     );
@@ -111,11 +109,12 @@ fn rate_syncs(dir: &Path, took: Vec<Duration>) -> Finding {
         return Finding::fail(
             "disk",
             found,
-            "no member is steady on this disk: use one of its own, an SSD; or raise --election-timeout to 10 times that",
+            "this disk will cause leader elections: use a dedicated SSD, or raise --election-timeout to \
+             10× the p99",
         );
     }
     if slow > SYNC_WARNS_ABOVE {
-        let next = "every write waits for it: give the member a disk of its own, or a faster one";
+        let next = "every write waits for an fsync: give the member a dedicated or faster disk";
         return Finding::warn("disk", found, next);
     }
     Finding::ok("disk", found)
@@ -133,7 +132,7 @@ pub fn free_space(dir: &Path) -> Finding {
     let volume = stat.f_blocks * stat.f_frsize;
     let reserve = DISK_RESERVE.min(volume / 8);
     let next = format!(
-        "make room: below --disk-reserve-bytes ({} by default) writes are refused with NOSPACE",
+        "free disk space: below --disk-reserve-bytes ({} by default) writes are refused with NOSPACE",
         bytesize::ByteSize(reserve)
     );
     if free < reserve {
@@ -145,17 +144,17 @@ pub fn free_space(dir: &Path) -> Finding {
     }
 }
 
-/// For members that have no cluster yet: they answer with what they wait for.
+/// For members that have no cluster yet: their errors name what they are waiting for.
 pub fn waiting(reasons: &[&str]) -> Finding {
     Finding::fail(
         "start",
         reasons.join("; "),
-        "a new cluster serves once all members of --initial-cluster have met: start those that are missing, and give all of \
-         them the same --initial-cluster and --initial-cluster-token",
+        "a new cluster serves requests once all members of --initial-cluster have connected: start the \
+         missing members, and give all of them the same --initial-cluster and --initial-cluster-token",
     )
 }
 
-/// For endpoints where no member answers: reports what is there instead.
+/// For endpoints where no member responds: reports what is there instead.
 pub async fn unreachable(endpoints: &[String]) -> Finding {
     let mut found = Vec::new();
     let mut all_are_free = true;
@@ -168,22 +167,26 @@ pub async fn unreachable(endpoints: &[String]) -> Finding {
         let what = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(_)) => {
                 all_are_free = false;
-                "something listens, and speaks no etcd".to_string()
+                "the port is open, but does not serve the etcd API".to_string()
             }
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                "nothing listens, the port is free".to_string()
+                "connection refused".to_string()
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer: a firewall, or the wrong address".to_string(),
+            Err(_) => "timed out: blocked by a firewall, or the address is wrong".to_string(),
         };
         found.push(format!("{endpoint}: {what}"));
     }
     let next = if all_are_free {
-        "name the members with --endpoints; or start one: pontoon serve, or pontoon cluster for a trial"
+        "list the members in --endpoints, or start one with pontoon serve or pontoon cluster"
     } else {
-        "see who has the port (ss -ltnp), whether it wants https://, and whether --cacert and --cert fit"
+        "check which process has the port (ss -ltnp), whether it requires https://, and --cacert and --cert"
     };
-    Finding::fail("reach", format!("no member answers: {}", found.join("; ")), next)
+    Finding::fail(
+        "reach",
+        format!("no member is reachable: {}", found.join("; ")),
+        next,
+    )
 }
 
 #[cfg(test)]
@@ -192,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_rated_by_its_slow_syncs() {
+    fn disk_is_rated_by_its_slow_syncs() {
         let times = |slow: u64| {
             let fast = std::iter::repeat_n(Duration::from_millis(1), 97);
             fast.chain(std::iter::repeat_n(Duration::from_millis(slow), 3))
@@ -206,11 +209,11 @@ mod tests {
     }
 
     #[test]
-    fn the_test_file_is_removed_also_where_the_directory_does_not_exist() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn sync_test_uses_an_existing_ancestor_and_cleans_up() {
+        let dir = tempfile::tempdir().unwrap();
         let finding = disk_syncs(&dir.path().join("not/yet/there"));
-        assert!(finding.found.contains("99 of 100"), "{finding:?}");
-        assert_eq!(std::fs::read_dir(dir.path()).expect("read").count(), 0);
+        assert!(finding.found.contains("p99"), "{finding:?}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         assert!(free_space(dir.path()).found.contains("free"));
     }
 }

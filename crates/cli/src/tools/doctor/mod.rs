@@ -1,9 +1,9 @@
-//! `pontoon doctor`: finds what is wrong with a cluster, or soon will be, and says what to do about it.
+//! `pontoon doctor`: diagnoses current and imminent problems of a cluster, and suggests fixes.
 //!
-//! It checks this machine ([`machine`]: disk, limits) and the members that the endpoints lead to ([`cluster_view`]
-//! collects their state, [`checks`] and [`health`] evaluate it). It changes nothing, except for a small temporary file in
-//! `--data-dir`. Each check gives a [`finding`]: ok, warn (it works, but something is not as it should be) or fail (it
-//! does not work). A check without data is left out rather than guessed.
+//! It checks this machine ([`machine`]: disk, limits) and the members behind the endpoints ([`cluster_view`]
+//! collects their state, [`checks`] and [`health`] evaluate it). It changes nothing, except for a small
+//! temporary file in `--data-dir`. Each check gives a [`finding`]: ok, warn (degraded) or fail (not working).
+//! A check without data is left out rather than guessed.
 
 pub mod checks;
 pub mod cluster_view;
@@ -19,21 +19,21 @@ use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 
 const LONG_ABOUT: &str = "\
-Check this machine and the cluster for problems, and say what to do.
+Check this machine and the cluster for problems, and suggest fixes.
 
 Each check prints ok, warn or fail, what was found, and what to do next. Exits with 1 if a check fails, \
-which includes any running voter that cannot serve writes. The members are found by --endpoints; run it on \
-a member's machine, with its --data-dir, to see its disk too.";
+which includes any running voter that cannot serve writes. Members are discovered through --endpoints. To \
+check a member's disk too, run the command on its machine with its --data-dir.";
 
 #[derive(clap::Args)]
 #[command(
-    about = "Check this machine and the cluster for problems, and say what to do: disk, limits, clocks, \
+    about = "Check this machine and the cluster for problems, and suggest fixes: disk, limits, clocks, \
              quorum, versions",
     long_about = LONG_ABOUT
 )]
 #[group(skip)]
 pub struct Args {
-    /// A member's data directory, or where it will be: the speed of its disk is measured
+    /// Measure the disk of this data directory, which need not exist yet
     #[arg(long, value_name = "VALUE")]
     data_dir: Option<String>,
 }

@@ -226,12 +226,12 @@ mod tests {
         )
     }
 
-    fn said(events: Vec<JournalEvent>) -> String {
+    fn summary(events: Vec<JournalEvent>) -> String {
         headline(&events, &BTreeMap::from([("2".to_string(), "b".to_string())])).unwrap_or_default()
     }
 
     #[test]
-    fn a_failover_is_summarized_in_one_line() {
+    fn failover_is_summarized_in_one_line() {
         let down = || {
             event(
                 9000,
@@ -240,9 +240,9 @@ mod tests {
             )
         };
         let first = || event(100, "1", json!({"kind": "started", "left": "first"}));
-        assert_eq!(said(vec![]), "");
+        assert_eq!(summary(vec![]), "");
         assert_eq!(
-            said(vec![elected(200, "1", 4)]),
+            summary(vec![elected(200, "1", 4)]),
             "1 has been the leader since 00:00:00.200"
         );
         let all = vec![
@@ -252,7 +252,7 @@ mod tests {
             lost(10_000, "2", 1000),
             elected(10_100, "2", 5),
         ];
-        assert_eq!(said(all), "node1 crashed; b was elected after 1.1 s");
+        assert_eq!(summary(all), "node1 crashed; b was elected after 1.1 s");
         let silent = vec![
             first(),
             elected(200, "1", 4),
@@ -260,7 +260,7 @@ mod tests {
             elected(10_100, "2", 5),
         ];
         assert_eq!(
-            said(silent),
+            summary(silent),
             "node1 stopped responding; b was elected after 1.1 s"
         );
         let stopping = event(8990, "1", json!({"kind": "stopping"}));
@@ -270,9 +270,9 @@ mod tests {
             lost(9000, "2", 5),
             elected(9010, "2", 5),
         ];
-        assert_eq!(said(stopped), "node1 was shut down; b was elected after 15 ms");
+        assert_eq!(summary(stopped), "node1 was shut down; b was elected after 15 ms");
         assert_eq!(
-            said(vec![elected(200, "1", 4), down(), lost(10_000, "2", 1000)]),
+            summary(vec![elected(200, "1", 4), down(), lost(10_000, "2", 1000)]),
             "1 crashed; there has been no leader since 00:00:09.000"
         );
     }
@@ -289,17 +289,17 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_counts_from_the_closed_connection() {
+    fn crash_counts_from_the_closed_connection() {
         let events = vec![
             elected(200, "1", 4),
             lost_because("crashed"),
             elected(10_024, "2", 5),
         ];
-        assert_eq!(said(events), "1 crashed; b was elected after 24 ms");
+        assert_eq!(summary(events), "1 crashed; b was elected after 24 ms");
     }
 
     #[test]
-    fn a_transfer_or_replacement_names_the_leaders_problem() {
+    fn transfer_or_replacement_names_the_leaders_problem() {
         let transfer = |why: &str| event(9995, "1", json!({"kind": "handing-over", "why": why}));
         let cases = [
             (
@@ -317,7 +317,8 @@ mod tests {
                     transfer("connectivity"),
                     lost_because("superseded"),
                 ],
-                "node1 transferred leadership because another member was better connected; b was elected after 15 ms",
+                "node1 transferred leadership because another member was better connected; \
+                 b was elected after 15 ms",
             ),
             (
                 vec![transfer("priority"), lost_because("superseded")],
@@ -331,18 +332,18 @@ mod tests {
         for (mut events, expected) in cases {
             events.insert(0, elected(200, "1", 4));
             events.push(elected(10_010, "2", 5));
-            assert_eq!(said(events), expected);
+            assert_eq!(summary(events), expected);
         }
     }
 
     #[test]
-    fn a_leader_that_came_back_was_not_lost() {
+    fn leader_that_came_back_was_not_lost() {
         let back = event(
             11_000,
             "2",
             json!({"kind": "leader-back", "leader": "1", "term": 4}),
         );
         let events = vec![elected(200, "1", 4), lost(10_000, "2", 1000), back];
-        assert_eq!(said(events), "1 has been the leader since 00:00:00.200");
+        assert_eq!(summary(events), "1 has been the leader since 00:00:00.200");
     }
 }

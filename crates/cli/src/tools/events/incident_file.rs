@@ -1,14 +1,14 @@
 //! The file that `events --save` writes, and that `events --from` and the status page open.
 //!
 //! ```text
-//! {"format":1,"saved_at":1764021600000,"version":"0.1.0","cluster":"c1","through":"a1","members":[{"id":"a1",…},…]}
-//! {"member":"a1","name":"node1","run":7,"seq":1,"at":1764021000000,"kind":"started",…,"says":"…","explain":"…"}
+//! {"format":1,"saved_at":1764021600000,"version":"0.1.0","cluster":"c1","through":"a1","members":[…]}
+//! {"member":"a1","name":"node1","run":7,"seq":1,"at":1764021000000,"kind":"started",…,"says":"…"}
 //! ```
 //!
-//! Each line is a JSON object: first a header, then one event a line. The header lists the members with their names and
-//! whether they vote, which the events may not reveal. When the members change, another header follows, and the last
-//! one counts. A file without a header is valid too: `-w json` prints that. An incomplete last line, as a full disk
-//! leaves it, is ignored.
+//! Each line is a JSON object: first a header, then one event per line. The header lists the members with
+//! their names and whether they vote, which the events may not reveal. When the members change, another
+//! header follows, and the last one counts. A file without a header is valid too: `-w json` prints that. An
+//! incomplete last line, as a full disk leaves it, is ignored.
 //!
 //! `page/replay.js` reads the same format, with the same size limit.
 
@@ -87,7 +87,7 @@ impl IncidentWriter {
     }
 }
 
-/// What a file holds.
+/// The contents of a file.
 #[derive(Debug, Default)]
 pub struct Incident {
     /// Sorted by time.
@@ -106,7 +106,7 @@ pub fn read(path: &str) -> Result<Incident, CommandError> {
     if text.len() as u64 > MAX_FILE_BYTES {
         let most = MAX_FILE_BYTES >> 20;
         return Err(CommandError::invalid_input(format!(
-            "{path} is larger than {most} MiB: no saved incident is"
+            "{path} exceeds the size limit of {most} MiB"
         )));
     }
     parse(&text).map_err(|why| CommandError::invalid_input(format!("{path}: {why}")))
@@ -121,12 +121,12 @@ fn parse(text: &[u8]) -> Result<Incident, String> {
             Ok(json) => json,
             _ if line.trim_ascii().is_empty() => continue,
             _ if at > 0 && at + 1 == lines.len() && !has_final_newline => continue,
-            Err(error) => return Err(line_error(at, &format!("no JSON ({error})"))),
+            Err(error) => return Err(line_error(at, &format!("not valid JSON ({error})"))),
         };
         match json["format"].as_u64() {
             Some(format) if format > FORMAT => {
                 return Err(format!(
-                    "written in format {format}, by version {}; this program knows formats up to {FORMAT}",
+                    "written in format {format}, by version {}; this version supports formats up to {FORMAT}",
                     json["version"].as_str().unwrap_or("?")
                 ));
             }
@@ -137,13 +137,13 @@ fn parse(text: &[u8]) -> Result<Incident, String> {
                 incident.names.extend(named);
             }
             None => {
-                let event = JournalEvent::parse(json).ok_or_else(|| line_error(at, "no event"))?;
+                let event = JournalEvent::parse(json).ok_or_else(|| line_error(at, "not an event"))?;
                 incident.events.push(event);
             }
         }
     }
     if incident.events.is_empty() {
-        return Err("there is no event in it".to_string());
+        return Err("the file contains no events".to_string());
     }
     incident
         .events
@@ -153,7 +153,7 @@ fn parse(text: &[u8]) -> Result<Incident, String> {
 
 fn line_error(at: usize, what: &str) -> String {
     let line = at + 1;
-    format!("line {line} is {what}: it should be a file of `pontoon events --save`")
+    format!("line {line} is {what}: expected a file written by `pontoon events --save`")
 }
 
 #[cfg(test)]
@@ -168,31 +168,31 @@ mod tests {
 
     fn error_of(text: &str) -> String {
         match parse(text.as_bytes()) {
-            Ok(_) => panic!("{text} is taken"),
+            Ok(_) => panic!("{text} was accepted"),
             Err(why) => why,
         }
     }
 
     #[test]
     fn saved_events_are_read_back_sorted_by_time() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("incident").display().to_string();
-        let mut writer = IncidentWriter::create(&path).expect("a file");
+        let mut writer = IncidentWriter::create(&path).unwrap();
         writer.set_source(json!({"cluster": "c1", "version": "9"}));
         let state = json!({"members": [{"id": "a1", "name": "node1", "voter": true, "age_ms": 3}]});
         let later = json!({"members": [{"id": "a1", "name": "node1", "voter": true, "age_ms": 9}]});
-        writer.write_members(&state).expect("written");
-        writer.write_members(&later).expect("nothing new");
+        writer.write_members(&state).unwrap();
+        writer.write_members(&later).unwrap();
         for at in [5, 3] {
-            let json = serde_json::from_str(&event_json(at)).expect("JSON");
-            let event = JournalEvent::parse(json).expect("an event");
+            let json = serde_json::from_str(&event_json(at)).unwrap();
+            let event = JournalEvent::parse(json).unwrap();
             assert_eq!(event.json(), event_json(at));
-            writer.write_event(&event).expect("written");
+            writer.write_event(&event).unwrap();
         }
-        let text = std::fs::read_to_string(&path).expect("the file");
-        assert_eq!(text.lines().count(), 3, "one head: {text}");
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert_eq!(text.lines().count(), 3, "one header: {text}");
         assert!(text.starts_with(r#"{"format":1,"saved_at":"#), "{text}");
-        let Incident { events, names } = read(&path).expect("it opens");
+        let Incident { events, names } = read(&path).unwrap();
         assert_eq!(names["a1"], "node1");
         let times: Vec<u64> = events.iter().map(|event| event.at).collect();
         assert_eq!(times, [3, 5]);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_header_and_a_truncated_last_line_are_accepted() {
+    fn missing_header_and_a_truncated_last_line_are_accepted() {
         let text = format!("{}\n\n{}\n{}", event_json(1), event_json(2), &event_json(3)[..20]);
         assert_eq!(
             parse(text.as_bytes()).map(|incident| incident.events.len()),
@@ -210,9 +210,9 @@ mod tests {
 
     #[test]
     fn other_files_are_refused_with_the_reason() {
-        assert_eq!(error_of(""), "there is no event in it");
-        assert!(error_of("hello").starts_with("line 1 is no JSON"));
-        assert!(error_of(&format!("{}\n{{\"a\":1}}\n", event_json(1))).starts_with("line 2 is no event"));
+        assert_eq!(error_of(""), "the file contains no events");
+        assert!(error_of("hello").starts_with("line 1 is not valid JSON"));
+        assert!(error_of(&format!("{}\n{{\"a\":1}}\n", event_json(1))).starts_with("line 2 is not an event"));
         let later = error_of(r#"{"format":2,"version":"7.0"}"#);
         assert!(later.contains("format 2, by version 7.0"), "{later}");
     }

@@ -1,7 +1,7 @@
 //! Events from the members' journals, without duplicates.
 //!
-//! Each member keeps a journal, and every member's stream contains the journals of all. So after a change of endpoints,
-//! the new stream repeats events. [`Journal`] recognises them by member, run and sequence number.
+//! Each member keeps a journal, and every member's stream contains the journals of all. So after a change of
+//! endpoints, the new stream repeats events. [`Journal`] recognizes them by member, run and sequence number.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -133,17 +133,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_keeps_both_its_reporter_and_its_subject() {
+    fn problem_keeps_both_its_reporter_and_its_subject() {
         let records = json!({"a1": [{"run": 7, "seq": 1, "at": 5, "kind": "problem", "member": "b2"}]});
         let event = &Journal::default().new_events(&records)[0];
-        let json: Value = serde_json::from_str(&event.json()).expect("JSON");
+        let json: Value = serde_json::from_str(&event.json()).unwrap();
         assert_eq!((&json["member"], &json["subject"]), (&json!("a1"), &json!("b2")));
     }
 
     #[test]
-    fn an_event_is_new_only_once() {
+    fn event_is_new_only_once() {
         let mut journal = Journal::default();
-        let records = json!({"a1": [{"run": 7, "seq": 1, "at": 1_700_000_000_123_u64, "says": "leads"}, {"run": 8, "seq": 1, "at": 2}]});
+        let records = json!({"a1": [
+            {"run": 7, "seq": 1, "at": 1_700_000_000_123_u64, "says": "leads"},
+            {"run": 8, "seq": 1, "at": 2},
+        ]});
         let times: Vec<u64> = journal
             .new_events(&records)
             .iter()

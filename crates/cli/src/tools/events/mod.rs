@@ -1,7 +1,9 @@
-//! `pontoon events`: prints the members' journals of elections, links, disks and so on, live or from a saved file.
+//! `pontoon events`: prints the members' journals of elections, links, disks and so on, live or from a saved
+//! file.
 //!
-//! A member streams the journals of all members that it reaches. [`journal`] turns the stream into new events,
-//! [`headline`](mod@headline) summarizes the last change of leaders, and [`incident_file`] saves and reads them.
+//! A member streams the journals of all members that it reaches. [`journal`] turns the stream into new
+//! events, [`headline`](mod@headline) summarizes the last change of leaders, and [`incident_file`] saves and
+//! reads them.
 
 pub mod headline;
 pub mod incident_file;
@@ -26,21 +28,24 @@ use crate::terminal::shown::shown;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 const HELP: &str = "\
-Prints elections, leaders, members, links, health problems, snapshots, slow disks, starts and stops, of all members \
-that the endpoint can reach, with the times of their own clocks. The first line summarizes the last change of \
-leader and its cause. It shows no keys and no values.
+Prints elections, leader and membership changes, connection and health problems, snapshots, slow disks, \
+starts and stops for all members that the endpoint can reach. Timestamps come from each member's own clock. \
+The first line summarizes the last leader change and its cause. Events contain no keys or values.
 
-  pontoon events                     what happened so far
-  pontoon events --follow --explain  and what happens, with a sentence about each kind of event
-  pontoon events -w json             a line of JSON for each event
-  pontoon events --save incident     the same, into a file
-  pontoon events --from incident     what is in such a file, without asking a member
+  pontoon events                     print past events
+  pontoon events --follow --explain  keep printing new events, and explain each kind
+  pontoon events -w json             print one line of JSON per event
+  pontoon events --save incident     also save the events to a file
+  pontoon events --from incident     print a saved file, without connecting to a member
 
-The page of any member, also of another cluster, opens such a file too, to be looked at moment by moment. \
-With --follow, another endpoint takes over when one is lost.";
+The status page of any member, even in another cluster, can replay a saved file. With --follow, the command \
+fails over to another endpoint if the connection is lost.";
 
 #[derive(clap::Args)]
-#[command(about = "Print what happened to the members: elections, leaders, links, disks", after_help = HELP)]
+#[command(
+    about = "Print cluster events: elections, leader changes, network and disk problems",
+    after_help = HELP
+)]
 #[group(skip)]
 pub struct Args {
     /// Keep printing new events
@@ -49,10 +54,10 @@ pub struct Args {
     /// Explain each kind of event in a sentence
     #[arg(long)]
     explain: bool,
-    /// Write the events to this file, a line of JSON for each
+    /// Write the events to this file, one line of JSON per event
     #[arg(long, value_name = "FILE")]
     save: Option<String>,
-    /// Print a file that --save wrote, without asking a member
+    /// Print a file written by --save, without connecting to a member
     #[arg(long, value_name = "FILE", conflicts_with_all = ["follow", "save"])]
     from: Option<String>,
 }
@@ -126,7 +131,7 @@ struct EventPrinter {
     explain: bool,
     file: Option<IncidentWriter>,
     journal: Journal,
-    /// Sentences that were printed: each comes once.
+    /// The explanations printed so far; each is printed only once.
     explained: BTreeSet<String>,
     has_begun: bool,
 }
@@ -134,7 +139,7 @@ struct EventPrinter {
 impl EventPrinter {
     fn handle_message(&mut self, kind: &str, data: &[u8]) -> Result<(), CommandError> {
         let message: Value = serde_json::from_slice(data)
-            .map_err(|error| CommandError::other(format!("the member's answer: {error}")))?;
+            .map_err(|error| CommandError::other(format!("invalid response from the member: {error}")))?;
         match (kind, &mut self.file) {
             ("hello", Some(file)) => file.set_source(message),
             ("members", file) => {

@@ -1,8 +1,8 @@
-//! Copies the source's key-value pairs at one revision. Source and target are read side by side in key order,
+//! Copies the source's key-value pairs at one revision. Source and target are both read in key order,
 //! and only the differences are written. For an empty target, that is every key.
 //!
-//! Leased keys are written last, in the order of their create revisions, so that the queues of locks and elections keep
-//! their order. Only their names are held in memory; the values are read again.
+//! Leased keys are written last, in the order of their create revisions, so that the queues of locks and
+//! elections keep their order. Only their names are held in memory; the values are read again.
 
 use std::sync::atomic::Ordering;
 

@@ -28,7 +28,8 @@ pub enum Followed {
 pub const COMPACTED: &str = "the source has compacted a revision that is still needed";
 
 impl Migration {
-    /// Applies every change after `revision`, until Ctrl-C or, with `--until-caught-up`, until the target has caught up.
+    /// Applies every change after `revision`, until Ctrl-C or, with `--until-caught-up`, until the target has
+    /// caught up.
     pub async fn follow(&self, revision: i64) -> Result<Followed, CommandError> {
         let all = all_keys();
         let request = WatchCreateRequest {
@@ -79,7 +80,9 @@ impl Migration {
                 }
                 _ = interrupt.recv(), if progress.stop_at.is_none() => {
                     let now = current_revision(&self.source).await?;
-                    output::error_line(format!("finishing: applying the source's changes up to revision {now}"));
+                    output::error_line(format!(
+                        "finishing: applying the source's changes up to revision {now}"
+                    ));
                     progress.stop_at = Some(now);
                     self.is_finishing.store(true, Ordering::Relaxed);
                     exit_at_next_interrupt();
@@ -109,8 +112,8 @@ impl Progress {
         }
     }
 
-    /// `now` is the source's current revision. A busy source is always slightly ahead, so the target has caught up once
-    /// it has everything that the source had at the previous check.
+    /// `now` is the source's current revision. A busy source is always slightly ahead, so the target has
+    /// caught up once it has everything that the source had at the previous check.
     fn update(&mut self, now: i64, is_finishing: bool) {
         let goal = self.checked.replace(now).unwrap_or(now);
         if self.applied >= goal && !self.caught_up {

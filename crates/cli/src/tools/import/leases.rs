@@ -1,12 +1,12 @@
 //! Mirrors the source's leases at the target, with the same IDs and TTLs.
 //!
-//! A lease is granted at the target when a key needs it, or when it appears in the source's lease list. It is then
-//! renewed at every third of its TTL, even while the source is unreachable: a key that stays too long can be deleted
-//! later, but a deleted key is lost.
+//! A lease is granted at the target when a key needs it, or when it appears in the source's lease list. It is
+//! then renewed at every third of its TTL, even while the source is unreachable: a key that stays too long
+//! can be deleted later, but a deleted key is lost.
 //!
-//! The target lags behind the source, so it may need a lease that has already expired there. It then gets a placeholder
-//! with the same ID, because a key written without its lease would never expire. For the same reason, a lease is revoked
-//! only once the target has reached a source revision at which the lease was gone.
+//! The target lags behind the source, so it may need a lease that has already expired there. It then gets a
+//! placeholder with the same ID, because a key written without its lease would never expire. For the same
+//! reason, a lease is revoked only once the target has reached a source revision at which the lease was gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -36,7 +36,7 @@ pub struct LeaseMirror {
     granted: Mutex<BTreeMap<i64, Lease>>,
     /// The source revision that the target has reached; 0 during a copy.
     applied: AtomicI64,
-    /// Whether a lease has expired at the target, and the caller has not been informed yet.
+    /// Whether a lease has expired at the target, and this has not been reported yet.
     has_expired: AtomicBool,
 }
 
@@ -127,8 +127,8 @@ impl LeaseMirror {
         Ok(())
     }
 
-    /// Keeps the leases alive and in sync with the source. Returns `Ok` if a lease has expired at the target, and its
-    /// keys with it.
+    /// Keeps the leases alive and in sync with the source. Returns `Ok` if a lease has expired at the target,
+    /// and its keys with it.
     pub async fn maintain(&self, source: &Client, target: &Client) -> Result<(), ClientError> {
         let sync = async {
             loop {
@@ -160,14 +160,15 @@ impl LeaseMirror {
         }
     }
 
-    /// Revokes all leases that the source no longer has, and renews the others so that clients have a full TTL to
-    /// switch. Returns false if a lease has expired at the target.
+    /// Revokes all leases that the source no longer has, and renews the others so that clients have a full
+    /// TTL to switch. Returns false if a lease has expired at the target.
     pub async fn hand_over(&self, source: &Client, target: &Client) -> Result<bool, ClientError> {
         retry(report_retry, || self.sync(i64::MAX, source, target)).await?;
         self.renew(self.ids(|_| true), target).await
     }
 
-    /// Grants the source's new leases, and revokes those that were gone at the source by the revision `applied`.
+    /// Grants the source's new leases, and revokes those that were gone at the source by the revision
+    /// `applied`.
     async fn sync(&self, applied: i64, source: &Client, target: &Client) -> Result<(), ClientError> {
         // Taken before the request: a lease that is granted meanwhile may be missing from the response.
         let known = self.ids(|_| true);
@@ -199,8 +200,8 @@ impl LeaseMirror {
     }
 
     async fn revoke(&self, target: &Client, id: i64) -> Result<(), ClientError> {
-        // Removed first, so that a concurrent renewal does not report it as expired. If the request fails, the lease
-        // expires by itself.
+        // Removed first, so that a concurrent renewal does not report it as expired. If the request fails,
+        // the lease expires by itself.
         self.granted().remove(&id);
         match target.lease_revoke(LeaseRevokeRequest { id }).await {
             Err(error) if error.code() != Some(Code::NotFound) => Err(error),
@@ -247,8 +248,8 @@ async fn list(client: &Client) -> Result<BTreeSet<i64>, ClientError> {
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-/// The TTL that a lease was granted with, if it exists. The remaining TTL is no test for that: it is rounded down, and
-/// so is 0 during a lease's last second.
+/// The TTL that a lease was granted with, if it exists. The remaining TTL cannot show whether it exists: it
+/// is rounded down, and so is 0 during a lease's last second.
 async fn granted_ttl(client: &Client, id: i64) -> Result<Option<i64>, ClientError> {
     let request = LeaseTimeToLiveRequest { id, keys: false };
     let lease = client.lease_time_to_live(request).await?;

@@ -1,16 +1,16 @@
 //! `pontoon import`: migrates a live etcd cluster while its clients keep running.
 //!
-//! 1. **Copy** ([`copy`]): all pairs as of one revision of the source, page by page, with their leases.
+//! 1. **Copy** ([`copy`]): all keys as of one revision of the source, page by page, with their leases.
 //! 2. **Follow** ([`follow`]): every change since then, from a watch.
-//! 3. **Switch**: when the writers have stopped, the user presses Ctrl-C. The remaining changes are applied and the key
-//!    counts compared. Then clients can use the new cluster.
+//! 3. **Switch**: when the writers have stopped, the user presses Ctrl-C. The remaining changes are applied
+//!    and the key counts compared. Then clients can use the new cluster.
 //!
-//! Both phases pack their changes into transactions ([`super::replication`]) and pipeline them ([`writer`]). Leases keep
-//! their IDs and TTLs, and are renewed at the target as long as they exist at the source ([`leases`]). Leased
-//! keys keep their creation order.
+//! Both phases pack their changes into transactions ([`super::replication`]) and pipeline them ([`writer`]).
+//! Leases keep their IDs and TTLs, and are renewed at the target as long as they exist at the source
+//! ([`leases`]). Leased keys keep their creation order.
 //!
-//! Revisions, versions, users and roles are not imported, as clients cannot write them. A backup contains them:
-//! `pontoon snapshot save`, `pontoon snapshot restore`.
+//! Revisions, versions, users and roles are not imported, as clients cannot write them. A backup contains
+//! them: `pontoon snapshot save`, `pontoon snapshot restore`.
 //!
 //! If the source has compacted changes that are still needed, or a lease has expired at the target, source
 //! and target are compared again key by key, and differences are corrected. `--resume` starts with the same
@@ -175,7 +175,8 @@ impl Migration {
 
     /// Compares the key counts, and reports that clients can switch.
     async fn finish(&self, revision: i64, keeps_others: bool) -> Result<Followed, CommandError> {
-        // Counted first: the hand-over deletes keys whose leases have expired at the source since `revision`.
+        // Counted first: the lease handover deletes keys whose leases have expired at the source since
+        // `revision`.
         let source_keys = match count(&self.source, revision).await {
             Err(error) if error.code() == Some(Code::OutOfRange) => {
                 return Ok(Followed::Interrupted(COMPACTED));

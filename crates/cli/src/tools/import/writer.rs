@@ -1,8 +1,9 @@
 //! Writes batches to the target in order, with many transactions in flight.
 //!
-//! Waiting for each transaction would limit the import to one per fsync, while the source commits many. Concurrent
-//! requests can be reordered, so each transaction of a window is conditional on its predecessor. Its *witness* is a key
-//! that it puts and that no earlier transaction of the window writes. With the target at revision R:
+//! Waiting for each transaction would limit the import to one per fsync, while the source commits many.
+//! Concurrent requests can be reordered, so each transaction of a window is conditional on its predecessor.
+//! Its *witness* is a key that it puts and that no earlier transaction of the window writes. With the target
+//! at revision R:
 //!
 //! ```text
 //! if                mod(a) <= R    put a, ...
@@ -10,12 +11,12 @@
 //! if mod(b) > R and mod(c) <= R    put c, ...
 //! ```
 //!
-//! A transaction that arrives early fails the first comparison, as do all after it, and the next window starts there.
-//! The second comparison rejects a request that timed out and arrives after its retry. A transaction without a witness
-//! ends the window.
+//! A transaction that arrives early fails the first comparison, as do all after it, and the next window
+//! starts there. The second comparison rejects a request that timed out and arrives after its retry. A
+//! transaction without a witness ends the window.
 //!
-//! After an unknown outcome, the rest of the window is replayed. That is idempotent, also for create revisions, because
-//! a window never creates a leased key that it has already written or deleted.
+//! After an unknown outcome, the rest of the window is replayed. That is idempotent, also for create
+//! revisions, because a window never creates a leased key that it has already written or deleted.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
@@ -43,7 +44,8 @@ pub struct Writer<'a> {
     batches: Batches,
     /// The target's revision after the last window, if known.
     revision: Option<i64>,
-    /// The size of the next window. It grows after a success, and shrinks to the applied part after a failure.
+    /// The size of the next window. It grows after a success, and shrinks to the applied part after a
+    /// failure.
     window: usize,
 }
 
@@ -57,8 +59,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Queues the changes of one revision, and writes while more than a window is waiting. The last batch, which may
-    /// still change, is therefore never sent.
+    /// Queues the changes of one revision, and writes while more than a window is waiting. The last batch,
+    /// which may still change, is therefore never sent.
     pub async fn push(&mut self, changes: Vec<Change>) -> Result<(), CommandError> {
         let before = self.batches.queue.len();
         self.batches.push(changes);
@@ -114,7 +116,8 @@ impl<'a> Writer<'a> {
                     continue;
                 }
                 Ok(_) => {}
-                // NotFound: a lease has expired at the target. Its next renewal detects that and restarts the copy.
+                // NotFound: a lease has expired at the target. Its next renewal detects that and restarts the
+                // copy.
                 Err(error) if error.is_retryable() || error.code() == Some(Code::NotFound) => {
                     report_retry(&error);
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -166,7 +169,8 @@ fn chain<'a>(batches: impl Iterator<Item = &'a Batch>, revision: i64) -> Vec<Txn
         let mut changes = batch.changes().iter();
         let recreates =
             changes.any(|change| matches!(change, Change::Create(kv) if touched.contains(&kv.key)));
-        // Comparisons could push an oversized batch over the request limit, so it is sent alone and without any.
+        // Comparisons could push an oversized batch over the request limit, so it is sent alone and without
+        // any.
         let can_follow = predecessor.is_some() && !recreates && !batch.is_oversized();
         if !size.admit(batch) || !(txns.is_empty() || can_follow) {
             break;

@@ -1,8 +1,9 @@
 //! Packs changes into transactions.
 //!
-//! The changes of one source revision stay in one transaction if the limits allow it, and several revisions may share
-//! a transaction. Leased keys that the source created at different revisions never share one: locks and elections rank
-//! their participants by create revision, so two keys with the same create revision would both hold the lock.
+//! The changes of one source revision stay in one transaction if the limits allow it, and several revisions
+//! may share a transaction. Leased keys that the source created at different revisions never share one: locks
+//! and elections rank their participants by create revision, so two keys with the same create revision would
+//! both hold the lock.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -40,7 +41,7 @@ impl Change {
         }
     }
 
-    /// The pair that is written, unless this is a delete.
+    /// The key-value pair that is written, unless this is a delete.
     pub fn pair(&self) -> Option<&KeyValue> {
         match self {
             Change::Put(kv) | Change::Create(kv) => Some(kv),
@@ -90,7 +91,7 @@ impl Batch {
         self.bytes
     }
 
-    /// Whether this is a single large pair, which may be close to the target's request limit.
+    /// Whether this is a single large value, which may be close to the target's request limit.
     pub fn is_oversized(&self) -> bool {
         self.bytes > MAX_BYTES
     }

@@ -9,7 +9,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 
 use crate::terminal::args::prefix_range;
 
-/// The size of the first page. Later ones depend on the size of the pairs.
+/// The size of the first page. Later ones depend on the size of the keys and values.
 const FIRST_PAGE: i64 = 100;
 const LARGEST_PAGE: usize = 5000;
 /// The approximate size of a page.
@@ -44,7 +44,7 @@ impl<'a> KeyPages<'a> {
         }
     }
 
-    /// Removes the next pair if it has this key.
+    /// Removes the next key-value pair if it has this key.
     pub fn take(&mut self, key: &Bytes) -> Option<KeyValue> {
         let is_next = self.pairs.front().is_some_and(|kv| kv.key == key);
         if is_next { self.pairs.pop_front() } else { None }

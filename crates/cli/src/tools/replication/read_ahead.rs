@@ -1,4 +1,5 @@
-//! Reads a watch while earlier events are being written, so that the next write covers everything that has arrived.
+//! Reads a watch while earlier events are being written, so that the next write covers everything that has
+//! arrived.
 
 use std::sync::Arc;
 

@@ -21,8 +21,8 @@ pub enum Key {
     Quit,
 }
 
-/// The terminal delivers each key at once, without echo, and shows an alternate screen. Dropping this restores its
-/// settings and its content.
+/// The terminal delivers each key at once, without echo, and shows an alternate screen. Dropping this
+/// restores its settings and its content.
 pub struct RawTerminal(Termios);
 
 impl RawTerminal {
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn escape_sequences_and_letters_are_recognised() {
+    fn escape_sequences_and_letters_are_recognized() {
         assert_eq!(
             parse_keys(b"\x1b[A\x1b[Bk\x1bOBex\x03"),
             [

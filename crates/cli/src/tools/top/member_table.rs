@@ -11,14 +11,14 @@ use super::text::{BOLD, DIM, RED, REVERSED, Span, length, line, span};
 
 /// A member whose data is older than this counts as unreachable.
 const STALE_MS: u64 = 1600;
-/// Colours of terms, from the terminal's palette of 256. Successive terms look different.
+/// Colors of terms, from the terminal's palette of 256. Successive terms look different.
 const TERMS: [u8; 6] = [75, 173, 113, 140, 179, 80];
 /// Blanks between columns.
 const GAP: usize = 2;
 pub const UNKNOWN: &str = "–";
 const UNREACHABLE: &str = "✕ no answer";
 
-/// How far a member's log has got: indices of entries.
+/// A member's term and log indexes.
 #[derive(Debug, Clone, Copy)]
 pub struct LogProgress {
     pub term: u64,
@@ -36,19 +36,19 @@ pub struct Row {
     /// The last known values; None if there never were any.
     pub log: Option<LogProgress>,
     requests: (u64, u64),
-    /// Requests a second.
+    /// Requests per second.
     pub rate: f64,
     age_ms: Option<u64>,
-    /// Since when the leader has no answer from it, in milliseconds since 1970.
+    /// When the leader lost contact with the member, in Unix milliseconds.
     down_since: Option<u64>,
     rtt_us: Option<u64>,
-    pub leads: bool,
+    pub is_leader: bool,
     /// The kinds of problem that any member reports about this one.
     pub problems: Vec<String>,
     resources: Resources,
 }
 
-/// What a member has and uses, in words; empty if it is not known.
+/// A member's resource usage, formatted for display; empty if unknown.
 #[derive(Debug, Default, Clone)]
 struct Resources {
     data: String,
@@ -102,7 +102,7 @@ const COLUMNS: [Column; 12] = [
     column("behind", true, 3, |row, head| {
         row.progress(|log| head.saturating_sub(log.last))
     }),
-    column("req/s", true, 4, |row, _| row.requests_a_second()),
+    column("req/s", true, 4, |row, _| row.requests_per_second()),
     column("data", false, 7, |row, _| or_unknown(&row.resources.data)),
     column("disk free", false, 8, |row, _| {
         or_unknown(&row.resources.free_disk)
@@ -194,7 +194,7 @@ impl Row {
         let number = |name: &str| figures[name].as_u64().unwrap_or(0);
         let age = member["age_ms"].as_u64();
         let alive = is_alive(member);
-        let leads = leader.is_some_and(|leader| leader["id"] == member["id"]);
+        let is_leader = leader.is_some_and(|leader| leader["id"] == member["id"]);
         let id = member["id"].as_str().unwrap_or_default();
         let role = figures["role"].as_str().unwrap_or_default();
         Row {
@@ -225,21 +225,21 @@ impl Row {
                 .and_then(|link| link["since"].as_u64()),
             resources: Resources::of(figures),
             rtt_us: leader
-                .filter(|_| alive && !leads)
+                .filter(|_| alive && !is_leader)
                 .and_then(|leader| leader["figures"]["links"][id]["rtt_us"].as_u64()),
-            leads,
+            is_leader,
         }
     }
 
-    /// No member answers. `passed` is the time since the last update.
+    /// No member is reachable. `passed` is the time since the last update.
     pub fn mark_unreachable(&mut self, passed: Duration) {
         self.alive = false;
-        self.leads = false;
+        self.is_leader = false;
         self.role = UNREACHABLE.to_string();
         self.age_ms = self.age_ms.map(|age| age + passed.as_millis() as u64);
     }
 
-    /// Takes over from the previous update, `passed` milliseconds ago, what this one lacks, and updates the request
+    /// Fills in missing values from the previous update, `passed` milliseconds ago, and updates the request
     /// rate.
     pub fn carry_over(&mut self, before: &Row, passed: u64) {
         // After a switch, the new member may have no data about this one yet.
@@ -274,7 +274,7 @@ impl Row {
         figure.map_or(UNKNOWN.to_string(), |figure| figure.to_string())
     }
 
-    fn requests_a_second(&self) -> String {
+    fn requests_per_second(&self) -> String {
         if self.alive {
             format!("{:.0}", self.rate)
         } else {
@@ -295,7 +295,7 @@ impl Row {
         }
     }
 
-    /// Cells have the colour of the member's term.
+    /// Cells have the color of the member's term.
     fn style(&self, is_role: bool) -> String {
         if !self.alive {
             return if is_role { RED } else { DIM }.to_string();
@@ -304,7 +304,7 @@ impl Row {
             return RED.to_string();
         }
         let term = self.log.map_or(0, |log| log.term) as usize;
-        let weight = if self.leads { BOLD } else { "" };
+        let weight = if self.is_leader { BOLD } else { "" };
         format!("{weight}\x1b[38;5;{}m", TERMS[term % TERMS.len()])
     }
 }

@@ -1,5 +1,5 @@
-//! `pontoon top`: the state of the cluster in the terminal, like the status page: who leads, how long each log is, and
-//! what happens. If `pontoon cluster` runs the cluster, keys inject faults as the page's buttons do.
+//! `pontoon top`: the state of the cluster in the terminal, like the status page: roles, log positions and
+//! events. If `pontoon cluster` runs the cluster, keys inject faults as the page's buttons do.
 //!
 //! It reads the event stream of one member, and switches to another one if that closes or stays silent.
 
@@ -38,7 +38,7 @@ d slow down its disk, h hang its disk. Press c, i, o, d or h again to heal the f
   pontoon top
   pontoon top --cluster pontoon-cluster
 
-Where there is no terminal: pontoon events --follow";
+Without a terminal, use: pontoon events --follow";
 
 #[derive(clap::Args)]
 #[command(
@@ -67,7 +67,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     };
     // The first connection must succeed. Later ones are retried until they do.
     let stream = context.client.look("/ui/events").await?;
-    let (_raw_terminal, mut typed) =
+    let (_raw_terminal, mut pressed) =
         RawTerminal::start().map_err(|error| CommandError::new(exit::IO, error.to_string()))?;
     let mut top = Top {
         context,
@@ -76,7 +76,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         view: View::default(),
         events: Vec::new(),
     };
-    top.run(Messages::of(stream), &mut typed).await?;
+    top.run(Messages::of(stream), &mut pressed).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -93,20 +93,20 @@ impl Top<'_> {
     async fn run(
         &mut self,
         mut messages: Messages,
-        typed: &mut mpsc::Receiver<Key>,
+        pressed: &mut mpsc::Receiver<Key>,
     ) -> Result<(), CommandError> {
         loop {
             tokio::select! {
                 message = tokio::time::timeout(STREAM_TIMEOUT, messages.next()) => match message {
                     Ok(Ok(Some((kind, data)))) => self.handle_message(&kind, &data),
                     _ => {
-                        self.view.notice = "lost the connection to that member: trying another one".to_string();
+                        self.view.notice = "connection lost: trying another member".to_string();
                         self.draw()?;
-                        let Some(next) = self.next_member(typed).await else { return Ok(()) };
+                        let Some(next) = self.next_member(pressed).await else { return Ok(()) };
                         messages = next;
                     }
                 },
-                key = typed.recv() => {
+                key = pressed.recv() => {
                     let Some(key) = key.filter(|key| *key != Key::Quit) else { return Ok(()) };
                     self.handle_key(key).await;
                 }
@@ -115,8 +115,8 @@ impl Top<'_> {
         }
     }
 
-    /// Connects to the next member that answers. None if q is pressed before that.
-    async fn next_member(&mut self, typed: &mut mpsc::Receiver<Key>) -> Option<Messages> {
+    /// Connects to the next member that responds. None if q is pressed before that.
+    async fn next_member(&mut self, pressed: &mut mpsc::Receiver<Key>) -> Option<Messages> {
         let mut last_attempt = Instant::now();
         loop {
             self.context.client.leave_endpoint();
@@ -133,7 +133,7 @@ impl Top<'_> {
                         self.draw().ok()?;
                     }
                 },
-                key = typed.recv() => if matches!(key, None | Some(Key::Quit)) {
+                key = pressed.recv() => if matches!(key, None | Some(Key::Quit)) {
                     return None;
                 },
             }

@@ -1,4 +1,5 @@
-//! The screen of `pontoon top`: a headline, the table of members, their problems, the latest events, and the keys.
+//! The screen of `pontoon top`: a headline, the table of members, their problems, the latest events, and the
+//! keys.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ pub struct View {
     source: String,
     /// How many more voters may fail: null without a quorum, none if the member does not report it.
     spare: Option<Value>,
-    /// Alarms, and what soon will be a problem.
+    /// Alarms, and warnings about imminent problems.
     alarms: Vec<String>,
     warnings: Vec<String>,
     /// Health problems, and the reasons why members cannot serve.
@@ -63,7 +64,7 @@ impl View {
         let alive = || members.iter().filter(|member| member_table::is_alive(member));
         self.problems.clear();
         for problem in reported_problems(alive().map(|member| &member["figures"])) {
-            self.problems.push(problem.says.to_string());
+            self.problems.push(problem.message.to_string());
             if let Some(row) = rows.iter_mut().find(|row| row.id == problem.member) {
                 row.problems.push(problem.kind.to_string());
             }
@@ -90,7 +91,7 @@ impl View {
         self.select(0);
     }
 
-    /// No member answers. `passed` is the time since the last update.
+    /// No member is reachable. `passed` is the time since the last update.
     pub fn mark_unreachable(&mut self, passed: Duration) {
         for row in &mut self.rows {
             row.mark_unreachable(passed);
@@ -145,9 +146,9 @@ impl View {
         [acts, faults, &["e explain", "q quit"]].concat()
     }
 
-    /// The headline. What does not fit is left out, the least important parts first.
+    /// The headline. Parts that do not fit are omitted, the least important first.
     fn head(&self, width: usize) -> String {
-        let leader = self.rows.iter().find(|row| row.leads);
+        let leader = self.rows.iter().find(|row| row.is_leader);
         let alive = self.rows.iter().filter(|row| row.alive);
         let term = alive.filter_map(|row| row.log).map(|log| log.term).max();
         let logs = self.rows.iter().filter_map(|row| row.log);
@@ -189,13 +190,13 @@ impl View {
         let indent = INDENT.min(width / 4);
         let mut lines = Vec::new();
         for event in events.iter().rev() {
-            let colour = match event.record["kind"].as_str().unwrap_or_default() {
+            let color = match event.record["kind"].as_str().unwrap_or_default() {
                 "leader-lost" | "link-down" | "failed" | "damaged" | "slow-sync" | "problem"
                 | "unavailable" => RED,
                 "leader-elected" | "problem-cleared" | "available" => GREEN,
                 _ => "",
             };
-            lines.push(line(&[span(colour, event.line())], width));
+            lines.push(line(&[span(color, event.line())], width));
             if self.explain {
                 let explain = event.record["explain"].as_str().unwrap_or_default();
                 let sentence = wrap(explain.split(' '), " ", width.saturating_sub(indent));
@@ -222,12 +223,13 @@ mod tests {
 
     fn member(name: &str, role: &str, age: u64) -> Value {
         json!({"id": name, "name": name, "here": name == "b", "age_ms": age, "figures": {
-            "role": role, "term": 7, "leader": "a", "last": 12, "committed": 11, "applied": 10, "now": 1000, "requests": 5,
+            "role": role, "term": 7, "leader": "a", "last": 12, "committed": 11, "applied": 10,
+            "now": 1000, "requests": 5,
             "links": {"b": {"rtt_us": 1500}},
         }})
     }
 
-    /// The screen without its colours.
+    /// The screen without its colors.
     fn plain(screen: &str) -> Vec<String> {
         let mut text = String::new();
         let mut parts = screen.split('\x1b');
@@ -244,15 +246,20 @@ mod tests {
     }
 
     #[test]
-    fn the_screen_shows_the_leader_and_unreachable_members() {
+    fn screen_shows_the_leader_and_unreachable_members() {
         let mut view = View::default();
-        view.update_members(&json!({"members": [member("b", "follower", 0), member("a", "leader", 20), member("c", "follower", 9000)]}));
+        let members = [
+            member("b", "follower", 0),
+            member("a", "leader", 20),
+            member("c", "follower", 9000),
+        ];
+        view.update_members(&json!({"members": members}));
         view.select(1);
         let event = JournalEvent {
             at: 1_700_000_000_123,
             name: "b".to_string(),
             member: "b".to_string(),
-            record: json!({"kind": "leader-elected", "says": "a became leader in term 7", "explain": "So it is."}),
+            record: json!({"kind": "leader-elected", "says": "a became leader in term 7", "explain": "Why."}),
         };
         let events = [event];
         view.explain = true;
@@ -274,7 +281,7 @@ mod tests {
             screen[5]
         );
         assert_eq!(screen[7], "22:13:20.123  b         a became leader in term 7");
-        assert_eq!(screen[8], format!("{:24}So it is.", ""));
+        assert_eq!(screen[8], format!("{:24}Why.", ""));
         assert!(screen[12].starts_with("↑↓ select  k kill"));
         assert_eq!(view.selected().as_deref(), Some("b"));
     }
@@ -338,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn without_any_answer_there_is_no_leader() {
+    fn no_leader_is_shown_if_all_members_are_unreachable() {
         let mut view = View::default();
         view.update_members(&json!({"members": [member("a", "leader", 20)]}));
         view.mark_unreachable(Duration::from_millis(1480));
@@ -381,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_leader_is_no_leader() {
+    fn stale_leader_is_not_shown() {
         let mut view = View::default();
         view.update_members(&json!({"members": [member("a", "leader", 9000)]}));
         view.select(-3);

@@ -1,4 +1,4 @@
-//! Styled text for a screen: coloured spans, truncated or wrapped to the screen's width.
+//! Styled text for a screen: colored spans, truncated or wrapped to the screen's width.
 
 use crate::terminal::shown::shown;
 
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_line_is_truncated_with_an_ellipsis() {
+    fn long_line_is_truncated_with_an_ellipsis() {
         let spans = [span("", "leader "), span("\x1b[1m", "node1"), span("", " now")];
         assert_eq!(line(&spans, 16), "leader \x1b[1mnode1\x1b[0m now");
         assert_eq!(line(&spans, 15), "leader \x1b[1mnode1\x1b[0m n…");
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn wrapping_splits_no_part() {
+    fn wrapping_never_splits_a_part() {
         assert_eq!(
             wrap(["k kill", "p pause", "q quit"], "  ", 15),
             ["k kill  p pause", "q quit"]

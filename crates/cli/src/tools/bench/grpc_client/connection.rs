@@ -4,9 +4,9 @@
 //! bodies to a third. Each hop wakes a task. That costs about 15 µs per operation, as much as a server needs
 //! for a read, on cores that the servers also need.
 //!
-//! Here one task drives a connection, and its clients are tasks of the same thread, whose runtime has a single queue.
-//! Data from the server makes many clients ready. All of them run before the connection's task does, so their next
-//! requests go out in one write.
+//! Here one task drives a connection, and its clients are tasks of the same thread, whose runtime has a
+//! single queue. Data from the server makes many clients ready. All of them run before the connection's task
+//! does, so their next requests go out in one write.
 //!
 //! If a connection is closed, pending calls fail and the next call opens a new one. A silent connection is
 //! probed with pings, according to the keepalive options.
@@ -167,7 +167,7 @@ async fn connect(
         .unwrap_or_else(|error| Err(ClientError::Server(Status::unavailable(error.to_string()))))
 }
 
-/// Drives a connection until it ends or does not answer a ping.
+/// Drives a connection until it closes or a ping times out.
 async fn drive(
     mut connection: Connection<CoalescingWriter<ClientStream>, Bytes>,
     calls: Arc<()>,
@@ -193,16 +193,16 @@ async fn keep_alive(mut pings: PingPong, calls: Arc<()>, options: &Options) {
     loop {
         sleep(options.probe_interval()).await;
         if Arc::strong_count(&calls) > 1 {
-            let answer = timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await;
-            if !matches!(answer, Ok(Ok(_))) {
+            let response = timeout(options.keepalive_timeout, pings.ping(Ping::opaque())).await;
+            if !matches!(response, Ok(Ok(_))) {
                 return;
             }
         }
     }
 }
 
-/// The gRPC status for an HTTP/2 error. Only a stream that the server has reset carries a reason; otherwise the
-/// connection is lost.
+/// The gRPC status for an HTTP/2 error. Only a stream that the server has reset carries a reason; otherwise
+/// the connection is lost.
 pub fn connection_error(error: h2::Error) -> Status {
     if error.is_reset() && error.is_remote() {
         Status::from_error(Box::new(error))

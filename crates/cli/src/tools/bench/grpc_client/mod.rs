@@ -76,8 +76,8 @@ impl GrpcClient {
         decode(&self.response)
     }
 
-    /// Opens a stream and sends its first message. This does not wait for response headers: some servers send them only
-    /// with their first message.
+    /// Opens a stream and sends its first message. This does not wait for response headers: some servers send
+    /// them only with their first message.
     pub async fn open_stream(
         &mut self,
         method: Method,
@@ -290,16 +290,16 @@ mod tests {
             let mut head = Response::new(());
             match self {
                 Reaction::Respond(parts, end) => {
-                    let mut body = call.send_response(head, false).expect("an open stream");
+                    let mut body = call.send_response(head, false).unwrap();
                     for part in parts {
-                        body.send_data(part, false).expect("an open stream");
+                        body.send_data(part, false).unwrap();
                     }
-                    body.send_trailers(headers(end)).expect("an open stream");
+                    body.send_trailers(headers(end)).unwrap();
                 }
                 Reaction::HeadersOnly(status, end) => {
-                    *head.status_mut() = StatusCode::from_u16(status).expect("a status");
+                    *head.status_mut() = StatusCode::from_u16(status).unwrap();
                     *head.headers_mut() = headers(end);
-                    call.send_response(head, true).expect("an open stream");
+                    call.send_response(head, true).unwrap();
                 }
                 Reaction::Reset(reason) => call.send_reset(reason),
                 Reaction::Disconnect => return false,
@@ -311,15 +311,15 @@ mod tests {
 
     /// A client of a server that reacts to successive calls as scripted.
     async fn client(script: Vec<Reaction>) -> GrpcClient {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("its address").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             let mut script = script.into_iter();
             let mut waiting = Vec::new();
             while let Ok((stream, _)) = listener.accept().await {
-                let mut connection = h2::server::handshake(stream).await.expect("HTTP/2");
+                let mut connection = h2::server::handshake(stream).await.unwrap();
                 while let Some(Ok((_, call))) = connection.accept().await {
-                    let reaction = script.next().expect("a scripted reaction");
+                    let reaction = script.next().unwrap();
                     if !reaction.apply(call, &mut waiting) {
                         break;
                     }
@@ -327,7 +327,7 @@ mod tests {
             }
         });
         let connection = SharedConnection::open(Options::default(), &address, None, Handle::current()).await;
-        GrpcClient::new(&connection.expect("a connection")).await
+        GrpcClient::new(&connection.unwrap()).await
     }
 
     fn response() -> Bytes {
@@ -339,7 +339,7 @@ mod tests {
 
     async fn granted(client: &mut GrpcClient) -> Result<i64, Status> {
         let granted = client.call_unary::<LeaseGrantResponse>(Method::Grant, &REQUEST);
-        granted.await.map(|answer| answer.id)
+        granted.await.map(|response| response.id)
     }
 
     #[tokio::test]
@@ -352,7 +352,7 @@ mod tests {
         let calls = script.len();
         let mut client = client(script).await;
         for _ in 0..calls {
-            assert_eq!(granted(&mut client).await.expect("an answer"), LEASE);
+            assert_eq!(granted(&mut client).await.unwrap(), LEASE);
         }
     }
 
@@ -382,7 +382,7 @@ mod tests {
         let (script, codes): (Vec<Reaction>, Vec<Code>) = cases.into_iter().unzip();
         let mut client = client(script).await;
         for (number, code) in codes.into_iter().enumerate() {
-            let status = granted(&mut client).await.expect_err("no answer");
+            let status = granted(&mut client).await.unwrap_err();
             assert_eq!(status.code(), code, "case {number}: {status:?}");
             assert!(code != Code::NotFound || status.message() == "no such");
         }
@@ -408,35 +408,29 @@ mod tests {
         .await;
         let mut timeout = CallTimeout::new(Duration::from_millis(10));
         let over = timeout.apply(granted(&mut client)).await;
-        assert_eq!(over.expect_err("no answer").code(), Code::DeadlineExceeded);
+        assert_eq!(over.unwrap_err().code(), Code::DeadlineExceeded);
         assert!(granted(&mut client).await.is_ok());
         let over = timeout.apply(granted(&mut client)).await;
-        assert_eq!(over.expect_err("no answer").code(), Code::DeadlineExceeded);
+        assert_eq!(over.unwrap_err().code(), Code::DeadlineExceeded);
     }
 
     #[tokio::test]
     async fn stream_returns_messages_until_it_ends() {
         let both = Bytes::from([response(), response()].concat());
         let parts = vec![both.slice(..3), both.slice(3..20), both.slice(20..)];
-        let cut_off = vec![response(), response().slice(..3)];
+        let truncated = vec![response(), response().slice(..3)];
         let mut client = client(vec![
             Reaction::Respond(parts, GRPC_OK),
-            Reaction::Respond(cut_off, GRPC_OK),
+            Reaction::Respond(truncated, GRPC_OK),
         ])
         .await;
-        let mut stream = client
-            .open_stream(Method::KeepAlive, &REQUEST)
-            .await
-            .expect("an open stream");
+        let mut stream = client.open_stream(Method::KeepAlive, &REQUEST).await.unwrap();
         for _ in 0..2 {
-            let message: Option<LeaseGrantResponse> = stream.next().await.expect("a message");
+            let message: Option<LeaseGrantResponse> = stream.next().await.unwrap();
             assert_eq!(message.map(|message| message.id), Some(LEASE));
         }
         assert!(matches!(stream.next::<LeaseGrantResponse>().await, Ok(None)));
-        let mut stream = client
-            .open_stream(Method::KeepAlive, &REQUEST)
-            .await
-            .expect("an open stream");
+        let mut stream = client.open_stream(Method::KeepAlive, &REQUEST).await.unwrap();
         assert!(stream.next::<LeaseGrantResponse>().await.is_ok());
         assert!(stream.next::<LeaseGrantResponse>().await.is_err());
     }

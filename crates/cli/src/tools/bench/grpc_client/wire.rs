@@ -41,8 +41,8 @@ pub struct MessageDecoder {
 }
 
 impl MessageDecoder {
-    /// Passes the next part of one message from `data` to `sink`, and removes it from `data`. True if that completes
-    /// the message.
+    /// Passes the next part of one message from `data` to `sink`, and removes it from `data`. True if that
+    /// completes the message.
     pub fn decode(&mut self, data: &mut &[u8], sink: &mut impl Sink) -> Result<bool, Status> {
         if !self.read_prefix(data)? {
             return Ok(false);
@@ -213,10 +213,10 @@ pub fn for_each_field<'a>(
             _ => return Err(malformed()),
         };
         let length = usize::try_from(length).map_err(|_| malformed())?;
-        let (held, after) = rest.split_at_checked(length).ok_or_else(malformed)?;
+        let (content, after) = rest.split_at_checked(length).ok_or_else(malformed)?;
         rest = after;
         if is_wanted {
-            take(held)?;
+            take(content)?;
         }
     }
     Ok(())
@@ -282,7 +282,7 @@ mod tests {
             value: vec![0x12; value].into(),
             ..KeyValue::default()
         };
-        let answer = RangeResponse {
+        let response = RangeResponse {
             header: Some(ResponseHeader {
                 cluster_id: u64::MAX,
                 ..ResponseHeader::default()
@@ -291,23 +291,23 @@ mod tests {
             more: true,
             count: 1 << 40,
         };
-        answer.encode_to_vec()
+        response.encode_to_vec()
     }
 
     fn framed(messages: &[&[u8]]) -> Vec<u8> {
         let framed = |message: &&[u8]| {
-            let length = u32::try_from(message.len()).expect("small").to_be_bytes();
+            let length = u32::try_from(message.len()).unwrap().to_be_bytes();
             [&[0], &length[..], message].concat()
         };
         messages.iter().flat_map(framed).collect()
     }
 
     fn count(message: &[u8], pieces: usize) -> Result<u64, Status> {
-        let mut tally = FieldCounter::of(KVS);
+        let mut counter = FieldCounter::of(KVS);
         for chunk in message.chunks(pieces) {
-            tally.take(chunk)?;
+            counter.take(chunk)?;
         }
-        tally.count()
+        counter.count()
     }
 
     /// The values of the pairs.
@@ -332,7 +332,7 @@ mod tests {
             let mut message = Vec::new();
             for mut chunk in stream.chunks(size) {
                 while !chunk.is_empty() {
-                    if decoder.decode(&mut chunk, &mut message).expect("well formed") {
+                    if decoder.decode(&mut chunk, &mut message).unwrap() {
                         found.push(std::mem::take(&mut message));
                     }
                 }
@@ -348,10 +348,7 @@ mod tests {
         for length in 1..stream.len() {
             let mut decoder = MessageDecoder::default();
             let whole = decoder.decode(&mut &stream[..length], &mut Vec::new());
-            assert_eq!(
-                (whole.expect("well formed"), decoder.is_complete()),
-                (false, false)
-            );
+            assert_eq!((whole.unwrap(), decoder.is_complete()), (false, false));
         }
     }
 
@@ -374,8 +371,8 @@ mod tests {
 
     #[test]
     fn compressed_message_is_rejected() {
-        let cut = MessageDecoder::default().decode(&mut &[1, 0, 0, 0, 1, 7][..], &mut Vec::new());
-        assert_eq!(cut.expect_err("compressed").code(), tonic::Code::Internal);
+        let result = MessageDecoder::default().decode(&mut &[1, 0, 0, 0, 1, 7][..], &mut Vec::new());
+        assert_eq!(result.unwrap_err().code(), tonic::Code::Internal);
     }
 
     #[test]
@@ -414,7 +411,7 @@ mod tests {
     #[test]
     fn nested_fields_are_found() {
         for (keys, value) in [(0, 0), (1, 1), (3, 127), (2, 128)] {
-            let found = values(&message(keys, value)).expect("a message");
+            let found = values(&message(keys, value)).unwrap();
             assert_eq!(found, vec![vec![0x12; value]; keys]);
         }
         let message = message(2, 10);

@@ -53,7 +53,7 @@ impl FaultInjector {
         }
     }
 
-    /// Works also if `inject` failed halfway.
+    /// Also works if `inject` failed halfway.
     pub async fn undo(&self, kind: FaultKind, name: &str) -> anyhow::Result<()> {
         let control = match self {
             FaultInjector::Cluster { control, .. } => control,

@@ -1,9 +1,9 @@
 //! Runs a shell command with a time limit, and keeps the beginning of its output for error messages.
 //!
-//! A command may leave a process behind that holds the output pipe open, such as a member that it started. So the
-//! command counts as finished when its own process exits. Later output is read and dropped, so that it does not block
-//! the process left behind. The command has a process group of its own: the time limit kills the whole group, and
-//! Ctrl-C at the terminal does not reach it.
+//! A command may leave a process behind that holds the output pipe open, such as a member that it started. So
+//! the command counts as finished when its own process exits. Later output is read and dropped, so that it
+//! does not block the process left behind. The command has a process group of its own: the time limit kills
+//! the whole group, and Ctrl-C at the terminal does not reach it.
 
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,7 +16,7 @@ use tokio::net::unix::pipe;
 use tokio::process::Command;
 
 const MAX_OUTPUT_BYTES: usize = 4 << 10;
-/// If the pipe stays open, this long is waited for the last output.
+/// How long to wait for the last output if the pipe stays open.
 const OUTPUT_GRACE: Duration = Duration::from_millis(100);
 
 /// Runs `sh -c COMMAND`. An error contains its output.
@@ -41,7 +41,7 @@ pub async fn run(command: &str, limit: Duration) -> anyhow::Result<()> {
     if ended.is_err() {
         group.kill();
     }
-    // The task reads on after this time: a closed pipe would stop a process that still writes to it.
+    // The task keeps reading after this time: a closed pipe would stop a process that still writes to it.
     let _ = tokio::time::timeout(OUTPUT_GRACE, reading).await;
     let output = output.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let output = String::from_utf8_lossy(&output).trim().to_string();
@@ -84,10 +84,10 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
 
     #[tokio::test]
-    async fn the_error_contains_the_output() {
-        run("cat", TIMEOUT).await.expect("there is nothing to read");
+    async fn error_contains_the_output() {
+        run("cat", TIMEOUT).await.unwrap();
         let error = run("echo one; echo two >&2; exit 3", TIMEOUT).await;
-        let output = error.expect_err("it fails").to_string();
+        let output = error.unwrap_err().to_string();
         assert!(output.contains("exit status: 3"), "{output}");
         assert!(output.ends_with("one\ntwo"), "{output}");
     }
@@ -95,12 +95,12 @@ mod tests {
     #[tokio::test]
     async fn long_output_is_truncated() {
         let error = run("head -c 1000000 /dev/zero | tr '\\0' x; false", TIMEOUT).await;
-        assert!(error.expect_err("it fails").to_string().len() < 2 * MAX_OUTPUT_BYTES);
+        assert!(error.unwrap_err().to_string().len() < 2 * MAX_OUTPUT_BYTES);
     }
 
     #[tokio::test]
-    async fn a_background_process_is_not_waited_for_and_survives() {
-        let dir = tempfile::tempdir().expect("a directory");
+    async fn background_process_is_not_waited_for_and_survives() {
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("written");
         // The background process writes to the pipe after the command has exited.
         let command = format!(
@@ -109,31 +109,24 @@ mod tests {
         );
         tokio::time::timeout(TIMEOUT, run(&command, TIMEOUT))
             .await
-            .expect("it is not waited for")
-            .expect("it ends well");
+            .unwrap()
+            .unwrap();
         let still_runs = async {
             while std::fs::read_to_string(&file).unwrap_or_default() != "lives\n" {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, still_runs)
-            .await
-            .expect("it goes on");
+        tokio::time::timeout(TIMEOUT, still_runs).await.unwrap();
     }
 
     #[tokio::test]
-    async fn the_time_limit_kills_the_whole_group() {
-        let dir = tempfile::tempdir().expect("a directory");
+    async fn time_limit_kills_the_whole_group() {
+        let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("pid");
         let command = format!("sleep 1000 & echo $! >{}; wait", file.display());
         let error = run(&command, Duration::from_millis(300)).await;
-        assert!(
-            error
-                .expect_err("it is late")
-                .to_string()
-                .contains("took longer than")
-        );
-        let id = std::fs::read_to_string(&file).expect("it began");
+        assert!(error.unwrap_err().to_string().contains("took longer than"));
+        let id = std::fs::read_to_string(&file).unwrap();
         let gone = async {
             loop {
                 let stat = std::fs::read_to_string(format!("/proc/{}/stat", id.trim()));
@@ -144,8 +137,6 @@ mod tests {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(TIMEOUT, gone)
-            .await
-            .expect("it is killed too");
+        tokio::time::timeout(TIMEOUT, gone).await.unwrap();
     }
 }

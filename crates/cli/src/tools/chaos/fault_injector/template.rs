@@ -11,19 +11,21 @@ impl Template {
             Ok(Template(text.to_string()))
         } else {
             Err(format!(
-                "{text:?} does not say where the member's name goes: write {PLACEHOLDER}"
+                "{text:?} has no placeholder for the member's name: add {PLACEHOLDER}"
             ))
         }
     }
 
-    /// The command for a member. The name comes from the cluster and a shell interprets it, so only plain words are
-    /// accepted.
+    /// The command for a member. The name comes from the cluster and a shell interprets it, so only plain
+    /// words are accepted.
     pub fn fill(&self, name: &str) -> Result<String, String> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if !name.is_empty() && !name.starts_with('-') && name.chars().all(is_plain) {
             Ok(self.0.replace(PLACEHOLDER, name))
         } else {
-            Err(format!("the member's name {name:?} can't stand in a command"))
+            Err(format!(
+                "the member's name {name:?} is not safe to use in a shell command"
+            ))
         }
     }
 }
@@ -34,7 +36,7 @@ mod tests {
 
     #[test]
     fn each_placeholder_is_replaced() {
-        let template = Template::parse("kill $(cat {name}.pid) # {name}").expect("a template");
+        let template = Template::parse("kill $(cat {name}.pid) # {name}").unwrap();
         assert_eq!(
             template.fill("n-1.a").as_deref(),
             Ok("kill $(cat n-1.a.pid) # n-1.a")
@@ -43,8 +45,8 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_inject_a_command() {
-        let template = Template::parse("stop {name}").expect("a template");
+    fn name_cannot_inject_a_command() {
+        let template = Template::parse("stop {name}").unwrap();
         for name in ["", "a b", "$(reboot)", "a;b", "-f", "a'b", "a\nb", "ä"] {
             assert!(template.fill(name).is_err(), "{name}");
         }
