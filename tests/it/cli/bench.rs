@@ -18,7 +18,7 @@ struct Bench {
 }
 
 impl Bench {
-    fn of(cluster: &Cluster) -> Bench {
+    fn new(cluster: &Cluster) -> Bench {
         // Without a scheme, as users type them.
         let address = |member: &Member| member.client_url.replace("http://", "");
         let endpoints: Vec<String> = cluster.members.iter().map(address).collect();
@@ -39,7 +39,7 @@ impl Bench {
         ];
         let mut command = Command::new(BINARY);
         command.arg("bench").args(line.split(' ')).args(common);
-        command.output().await.expect("pontoon runs")
+        command.output().await.unwrap()
     }
 
     /// The report of a run of `TOTAL` operations by four clients.
@@ -49,7 +49,7 @@ impl Bench {
             .await;
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{line}: {errors}");
-        serde_json::from_slice(&output.stdout).expect("JSON")
+        serde_json::from_slice(&output.stdout).unwrap()
     }
 
     /// Like `report`, and asserts that no operation failed or missed.
@@ -82,7 +82,7 @@ async fn revision(cluster: &Cluster) -> i64 {
 #[tokio::test]
 async fn every_workload_matches_its_report() {
     let cluster = Cluster::start(3).await;
-    let bench = Bench::of(&cluster);
+    let bench = Bench::new(&cluster);
     let before = revision(&cluster).await;
     bench.succeeds("put --distribution sequential --seed 3").await;
     assert_eq!(revision(&cluster).await - before, TOTAL as i64);
@@ -107,7 +107,7 @@ async fn every_workload_matches_its_report() {
     let before = revision(&cluster).await;
     let swapped = bench.report("txn").await;
     assert_eq!(swapped["operations"], TOTAL, "{swapped:#}");
-    let missed = swapped["missed"].as_i64().expect("a number");
+    let missed = swapped["missed"].as_i64().unwrap();
     assert_eq!(
         revision(&cluster).await - before,
         TOTAL as i64 - missed,
@@ -121,7 +121,7 @@ async fn every_workload_matches_its_report() {
 #[tokio::test]
 async fn every_watcher_gets_every_event() {
     let cluster = Cluster::start(1).await;
-    let report = Bench::of(&cluster)
+    let report = Bench::new(&cluster)
         .report("watch --watchers 10 --streams 3")
         .await;
     let events = 10 * TOTAL;
@@ -135,8 +135,8 @@ async fn every_watcher_gets_every_event() {
 #[tokio::test]
 async fn report_includes_server_resource_usage() {
     let cluster = Cluster::start(1).await;
-    let bench = Bench::of(&cluster);
-    let process = cluster.members[0].process_id().expect("it runs");
+    let bench = Bench::new(&cluster);
+    let process = cluster.members[0].process_id().unwrap();
     let report = bench.succeeds(&format!("put --pids {process}")).await;
     let servers = &report["servers"];
     assert_eq!(servers["processes"][0]["pid"], process);
@@ -150,16 +150,28 @@ async fn report_includes_server_resource_usage() {
 #[tokio::test]
 async fn errors_are_counted_by_code_and_reported() {
     let cluster = Cluster::start_with(1, &["--max-request-bytes", "1000"]).await;
-    let output = Bench::of(&cluster)
+    let output = Bench::new(&cluster)
         .output("put --total 3 --value-size 2000 -w json")
         .await;
     assert_eq!(output.status.code(), Some(1));
-    let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(report["operations"], 0, "{report:#}");
     assert_eq!(report["errors"]["InvalidArgument"], 3, "{report:#}");
 
-    let output = Bench::of(&cluster)
+    let output = Bench::new(&cluster)
         .output("put --total 3 --pids 4294967295")
         .await;
     assert!(String::from_utf8_lossy(&output.stderr).contains("cannot read /proc/4294967295/stat"));
+}
+
+#[tokio::test]
+async fn unoptimized_builds_cause_warnings() {
+    let cluster = Cluster::start(1).await;
+    let output = Bench::new(&cluster).output("put --total 3 -w json").await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    for subject in ["warning: this benchmark client", "warning: the server at"] {
+        let is_warning = |line: &str| line.starts_with(subject) && line.contains("cargo build --release");
+        assert_eq!(stderr.lines().any(is_warning), cfg!(debug_assertions), "{stderr}");
+    }
+    serde_json::from_slice::<Value>(&output.stdout).unwrap();
 }

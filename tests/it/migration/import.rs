@@ -1,5 +1,5 @@
-//! `pontoon import` from a real etcd: the order of leased keys, expiring leases, and a source that keeps
-//! writing.
+//! `pontoon import` from etcd and from Pontoon: the order of leased keys, expiring leases, and a source that
+//! keeps writing.
 
 use std::path::PathBuf;
 use std::process::{Child, Command};
@@ -22,33 +22,39 @@ use crate::support::rpc::{Client, Request, Response, channel, everything, op, pu
 
 const LEASE: i64 = 7;
 
-/// An etcd, a Pontoon member, and the direction of the import.
-struct Pair {
+/// The source and target of an import.
+struct Migration {
     from: String,
     to: String,
     cluster: Cluster,
-    _etcd: Etcd,
+    _etcd: Option<Etcd>,
 }
 
-impl Pair {
-    async fn start() -> Option<Pair> {
-        let Some(binary) = Etcd::find() else {
-            println!("skipped: no etcd on this machine");
-            return None;
-        };
+impl Migration {
+    async fn from_etcd() -> Migration {
         let cluster = Cluster::start(1).await;
-        let etcd = Etcd::start(&binary).await;
-        Some(Pair {
+        let etcd = Etcd::start(&Etcd::binary()).await;
+        Migration {
             from: etcd.endpoint.clone(),
             to: cluster.members[0].client_url.clone(),
             cluster,
-            _etcd: etcd,
-        })
+            _etcd: Some(etcd),
+        }
+    }
+
+    async fn from_pontoon(source: &Cluster) -> Migration {
+        let cluster = Cluster::start(1).await;
+        Migration {
+            from: source.members[0].client_url.clone(),
+            to: cluster.members[0].client_url.clone(),
+            cluster,
+            _etcd: None,
+        }
     }
 
     fn import(&self, flags: &[&str]) -> Import {
         let log = self.cluster.dir().join("import.log");
-        std::fs::write(&log, "").expect("truncated");
+        std::fs::write(&log, "").unwrap();
         let mut command = Command::new(BINARY);
         // Scripts often leave a trailing comma.
         command.args(["import", "--from", &format!("{},", self.from), "--to", &self.to]);
@@ -58,10 +64,7 @@ impl Pair {
 
     async fn grant(&self, id: i64, ttl: i64) {
         let mut leases = LeaseClient::new(channel(&self.from));
-        leases
-            .lease_grant(LeaseGrantRequest { id, ttl })
-            .await
-            .expect("granted");
+        leases.lease_grant(LeaseGrantRequest { id, ttl }).await.unwrap();
     }
 
     /// Creates leased keys in descending key order.
@@ -69,19 +72,19 @@ impl Pair {
         let mut source = Client::new(&self.from);
         for number in (100..300).rev() {
             let put = leased(&format!("{prefix}/{number}"), LEASE);
-            source.call(Request::Put(put)).await.expect("written");
+            source.call(Request::Put(put)).await.unwrap();
         }
     }
 
     /// Asserts that the target has the source's key-value pairs as of `revision`, with the leased keys in the
     /// same creation order.
     async fn assert_imported(&self, revision: i64) {
-        let source = pairs(&self.from, revision).await;
-        let target = pairs(&self.to, 0).await;
+        let source = key_values(&self.from, revision).await;
+        let target = key_values(&self.to, 0).await;
         let content = |kv: &KeyValue| (kv.key.clone(), kv.value.clone(), kv.lease);
         assert!(
             source.iter().map(content).eq(target.iter().map(content)),
-            "the pairs differ"
+            "the keys or values differ"
         );
         let mut leased: Vec<_> = source
             .iter()
@@ -89,9 +92,9 @@ impl Pair {
             .filter(|(kv, _)| kv.lease != 0)
             .collect();
         leased.sort_by_key(|(kv, _)| kv.create_revision);
-        for pair in leased.windows(2) {
-            let older = pair[0].1;
-            let newer = pair[1].1;
+        for keys in leased.windows(2) {
+            let older = keys[0].1;
+            let newer = keys[1].1;
             assert!(
                 older.create_revision < newer.create_revision,
                 "{older:?} must be older than {newer:?}"
@@ -118,11 +121,8 @@ impl Import {
         let status = tokio::time::timeout(2 * PATIENCE, await_exit(&mut self.child)).await;
         let log = tail(&self.log);
         assert!(status.is_ok_and(|status| status.success()), "{log}");
-        let (_, rest) = log.rsplit_once("up to revision ").expect("a summary");
-        rest.split(' ')
-            .next()
-            .and_then(|word| word.parse().ok())
-            .expect("a revision")
+        let (_, rest) = log.rsplit_once("up to revision ").unwrap();
+        rest.split(' ').next().and_then(|word| word.parse().ok()).unwrap()
     }
 }
 
@@ -146,7 +146,7 @@ fn delete(key: &str) -> Request {
     })
 }
 
-async fn pairs(endpoint: &str, revision: i64) -> Vec<KeyValue> {
+async fn key_values(endpoint: &str, revision: i64) -> Vec<KeyValue> {
     let request = RangeRequest {
         revision,
         ..everything()
@@ -158,55 +158,67 @@ async fn pairs(endpoint: &str, revision: i64) -> Vec<KeyValue> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leased_keys_keep_their_order_when_copied_resumed_and_followed() {
-    let Some(pair) = Pair::start().await else { return };
-    pair.grant(LEASE, 600).await;
-    pair.create_descending("copied").await;
-    pair.assert_imported(pair.import(&["--until-caught-up"]).finished().await)
+async fn import_from_pontoon_keeps_the_order_of_leased_keys() {
+    let source = Cluster::start(1).await;
+    copy_resume_and_follow(Migration::from_pontoon(&source).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
+async fn import_from_etcd_keeps_the_order_of_leased_keys() {
+    copy_resume_and_follow(Migration::from_etcd().await).await;
+}
+
+async fn copy_resume_and_follow(migration: Migration) {
+    migration.grant(LEASE, 600).await;
+    migration.create_descending("copied").await;
+    migration
+        .assert_imported(migration.import(&["--until-caught-up"]).finished().await)
         .await;
 
     // A participant leaves the queue and rejoins with the same key, value and lease.
-    let mut source = Client::new(&pair.from);
+    let mut source = Client::new(&migration.from);
     let rejoin = |key| [delete(key), Request::Put(leased(key, LEASE))];
     for request in rejoin("copied/200") {
-        source.call(request).await.expect("written");
+        source.call(request).await.unwrap();
     }
-    let import = pair.import(&["--resume"]);
+    let import = migration.import(&["--resume"]);
     import.caught_up().await;
-    pair.assert_imported(0).await;
+    migration.assert_imported(0).await;
 
     // Let the changes accumulate, so that the import receives them in one batch.
     freeze(&import.child);
-    pair.create_descending("followed").await;
+    migration.create_descending("followed").await;
     for request in rejoin("followed/299") {
-        source.call(request).await.expect("written");
+        source.call(request).await.unwrap();
     }
     signal(&import.child, "CONT");
     signal(&import.child, "INT");
     import.finished().await;
-    pair.assert_imported(0).await;
+    migration.assert_imported(0).await;
 }
 
 /// etcd runs the requests of one connection concurrently, so it may reorder them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn leased_keys_keep_their_order_at_a_target_that_reorders_requests() {
-    let Some(mut pair) = Pair::start().await else {
-        return;
-    };
-    std::mem::swap(&mut pair.from, &mut pair.to);
-    pair.grant(LEASE, 600).await;
-    pair.create_descending("queue").await;
-    pair.assert_imported(pair.import(&["--until-caught-up"]).finished().await)
+    let mut migration = Migration::from_etcd().await;
+    std::mem::swap(&mut migration.from, &mut migration.to);
+    migration.grant(LEASE, 600).await;
+    migration.create_descending("queue").await;
+    migration
+        .assert_imported(migration.import(&["--until-caught-up"]).finished().await)
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn key_expires_at_the_target_if_its_lease_was_in_its_last_second() {
-    let Some(pair) = Pair::start().await else { return };
-    pair.grant(LEASE, 3).await;
+    let migration = Migration::from_etcd().await;
+    migration.grant(LEASE, 3).await;
     let put = Request::Put(leased("session", LEASE));
-    Client::new(&pair.from).call(put).await.expect("written");
-    let leases = LeaseClient::new(channel(&pair.from));
+    Client::new(&migration.from).call(put).await.unwrap();
+    let leases = LeaseClient::new(channel(&migration.from));
     wait_for(PATIENCE, "the lease's last second", || async {
         let request = LeaseTimeToLiveRequest {
             id: LEASE,
@@ -216,44 +228,45 @@ async fn key_expires_at_the_target_if_its_lease_was_in_its_last_second() {
         (lease.into_inner().ttl <= 0).then_some(())
     })
     .await;
-    pair.import(&["--until-caught-up"]).finished().await;
+    migration.import(&["--until-caught-up"]).finished().await;
     wait_for(PATIENCE, "the key to expire", || async {
-        pairs(&pair.to, 0).await.is_empty().then_some(())
+        key_values(&migration.to, 0).await.is_empty().then_some(())
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn key_is_never_written_without_its_lease_even_if_the_lease_is_gone() {
-    let Some(pair) = Pair::start().await else { return };
-    let import = pair.import(&[]);
+    let migration = Migration::from_etcd().await;
+    let import = migration.import(&[]);
     import.caught_up().await;
     freeze(&import.child);
-    pair.grant(LEASE, 600).await;
-    pair.create_descending("gone").await;
-    let mut leases = LeaseClient::new(channel(&pair.from));
+    migration.grant(LEASE, 600).await;
+    migration.create_descending("gone").await;
+    let mut leases = LeaseClient::new(channel(&migration.from));
     leases
         .lease_revoke(LeaseRevokeRequest { id: LEASE })
         .await
-        .expect("revoked");
+        .unwrap();
     signal(&import.child, "CONT");
     signal(&import.child, "INT");
     import.finished().await;
 
-    let first_write = pairs(&pair.to, 2).await;
+    let first_write = key_values(&migration.to, 2).await;
     assert!(
         !first_write.is_empty() && first_write.iter().all(|kv| kv.lease == LEASE),
         "{first_write:?}"
     );
-    assert_eq!(pairs(&pair.to, 0).await, []);
+    assert_eq!(key_values(&migration.to, 0).await, []);
     let request = LeaseTimeToLiveRequest {
         id: LEASE,
         keys: false,
     };
-    let lease = LeaseClient::new(channel(&pair.to))
+    let lease = LeaseClient::new(channel(&migration.to))
         .lease_time_to_live(request)
         .await;
-    assert_eq!(lease.expect("a response").into_inner().ttl, -1);
+    assert_eq!(lease.unwrap().into_inner().ttl, -1);
 }
 
 /// Writes hot keys, leased keys, transactions and deletes until it is dropped.
@@ -276,23 +289,24 @@ async fn write_randomly(endpoint: &str, seed: u64) {
                 ..Default::default()
             }),
         };
-        client.call(request).await.expect("written");
+        client.call(request).await.unwrap();
         // Leave some CPU time for an unoptimized target.
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd"]
 async fn import_catches_up_with_a_source_that_keeps_writing() {
-    let Some(pair) = Pair::start().await else { return };
+    let migration = Migration::from_etcd().await;
     let seed = rand::random::<u32>().into();
     println!("seed {seed}");
-    pair.grant(LEASE, 600).await;
-    pair.create_descending("queue").await;
-    let writers = (seed..seed + 8).map(|seed| write_randomly(&pair.from, seed));
+    migration.grant(LEASE, 600).await;
+    migration.create_descending("queue").await;
+    let writers = (seed..seed + 8).map(|seed| write_randomly(&migration.from, seed));
     let revision = tokio::select! {
-        revision = pair.import(&["--until-caught-up"]).finished() => revision,
+        revision = migration.import(&["--until-caught-up"]).finished() => revision,
         _ = futures::future::join_all(writers) => unreachable!("writers never finish"),
     };
-    pair.assert_imported(revision).await;
+    migration.assert_imported(revision).await;
 }
