@@ -254,8 +254,8 @@ mod tests {
         let lines = [0, 1].map(|at| round_line(at, report.fault, &report.rounds[at]));
         assert_eq!(
             lines[0],
-            "    1  n1 killed, the leader                       1000        1000        1043         300        \
-             1043"
+            "    1  n1 killed, the leader                       1000        1000        1043         \
+             300        1043"
         );
         assert!(lines[1].contains("n2 killed ") && lines[1].contains(" - "));
         assert!(header().find("elect").is_some());
