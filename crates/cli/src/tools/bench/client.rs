@@ -10,11 +10,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
-use pontoon_proto::pb::etcdserverpb::response_op::Response as Answer;
+use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
+use tokio::sync::watch;
 use tonic::Status;
 
 use super::fan_out::FanOut;
@@ -41,9 +42,29 @@ pub struct Shared {
     pub revisions: Vec<AtomicI64>,
     /// For the workload `watch`.
     pub fan_out: Option<Arc<FanOut>>,
+    pub last_error: watch::Sender<Option<Status>>,
 }
 
 impl Shared {
+    pub fn new(plan: Plan, timeout: Duration) -> Shared {
+        let revisions = match plan.workload {
+            Workload::Txn => plan.space.size,
+            _ => 0,
+        };
+        let fan_out = match plan.workload {
+            Workload::Watch { watchers, .. } => Some(Arc::new(FanOut::new(watchers))),
+            _ => None,
+        };
+        Shared {
+            values: ValuePool::new(plan.value_size, plan.seed),
+            timeout,
+            revisions: (0..revisions).map(|_| AtomicI64::new(0)).collect(),
+            fan_out,
+            last_error: watch::Sender::new(None),
+            plan,
+        }
+    }
+
     pub fn update_revision(&self, number: u64, revision: i64) {
         if let Some(known) = self.revisions.get(number as usize) {
             known.fetch_max(revision, Ordering::Relaxed);
@@ -99,12 +120,18 @@ impl Client {
             if let Some(fan_out) = &self.shared.fan_out {
                 fan_out.wait_for_capacity().await;
             }
-            let Some(started) = schedule.next().await else {
-                break;
+            let started = match schedule.next().await {
+                Some(due) if self.shared.plan.measures_queueing => due,
+                Some(_) => Instant::now(),
+                None => break,
             };
             let outcome = match self.run_operation(started).await {
                 Ok(outcome) => outcome,
-                Err(status) => Outcome::Failed(status.code()),
+                Err(status) => {
+                    let code = status.code();
+                    self.shared.last_error.send_replace(Some(status));
+                    Outcome::Failed(code)
+                }
             };
             lock(&stats).record(&schedule.interval, started, Instant::now(), outcome);
             if matches!(outcome, Outcome::Failed(_)) {
@@ -144,19 +171,19 @@ impl Client {
     }
 
     fn next_key(&mut self) -> Bytes {
-        self.shared.plan.space.key(self.generator.next())
+        self.shared.plan.space.key(self.generator.next_key_number())
     }
 
     async fn put(&mut self) -> Result<Outcome, Status> {
         let key = self.next_key();
-        let pair = self.put_request(key);
-        self.send_put(pair).await
+        let request = self.put_request(key);
+        self.send_put(request).await
     }
 
-    async fn send_put(&mut self, pair: PutRequest) -> Result<Outcome, Status> {
+    async fn send_put(&mut self, request: PutRequest) -> Result<Outcome, Status> {
         let at = self.next_connection();
-        let answer = self.grpc_clients[at].call_unary::<PutResponse>(Method::Put, &pair);
-        self.timeout.apply(answer).await?;
+        let response = self.grpc_clients[at].call_unary::<PutResponse>(Method::Put, &request);
+        self.timeout.apply(response).await?;
         Ok(Outcome::Done)
     }
 
@@ -166,7 +193,11 @@ impl Client {
     }
 
     async fn range(&mut self, keys: u64) -> Result<Outcome, Status> {
-        let (key, end) = self.shared.plan.space.range(self.generator.next(), keys);
+        let (key, end) = self
+            .shared
+            .plan
+            .space
+            .range(self.generator.next_key_number(), keys);
         self.read(key, end, keys).await
     }
 
@@ -179,8 +210,8 @@ impl Client {
         };
         let at = self.next_connection();
         let mut found = FieldCounter::of(RANGE_RESPONSE_KVS);
-        let answer = self.grpc_clients[at].call(Method::Range, &request, &mut found);
-        self.timeout.apply(answer).await?;
+        let response = self.grpc_clients[at].call(Method::Range, &request, &mut found);
+        self.timeout.apply(response).await?;
         Ok(if found.count()? == expected {
             Outcome::Done
         } else {
@@ -189,15 +220,15 @@ impl Client {
     }
 
     async fn compare_and_swap(&mut self) -> Result<Outcome, Status> {
-        let number = self.generator.next();
+        let number = self.generator.next_key_number();
         let key = self.shared.plan.space.key(number);
-        let pair = self.put_request(key.clone());
-        let request = compare_and_swap_request(key, self.shared.revision(number), pair);
+        let put = self.put_request(key.clone());
+        let request = compare_and_swap_request(key, self.shared.revision(number), put);
         let at = self.next_connection();
-        let answer = self.grpc_clients[at].call_unary(Method::Txn, &request);
-        let answer: TxnResponse = self.timeout.apply(answer).await?;
-        self.shared.update_revision(number, revision_of(&answer));
-        Ok(if answer.succeeded {
+        let response = self.grpc_clients[at].call_unary(Method::Txn, &request);
+        let response: TxnResponse = self.timeout.apply(response).await?;
+        self.shared.update_revision(number, revision_of(&response));
+        Ok(if response.succeeded {
             Outcome::Done
         } else {
             Outcome::Missed
@@ -208,9 +239,9 @@ impl Client {
         let Some(fan_out) = self.shared.fan_out.clone() else {
             return Err(Status::internal("no watchers are running"));
         };
-        let mut pair = self.put_request(self.shared.plan.space.key(0));
-        pair.value = fan_out.with_timestamp(started, &pair.value);
-        let written = self.send_put(pair).await;
+        let mut request = self.put_request(self.shared.plan.space.key(0));
+        request.value = fan_out.with_timestamp(started, &request.value);
+        let written = self.send_put(request).await;
         fan_out.record_write(written.is_ok());
         written
     }
@@ -219,8 +250,8 @@ impl Client {
         let ttl = self.shared.plan.ttl_s;
         let at = self.next_connection();
         let request = LeaseGrantRequest { ttl, id: 0 };
-        let answer = self.grpc_clients[at].call_unary::<LeaseGrantResponse>(Method::Grant, &request);
-        Ok(self.timeout.apply(answer).await?.id)
+        let response = self.grpc_clients[at].call_unary::<LeaseGrantResponse>(Method::Grant, &request);
+        Ok(self.timeout.apply(response).await?.id)
     }
 
     async fn renew(&mut self) -> Result<Outcome, Status> {
@@ -259,14 +290,14 @@ impl Renewal {
     }
 
     async fn next_ttl(&mut self) -> Result<i64, Status> {
-        let answer: Option<LeaseKeepAliveResponse> = self.stream.next().await?;
+        let response: Option<LeaseKeepAliveResponse> = self.stream.next().await?;
         let ended = || Status::unavailable("the stream has ended");
-        Ok(answer.ok_or_else(ended)?.ttl)
+        Ok(response.ok_or_else(ended)?.ttl)
     }
 }
 
-/// Builds a transaction that puts `pair` if the key's revision is `known`, and otherwise reads the revision.
-fn compare_and_swap_request(key: Bytes, known: i64, pair: PutRequest) -> TxnRequest {
+/// Builds a transaction that runs `put` if the key's revision is `known`, and otherwise reads the revision.
+fn compare_and_swap_request(key: Bytes, known: i64, put: PutRequest) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
     };
@@ -283,18 +314,18 @@ fn compare_and_swap_request(key: Bytes, known: i64, pair: PutRequest) -> TxnRequ
             range_end: Bytes::new(),
             target_union: Some(TargetUnion::ModRevision(known)),
         }],
-        success: vec![op(Op::RequestPut(pair))],
+        success: vec![op(Op::RequestPut(put))],
         failure: vec![op(Op::RequestRange(read))],
     }
 }
 
 /// The key's revision after [`compare_and_swap_request`].
-fn revision_of(answer: &TxnResponse) -> i64 {
-    if answer.succeeded {
-        return answer.header.as_ref().map_or(0, |header| header.revision);
+fn revision_of(response: &TxnResponse) -> i64 {
+    if response.succeeded {
+        return response.header.as_ref().map_or(0, |header| header.revision);
     }
-    match answer.responses.first().and_then(|op| op.response.as_ref()) {
-        Some(Answer::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
+    match response.responses.first().and_then(|op| op.response.as_ref()) {
+        Some(OpResponse::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
         _ => 0,
     }
 }

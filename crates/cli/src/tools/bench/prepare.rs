@@ -11,12 +11,13 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use prost::Message;
 
+use super::args::Preload;
 use super::client::Shared;
 use super::grpc_client::GrpcClient;
 use super::grpc_client::call_timeout::CallTimeout;
 use super::grpc_client::connection::{Method, SharedConnection};
 use super::keys::DataGenerator;
-use super::plan::{Plan, Preload, Workload};
+use super::plan::{Plan, Workload};
 use super::workers::Workers;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -144,8 +145,8 @@ async fn call<T: Message + Default>(
     request: &impl Message,
 ) -> Result<T, CommandError> {
     let mut client = GrpcClient::new(connection).await;
-    let answer = CallTimeout::new(shared.timeout)
+    let response = CallTimeout::new(shared.timeout)
         .apply(client.call_unary(method, request))
         .await;
-    answer.map_err(|status| ClientError::Server(status).into())
+    response.map_err(|status| ClientError::Server(status).into())
 }

@@ -5,16 +5,15 @@ use std::time::Duration;
 
 use pontoon_client::WatchError;
 use pontoon_proto::pb::etcdserverpb::WatchCreateRequest;
-use pontoon_proto::pb::mvccpb::Event;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::batch::Change;
 use super::migration::{Migration, REPORT_INTERVAL, all_keys, current_revision};
-use super::read_ahead::{Backlog, read_ahead, revision_of};
 use super::writer::Writer;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;
+use crate::tools::replication::changes_by_revision;
+use crate::tools::replication::read_ahead::{Backlog, read_ahead, revision_of};
 
 const LAG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -29,7 +28,8 @@ pub enum Followed {
 pub const COMPACTED: &str = "the source has compacted a revision that is still needed";
 
 impl Migration {
-    /// Applies every change after `revision`, until Ctrl-C or, with `--until-caught-up`, until the target has caught up.
+    /// Applies every change after `revision`, until Ctrl-C or, with `--until-caught-up`, until the target has
+    /// caught up.
     pub async fn follow(&self, revision: i64) -> Result<Followed, CommandError> {
         let all = all_keys();
         let request = WatchCreateRequest {
@@ -65,7 +65,10 @@ impl Migration {
                     Err(WatchError::Compacted(_)) => return Ok(Followed::Interrupted(COMPACTED)),
                     events => {
                         let events = events?;
-                        apply(&mut writer, &events).await?;
+                        for changes in changes_by_revision(&events, |kv| kv) {
+                            writer.push(changes).await?;
+                        }
+                        writer.flush().await?;
                         progress.applied = events.last().map_or(progress.applied, revision_of);
                     }
                 },
@@ -77,7 +80,9 @@ impl Migration {
                 }
                 _ = interrupt.recv(), if progress.stop_at.is_none() => {
                     let now = current_revision(&self.source).await?;
-                    output::error_line(format!("finishing: applying the source's changes up to revision {now}"));
+                    output::error_line(format!(
+                        "finishing: applying the source's changes up to revision {now}"
+                    ));
                     progress.stop_at = Some(now);
                     self.is_finishing.store(true, Ordering::Relaxed);
                     exit_at_next_interrupt();
@@ -85,14 +90,6 @@ impl Migration {
             }
         }
     }
-}
-
-async fn apply(writer: &mut Writer<'_>, events: &[Event]) -> Result<(), CommandError> {
-    let change = |event: &Event| Change::from_event(event.r#type(), event.kv.clone().unwrap_or_default());
-    for events in events.chunk_by(|a, b| revision_of(a) == revision_of(b)) {
-        writer.push(events.iter().map(change).collect()).await?;
-    }
-    writer.flush().await
 }
 
 struct Progress {
@@ -115,8 +112,8 @@ impl Progress {
         }
     }
 
-    /// `now` is the source's current revision. A busy source is always slightly ahead, so the target has caught up once
-    /// it has everything that the source had at the previous check.
+    /// `now` is the source's current revision. A busy source is always slightly ahead, so the target has
+    /// caught up once it has everything that the source had at the previous check.
     fn update(&mut self, now: i64, is_finishing: bool) {
         let goal = self.checked.replace(now).unwrap_or(now);
         if self.applied >= goal && !self.caught_up {

@@ -1,12 +1,12 @@
 //! Mirrors the source's leases at the target, with the same IDs and TTLs.
 //!
-//! A lease is granted at the target when a key needs it, or when it appears in the source's lease list. It is then
-//! renewed at every third of its TTL, even while the source is unreachable: a key that stays too long can be deleted
-//! later, but a deleted key is lost.
+//! A lease is granted at the target when a key needs it, or when it appears in the source's lease list. It is
+//! then renewed at every third of its TTL, even while the source is unreachable: a key that stays too long
+//! can be deleted later, but a deleted key is lost.
 //!
-//! The target lags behind the source, so it may need a lease that has already expired there. It then gets a placeholder
-//! with the same ID, because a key written without its lease would never expire. For the same reason, a lease is revoked
-//! only once the target has reached a source revision at which the lease was gone.
+//! The target lags behind the source, so it may need a lease that has already expired there. It then gets a
+//! placeholder with the same ID, because a key written without its lease would never expire. For the same
+//! reason, a lease is revoked only once the target has reached a source revision at which the lease was gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -21,7 +21,8 @@ use pontoon_proto::pb::etcdserverpb::{
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::migration::{current_revision, report};
+use super::migration::current_revision;
+use crate::tools::replication::report_retry;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Well below a third of the shortest TTL.
@@ -35,7 +36,7 @@ pub struct LeaseMirror {
     granted: Mutex<BTreeMap<i64, Lease>>,
     /// The source revision that the target has reached; 0 during a copy.
     applied: AtomicI64,
-    /// Whether a lease has expired at the target, and the caller has not been informed yet.
+    /// Whether a lease has expired at the target, and this has not been reported yet.
     has_expired: AtomicBool,
 }
 
@@ -85,12 +86,12 @@ impl LeaseMirror {
     /// Adopts the leases that an earlier import left at the target, so that they are renewed or revoked.
     pub async fn adopt_existing(&self, target: &Client) -> Result<(), ClientError> {
         let adopt = async |id| {
-            if let Some(ttl) = retry(report, || granted_ttl(target, id)).await? {
+            if let Some(ttl) = retry(report_retry, || granted_ttl(target, id)).await? {
                 self.granted().insert(id, Lease::new(ttl, Instant::now()));
             }
             Ok(())
         };
-        concurrently(retry(report, || list(target)).await?, adopt).await?;
+        concurrently(retry(report_retry, || list(target)).await?, adopt).await?;
         Ok(())
     }
 
@@ -103,8 +104,11 @@ impl LeaseMirror {
     ) -> Result<(), ClientError> {
         ids.retain(|id| *id != 0 && !self.granted().contains_key(id));
         let ensure = async |id| {
-            let ttl = retry(report, || granted_ttl(source, id)).await?;
-            retry(report, || self.grant(target, id, ttl.unwrap_or(PLACEHOLDER_TTL))).await
+            let ttl = retry(report_retry, || granted_ttl(source, id)).await?;
+            retry(report_retry, || {
+                self.grant(target, id, ttl.unwrap_or(PLACEHOLDER_TTL))
+            })
+            .await
         };
         concurrently(ids, ensure).await?;
         Ok(())
@@ -123,8 +127,8 @@ impl LeaseMirror {
         Ok(())
     }
 
-    /// Keeps the leases alive and in sync with the source. Returns `Ok` if a lease has expired at the target, and its
-    /// keys with it.
+    /// Keeps the leases alive and in sync with the source. Returns `Ok` if a lease has expired at the target,
+    /// and its keys with it.
     pub async fn maintain(&self, source: &Client, target: &Client) -> Result<(), ClientError> {
         let sync = async {
             loop {
@@ -156,14 +160,15 @@ impl LeaseMirror {
         }
     }
 
-    /// Revokes all leases that the source no longer has, and renews the others so that clients have a full TTL to
-    /// switch. Returns false if a lease has expired at the target.
+    /// Revokes all leases that the source no longer has, and renews the others so that clients have a full
+    /// TTL to switch. Returns false if a lease has expired at the target.
     pub async fn hand_over(&self, source: &Client, target: &Client) -> Result<bool, ClientError> {
-        retry(report, || self.sync(i64::MAX, source, target)).await?;
+        retry(report_retry, || self.sync(i64::MAX, source, target)).await?;
         self.renew(self.ids(|_| true), target).await
     }
 
-    /// Grants the source's new leases, and revokes those that were gone at the source by the revision `applied`.
+    /// Grants the source's new leases, and revokes those that were gone at the source by the revision
+    /// `applied`.
     async fn sync(&self, applied: i64, source: &Client, target: &Client) -> Result<(), ClientError> {
         // Taken before the request: a lease that is granted meanwhile may be missing from the response.
         let known = self.ids(|_| true);
@@ -195,8 +200,8 @@ impl LeaseMirror {
     }
 
     async fn revoke(&self, target: &Client, id: i64) -> Result<(), ClientError> {
-        // Removed first, so that a concurrent renewal does not report it as expired. If the request fails, the lease
-        // expires by itself.
+        // Removed first, so that a concurrent renewal does not report it as expired. If the request fails,
+        // the lease expires by itself.
         self.granted().remove(&id);
         match target.lease_revoke(LeaseRevokeRequest { id }).await {
             Err(error) if error.code() != Some(Code::NotFound) => Err(error),
@@ -243,8 +248,8 @@ async fn list(client: &Client) -> Result<BTreeSet<i64>, ClientError> {
     Ok(response.leases.into_iter().map(|lease| lease.id).collect())
 }
 
-/// The TTL that a lease was granted with, if it exists. The remaining TTL is no test for that: it is rounded down, and
-/// so is 0 during a lease's last second.
+/// The TTL that a lease was granted with, if it exists. The remaining TTL cannot show whether it exists: it
+/// is rounded down, and so is 0 during a lease's last second.
 async fn granted_ttl(client: &Client, id: i64) -> Result<Option<i64>, ClientError> {
     let request = LeaseTimeToLiveRequest { id, keys: false };
     let lease = client.lease_time_to_live(request).await?;

@@ -1,5 +1,5 @@
-//! `pontoon top`: the state of the cluster in the terminal, like the status page: who leads, how long each log is, and
-//! what happens. If `pontoon cluster` runs the cluster, keys inject faults as the page's buttons do.
+//! `pontoon top`: the state of the cluster in the terminal, like the status page: roles, log positions and
+//! events. If `pontoon cluster` runs the cluster, keys inject faults as the page's buttons do.
 //!
 //! It reads the event stream of one member, and switches to another one if that closes or stays silent.
 
@@ -12,7 +12,6 @@ use std::io::{IsTerminal, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{ArgMatches, Command};
 use pontoon_client::Messages;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -22,7 +21,6 @@ use self::screen::View;
 use super::cluster::control_client::ControlClient;
 use super::events::headline::headline;
 use super::events::journal::{Journal, JournalEvent};
-use crate::terminal::args::{text, value};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 
@@ -40,37 +38,36 @@ d slow down its disk, h hang its disk. Press c, i, o, d or h again to heal the f
   pontoon top
   pontoon top --cluster pontoon-cluster
 
-Where there is no terminal: pontoon events --follow";
+Without a terminal, use: pontoon events --follow";
 
-pub fn command() -> Command {
-    Command::new("top")
-        .about("Watch the members in the terminal: roles, log positions, problems and events")
-        .arg(
-            value(
-                "cluster",
-                "Directory of a running `pontoon cluster`: adds keys that inject faults",
-            )
-            .value_name("DIR"),
-        )
-        .after_help(HELP)
+#[derive(clap::Args)]
+#[command(
+    about = "Watch the members in the terminal: roles, log positions, problems and events",
+    after_help = HELP
+)]
+#[group(skip)]
+pub struct Args {
+    /// Directory of a running `pontoon cluster`: adds keys that inject faults
+    #[arg(long, value_name = "DIR")]
+    cluster: Option<String>,
 }
 
-pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, CommandError> {
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         return Err(CommandError::bad_arguments(
             "top needs a terminal; without one, use: pontoon events --follow",
         ));
     }
-    let control = match text(matches, "cluster") {
-        "" => None,
-        dir => Some(
+    let control = match args.cluster.as_deref() {
+        None | Some("") => None,
+        Some(dir) => Some(
             ControlClient::open(dir.as_ref())
                 .map_err(|error| CommandError::bad_arguments(format!("--cluster: {error:#}")))?,
         ),
     };
     // The first connection must succeed. Later ones are retried until they do.
     let stream = context.client.look("/ui/events").await?;
-    let (_raw_terminal, mut typed) =
+    let (_raw_terminal, mut pressed) =
         RawTerminal::start().map_err(|error| CommandError::new(exit::IO, error.to_string()))?;
     let mut top = Top {
         context,
@@ -79,7 +76,7 @@ pub async fn run(context: &Context, matches: &ArgMatches) -> Result<ExitCode, Co
         view: View::default(),
         events: Vec::new(),
     };
-    top.run(Messages::of(stream), &mut typed).await?;
+    top.run(Messages::of(stream), &mut pressed).await?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -96,20 +93,20 @@ impl Top<'_> {
     async fn run(
         &mut self,
         mut messages: Messages,
-        typed: &mut mpsc::Receiver<Key>,
+        pressed: &mut mpsc::Receiver<Key>,
     ) -> Result<(), CommandError> {
         loop {
             tokio::select! {
                 message = tokio::time::timeout(STREAM_TIMEOUT, messages.next()) => match message {
                     Ok(Ok(Some((kind, data)))) => self.handle_message(&kind, &data),
                     _ => {
-                        self.view.notice = "lost the connection to that member: trying another one".to_string();
+                        self.view.notice = "connection lost: trying another member".to_string();
                         self.draw()?;
-                        let Some(next) = self.next_member(typed).await else { return Ok(()) };
+                        let Some(next) = self.next_member(pressed).await else { return Ok(()) };
                         messages = next;
                     }
                 },
-                key = typed.recv() => {
+                key = pressed.recv() => {
                     let Some(key) = key.filter(|key| *key != Key::Quit) else { return Ok(()) };
                     self.handle_key(key).await;
                 }
@@ -118,8 +115,8 @@ impl Top<'_> {
         }
     }
 
-    /// Connects to the next member that answers. None if q is pressed before that.
-    async fn next_member(&mut self, typed: &mut mpsc::Receiver<Key>) -> Option<Messages> {
+    /// Connects to the next member that responds. None if q is pressed before that.
+    async fn next_member(&mut self, pressed: &mut mpsc::Receiver<Key>) -> Option<Messages> {
         let mut last_attempt = Instant::now();
         loop {
             self.context.client.leave_endpoint();
@@ -136,7 +133,7 @@ impl Top<'_> {
                         self.draw().ok()?;
                     }
                 },
-                key = typed.recv() => if matches!(key, None | Some(Key::Quit)) {
+                key = pressed.recv() => if matches!(key, None | Some(Key::Quit)) {
                     return None;
                 },
             }
