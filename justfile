@@ -72,7 +72,7 @@ fuzz seconds="60":
 
 # Regenerate the command, settings and metrics reference, and the outputs of the script tests
 generate:
-    PONTOON_REFERENCE=write UPDATE_GOLDENFILES=1 cargo test --tests -- pages_of_the_reference scripts::
+    PONTOON_REFERENCE=write UPDATE_SCRIPTS=1 cargo test --tests -- pages_of_the_reference scripts
 
 # Retake the README's screenshots
 screenshots:

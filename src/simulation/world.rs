@@ -73,7 +73,7 @@ pub struct World {
 impl World {
     /// Runs a plan to completion. An error describes a violated guarantee.
     pub fn run(plan: Plan) -> Result<(), String> {
-        threads::simulated::switch_on();
+        threads::simulated::enable();
         let mut world = World::new(plan);
         world.run_faults()?;
         world.recover()?;

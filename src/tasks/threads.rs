@@ -35,7 +35,7 @@ impl<T: Send + 'static> Thread<T> {
     /// Spawns a thread that runs `work`.
     pub fn start(name: &str, work: impl Future<Output = T> + Send + 'static) -> io::Result<Thread<T>> {
         #[cfg(test)]
-        if simulated::is_on() {
+        if simulated::is_enabled() {
             return Ok(Thread(Kind::Simulated(simulated::Task::spawn(name, work))));
         }
         let stop = Arc::new(Notify::new());
@@ -100,7 +100,7 @@ pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> tokio::task::JoinHandle<T> {
     #[cfg(test)]
-    if simulated::is_on() {
+    if simulated::is_enabled() {
         return tokio::spawn(async move {
             simulated::take_disk_time().await;
             work()
@@ -112,16 +112,16 @@ pub fn spawn_blocking<T: Send + 'static>(
 /// Runs blocking work in the current task without blocking other tasks.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(test)]
-    if simulated::is_on() {
+    if simulated::is_enabled() {
         return work();
     }
     tokio::task::block_in_place(work)
 }
 
 /// Whether everything must run on the current thread, in which case no runtime may start its own threads.
-pub fn is_only_one() -> bool {
+pub fn is_single_threaded() -> bool {
     #[cfg(test)]
-    return simulated::is_on();
+    return simulated::is_enabled();
     #[cfg(not(test))]
     false
 }
@@ -148,11 +148,11 @@ pub mod simulated {
     const LOG_THREAD: &str = "wal";
 
     /// Enables simulation: from now on, members on this thread start no other threads.
-    pub fn switch_on() {
+    pub fn enable() {
         IS_ON.set(true);
     }
 
-    pub fn is_on() -> bool {
+    pub fn is_enabled() -> bool {
         IS_ON.get()
     }
 
@@ -268,7 +268,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn simulated_thread_runs_as_task() {
-        simulated::switch_on();
+        simulated::enable();
         let (queue, mut queued) = channel();
         let sum = async move {
             let mut sum = 0;

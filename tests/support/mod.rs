@@ -26,9 +26,14 @@ pub mod tls;
 pub mod watcher;
 pub mod workload;
 
-/// Reads a number from an environment variable that overrides a seed or a run length.
+/// Reads a number from an environment variable that overrides a default, such as a seed.
 pub fn from_env(name: &str, default: u64) -> u64 {
     std::env::var(name)
         .ok()
         .map_or(default, |text| text.parse().unwrap())
+}
+
+/// Multiplies the length of a randomized test by the factor that `just stress` sets.
+pub fn stressed(length: u64) -> u64 {
+    length * from_env("PONTOON_STRESS", 1)
 }

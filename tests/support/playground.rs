@@ -43,7 +43,7 @@ impl Playground {
             dir,
         };
         let deadline = Instant::now() + PATIENCE;
-        while !playground.banner.contains("Ctrl-C stops all of it") {
+        while !playground.banner.contains("Ctrl-C stops the cluster") {
             assert!(Instant::now() < deadline, "no banner: {}", playground.banner);
             std::thread::sleep(Duration::from_millis(50));
             playground.banner = std::fs::read_to_string(playground.dir.path().join("banner")).unwrap();

@@ -48,7 +48,10 @@ impl From<Status> for ClientError {
         let text = match std::error::Error::source(&status) {
             Some(_) => root_cause(&status),
             None if status.message().is_empty() => {
-                format!("{}: is this the port for clients?", status.code().description())
+                format!(
+                    "{}: check that this is a client port",
+                    status.code().description()
+                )
             }
             None => return ClientError::Server(status),
         };

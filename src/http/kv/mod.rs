@@ -47,12 +47,13 @@ use pontoon_proto::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
     RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
 };
+use pontoon_proto::prefix_end;
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use self::lines::{PIECE_BYTES, cancel_status, list_lines, watch_lines};
-use self::request::{KvRequest, prefix_end, range_start};
+use self::request::{KvRequest, range_start};
 use super::grpc::Grpc;
 use super::query::{Query, percent_decode};
 use super::response::{read_body, status_code, text_response};

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, header};
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::{Compare, RangeRequest};
+use pontoon_proto::prefix_end;
 use tonic::Status;
 
 use crate::http::gateway::metadata;
@@ -91,16 +92,6 @@ impl KvRequest {
     }
 }
 
-/// The range end for a prefix. A zero byte means "no upper bound".
-pub(super) fn prefix_end(prefix: &[u8]) -> Bytes {
-    let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
-        return Bytes::from_static(b"\0");
-    };
-    let mut end = prefix[..=last].to_vec();
-    end[last] += 1;
-    end.into()
-}
-
 /// The first key of a prefix. An empty prefix starts at the zero byte.
 pub(super) fn range_start(key: Bytes) -> Bytes {
     if key.is_empty() {
@@ -127,15 +118,6 @@ mod tests {
             query: Query::of(&http_request),
             headers: headers.collect(),
         }
-    }
-
-    #[test]
-    fn prefix_end_increments_last_byte() {
-        assert_eq!(prefix_end(b"ab"), "ac");
-        assert_eq!(prefix_end(b"a\xff\xff"), "b");
-        assert_eq!(prefix_end(b"\xff"), "\0");
-        assert_eq!(prefix_end(b""), "\0");
-        assert_eq!(range_start(Bytes::new()), "\0");
     }
 
     #[test]

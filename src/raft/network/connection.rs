@@ -88,7 +88,7 @@ impl PeerConnection {
         let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
         let upto = snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index);
         let transit = self.peers.begin_transit(upto);
-        if !self.peers.health.answers_heartbeats(self.target) {
+        if !self.peers.health.responds_to_heartbeats(self.target) {
             tracing::info!(to = %self.node.name, "delayed a snapshot for an unreachable member");
             self.peers.health.wait_for_heartbeat(self.target).await;
         }
@@ -258,7 +258,10 @@ fn end_when_silent(
                 Ok(Err(status)) => Some((Err(rpc_error(status)), None)),
                 // Nothing was in flight when the wait began, so give later requests their full timeout.
                 Err(_) if !was_waiting => continue,
-                Err(_) => Some((Err(rpc_error(Status::unavailable("no answer to appends"))), None)),
+                Err(_) => Some((
+                    Err(rpc_error(Status::unavailable("append requests timed out"))),
+                    None,
+                )),
             };
         }
     })

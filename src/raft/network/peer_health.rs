@@ -46,7 +46,7 @@ pub struct Link {
 
 struct Peer {
     /// Whether it responded to the last heartbeat; true before the first.
-    answers_heartbeats: watch::Sender<bool>,
+    responds_to_heartbeats: watch::Sender<bool>,
     /// The state in the last link event in the journal; `None` before the first event.
     link: Option<Link>,
     /// The start of the current run of failed requests.
@@ -56,7 +56,7 @@ struct Peer {
 impl Default for Peer {
     fn default() -> Self {
         Peer {
-            answers_heartbeats: watch::channel(true).0,
+            responds_to_heartbeats: watch::channel(true).0,
             link: None,
             silent_since: None,
         }
@@ -82,18 +82,23 @@ impl PeerHealth {
     /// Records whether a heartbeat got a response.
     pub fn record_heartbeat(&self, id: u64, responded: bool) {
         let mut peers = self.lock();
-        let responds = &peers.entry(id).or_default().answers_heartbeats;
+        let responds = &peers.entry(id).or_default().responds_to_heartbeats;
         responds.send_if_modified(|responds| std::mem::replace(responds, responded) != responded);
     }
 
     /// Whether the peer responded to the last heartbeat.
-    pub fn answers_heartbeats(&self, id: u64) -> bool {
-        *self.lock().entry(id).or_default().answers_heartbeats.borrow()
+    pub fn responds_to_heartbeats(&self, id: u64) -> bool {
+        *self.lock().entry(id).or_default().responds_to_heartbeats.borrow()
     }
 
     /// Waits until the peer responds to a heartbeat, for [`MAX_SNAPSHOT_DELAY`] at most.
     pub async fn wait_for_heartbeat(&self, id: u64) {
-        let mut responds = self.lock().entry(id).or_default().answers_heartbeats.subscribe();
+        let mut responds = self
+            .lock()
+            .entry(id)
+            .or_default()
+            .responds_to_heartbeats
+            .subscribe();
         // An error means that the wait timed out or that the peer is no longer a member.
         let _ = tokio::time::timeout(MAX_SNAPSHOT_DELAY, responds.wait_for(|responds| *responds)).await;
     }
@@ -164,7 +169,7 @@ mod tests {
         assert!(waiting.now_or_never().is_some());
         health.record_heartbeat(2, false);
         health.retain(&BTreeSet::new());
-        assert!(health.answers_heartbeats(2), "a removed peer is forgotten");
+        assert!(health.responds_to_heartbeats(2), "a removed peer is forgotten");
     }
 
     #[test]

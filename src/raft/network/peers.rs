@@ -166,8 +166,8 @@ impl Peers {
     }
 
     /// Whether the member `id` responded to the last heartbeat.
-    pub fn answers_heartbeats(&self, id: u64) -> bool {
-        self.health.answers_heartbeats(id)
+    pub fn responds_to_heartbeats(&self, id: u64) -> bool {
+        self.health.responds_to_heartbeats(id)
     }
 
     /// Whether the member `id` responds, and since when, if that is known.

@@ -108,7 +108,7 @@ impl Replica {
     fn log_needed_after(&self) -> Option<u64> {
         let first = self.inner.wal.state().first;
         let matched = self.membership_status().matched.into_iter();
-        let responding = matched.filter(|(id, _)| self.peers().answers_heartbeats(*id));
+        let responding = matched.filter(|(id, _)| self.peers().responds_to_heartbeats(*id));
         let positions = responding
             .map(|(_, index)| index)
             .chain(self.peers().snapshots_in_transit());

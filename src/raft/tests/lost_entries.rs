@@ -155,7 +155,7 @@ async fn run_with_faults(seed: u64) -> (usize, u64) {
     (acknowledged.len(), last.leader_id.term)
 }
 
-/// `PONTOON_SEED` and `PONTOON_TROUBLES` set the first seed and how many follow it.
+/// `PONTOON_SEED` sets the first seed, and `PONTOON_STRESS` multiplies the number of seeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
     let number = |name: &str, default| {
@@ -165,7 +165,7 @@ async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
             .unwrap_or(default)
     };
     let first = number("PONTOON_SEED", 1);
-    let count = number("PONTOON_TROUBLES", 5);
+    let count = 5 * number("PONTOON_STRESS", 1);
     let mut all = 0;
     for seed in first..first + count {
         let (acknowledged, term) = run_with_faults(seed).await;

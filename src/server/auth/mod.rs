@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
 use super::proposals::Proposer;
-use crate::state::auth::{Auth, LoginMeans, Principal};
+use crate::state::auth::{Auth, LoginCredentials, Principal};
 use crate::state::{Reader, TokenChange};
 use crate::tasks::threads;
 
@@ -63,7 +63,7 @@ pub struct Credentials {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VerifiedUser {
     name: String,
-    means: LoginMeans,
+    means: LoginCredentials,
 }
 
 /// An authenticated user, as of an auth revision. Empty while authentication is disabled, and for requests
@@ -192,7 +192,7 @@ impl Authenticator {
     pub async fn identify(&self, credentials: &Credentials) -> Result<Caller, Error> {
         let auth = self.reader.auth();
         if let Some(verified) = credentials.verified_user.as_ref().filter(|_| auth.enabled()) {
-            let current = auth.login_means(&verified.name);
+            let current = auth.login_credentials(&verified.name);
             return if current.is_some_and(|current| current.include(&verified.means)) {
                 Ok(Caller {
                     user: verified.name.clone(),
@@ -222,7 +222,7 @@ impl Authenticator {
         // Read the auth state first, so that a concurrent password change invalidates the call.
         let auth = self.reader.auth();
         let name = self.identify(credentials).await?.user;
-        let means = auth.login_means(&name);
+        let means = auth.login_credentials(&name);
         Ok(means.map(|means| VerifiedUser { name, means }))
     }
 

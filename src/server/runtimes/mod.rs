@@ -63,7 +63,7 @@ struct OwnedRuntime {
 
 impl OwnedRuntime {
     fn start(name: &str, threads: usize) -> io::Result<OwnedRuntime> {
-        if threads::is_only_one() {
+        if threads::is_single_threaded() {
             return Ok(OwnedRuntime {
                 handle: Handle::current(),
                 runtime: None,

@@ -14,28 +14,28 @@ const MAX_KEYS: usize = 64;
 
 /// A user's credentials at one point in time. A login stays valid until one of them is changed or revoked.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LoginMeans {
+pub struct LoginCredentials {
     password_hash: Bytes,
     keys: Vec<Bytes>,
 }
 
-impl std::fmt::Debug for LoginMeans {
+impl std::fmt::Debug for LoginCredentials {
     /// Omits the fields, to keep password hashes out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("LoginMeans").finish_non_exhaustive()
+        f.debug_struct("LoginCredentials").finish_non_exhaustive()
     }
 }
 
-impl LoginMeans {
+impl LoginCredentials {
     fn of(user: &User) -> Self {
-        LoginMeans {
+        LoginCredentials {
             password_hash: user.password.clone(),
             keys: user.public_keys.iter().map(|key| key.blob.clone()).collect(),
         }
     }
 
     /// Whether all credentials in `earlier` are still valid.
-    pub fn include(&self, earlier: &LoginMeans) -> bool {
+    pub fn include(&self, earlier: &LoginCredentials) -> bool {
         self.password_hash == earlier.password_hash && earlier.keys.iter().all(|key| self.keys.contains(key))
     }
 }
@@ -53,8 +53,8 @@ impl Auth {
     }
 
     /// Returns a user's current credentials, or `None` if the user does not exist.
-    pub fn login_means(&self, name: &str) -> Option<LoginMeans> {
-        self.users.get(name).map(LoginMeans::of)
+    pub fn login_credentials(&self, name: &str) -> Option<LoginCredentials> {
+        self.users.get(name).map(LoginCredentials::of)
     }
 
     /// Issues a token for a user whose password or signature was verified at the command's auth revision.

@@ -19,7 +19,7 @@ mod tests;
 use std::fmt;
 
 use bytes::Bytes;
-pub use login::LoginMeans;
+pub use login::LoginCredentials;
 pub(super) use login::accept_key_login;
 pub use permit::{Access, Principal};
 use pontoon_proto::error::Error;

@@ -193,9 +193,9 @@ fn key_login_rejects_replay_and_is_revoked_with_the_key() {
     );
     assert_eq!(log_in(&mut fixture, "one", 8), Ok(()));
 
-    let before = fixture.state.reader().auth().login_means("alice").unwrap();
+    let before = fixture.state.reader().auth().login_credentials("alice").unwrap();
     fixture.change(Change::UserRevokeKey(change("one"))).unwrap();
-    let after = fixture.state.reader().auth().login_means("alice").unwrap();
+    let after = fixture.state.reader().auth().login_credentials("alice").unwrap();
     assert!(!after.include(&before) && before.include(&after));
     let again = fixture.change(Change::UserRevokeKey(change("one")));
     assert_eq!(again, Err(Error::PublicKeyNotFound));

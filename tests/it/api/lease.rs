@@ -1,7 +1,4 @@
 //! Leases: responses, expiry, and that a lease expires eventually but never early under member faults.
-//!
-//! `PONTOON_LEASES` sets the number of concurrent leases (100,000 for a long run). `PONTOON_LEASE_FAULTS`
-//! sets the number of faults in the property test, and `PONTOON_SEED` its seed.
 
 use std::time::{Duration, Instant};
 
@@ -14,10 +11,10 @@ use rand::{Rng, SeedableRng};
 use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::from_env;
 use crate::support::leases::{Leases, attach};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response};
+use crate::support::{from_env, stressed};
 
 /// Timeout for one call before the client tries another member.
 const CALL: Duration = Duration::from_secs(3);
@@ -425,8 +422,8 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_lease_expires_early_under_member_faults() {
     let seed = from_env("PONTOON_SEED", 1);
-    let faults = from_env("PONTOON_LEASE_FAULTS", 3);
-    println!("PONTOON_SEED={seed} PONTOON_LEASE_FAULTS={faults}");
+    let faults = stressed(3);
+    println!("PONTOON_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let flags = ["--snapshot-count", "100", "--lease-checkpoint-interval", "1s"];
     let mut cluster = Cluster::start_with(3, &flags).await;
@@ -502,7 +499,7 @@ fn memory(cluster: &Cluster, member: usize) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_leases_are_granted_listed_and_renewed() {
-    let count = from_env("PONTOON_LEASES", 5000) as i64;
+    let count = stressed(5000) as i64;
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let before = memory(&cluster, leader);

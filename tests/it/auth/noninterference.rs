@@ -22,9 +22,9 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Request, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::from_env;
 use crate::support::http::ask;
 use crate::support::rpc::channel;
+use crate::support::{from_env, stressed};
 
 const REQUESTS: u64 = 1500;
 /// The number of hidden keys, leases, users and roles in a run.
@@ -331,7 +331,7 @@ async fn check_pages_omit_hidden_names(url: &str, token: &str, hidden: &[String]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hidden_data_does_not_affect_responses() {
     let seed = from_env("PONTOON_SEED", 1);
-    let requests = from_env("PONTOON_REQUESTS", REQUESTS);
+    let requests = stressed(REQUESTS);
     let first = transcript(0, seed, requests).await;
     let second = transcript(1, seed, requests).await;
     for (first, second) in first.iter().zip(&second) {

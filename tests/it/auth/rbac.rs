@@ -19,10 +19,10 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
-use crate::support::from_env;
 use crate::support::process::wait_for;
 use crate::support::programs::require;
 use crate::support::rpc::{channel, op};
+use crate::support::stressed;
 use crate::support::watcher::{WatchStream, watch, watch_all};
 
 /// Builds a request with an optional token.
@@ -462,15 +462,14 @@ async fn token_expiry_is_transparent_to_clients() {
     assert_eq!(leader.kv.unwrap().value, "alice");
 }
 
-/// Some pauses are longer than the token TTL and some shorter. `PONTOON_TOKEN_SECONDS` sets the duration
-/// (3,600 for a long run).
+/// Some pauses are longer than the token TTL and some shorter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_succeed_while_tokens_expire() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
     enable_auth(&cluster).await;
     let urls = cluster.members.iter().map(|member| member.client_url.clone());
     let urls: Vec<String> = urls.collect();
-    let end = Instant::now() + Duration::from_secs(from_env("PONTOON_TOKEN_SECONDS", 10));
+    let end = Instant::now() + Duration::from_secs(stressed(10));
     let caller = |number: u64| {
         let options = Options {
             login: Some(("alice".to_string(), "a".to_string())),

@@ -443,7 +443,7 @@ async fn startup_errors_give_the_cause_and_the_fix() {
     assert_fails(
         &args,
         2,
-        &["cannot reach", "nothing was broken", "pontoon doctor"],
+        &["cannot reach", "no fault was injected", "pontoon doctor"],
     );
 
     // A single member, and then a cluster with one member down.
@@ -457,5 +457,5 @@ async fn startup_errors_give_the_cause_and_the_fix() {
     cluster.kill(2);
     let one = cluster.members[0].client_url.clone();
     let args = [&["kill-leader", "--endpoints", &one][..], &kill].concat();
-    assert_fails(&args, 2, &["n3 does not answer at", "nothing was broken"]);
+    assert_fails(&args, 2, &["n3 is unreachable at", "no fault was injected"]);
 }

@@ -60,10 +60,7 @@ async fn quorum_check_warns_and_then_fails_as_members_die() {
 
     // The disk's speed varies, so check only that it was measured and that the probe left no files.
     let (findings, _) = doctor(&endpoint, &["--data-dir", &dir.to_string_lossy()]);
-    assert!(
-        findings["disk"].1.contains("99 of 100 take at most"),
-        "{findings:#?}"
-    );
+    assert!(findings["disk"].1.contains("p99"), "{findings:#?}");
     assert!(
         findings["space"].1.contains("free") && !dir.exists(),
         "{findings:#?}"
@@ -133,16 +130,17 @@ async fn degraded_leader_is_diagnosed_with_advice() {
 async fn closed_port_is_distinguished_from_another_service() {
     let free = format!("127.0.0.1:{}", free_port());
     let (findings, code) = doctor(&free, &[]);
-    assert!(findings["reach"].1.contains("the port is free"), "{findings:#?}");
+    assert!(
+        findings["reach"].1.contains("connection refused"),
+        "{findings:#?}"
+    );
     assert!(findings["reach"].2.contains("pontoon serve"), "{findings:#?}");
     assert_eq!(code, Some(1));
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let (findings, _) = doctor(&address, &["--command-timeout", "1s"]);
     assert!(
-        findings["reach"]
-            .1
-            .contains("something listens, and speaks no etcd"),
+        findings["reach"].1.contains("does not serve the etcd API"),
         "{findings:#?}"
     );
     let output = tokio::task::block_in_place(|| pontoon(&free, &["doctor"]));

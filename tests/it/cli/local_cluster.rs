@@ -1,6 +1,5 @@
 //! `pontoon cluster` injects firewall and disk faults, and leaves no member behind, however it exits.
 
-use std::fs::File;
 use std::process::{Command, Stdio};
 
 use serde_json::json;
@@ -136,13 +135,14 @@ async fn unwritable_stdout_stops_the_cluster_with_an_error() {
     let _machine = machine().await;
     let dir = tempfile::tempdir().unwrap();
     let base = tokio::task::block_in_place(Playground::free_base);
-    let full = File::options().write(true).open("/dev/full").unwrap();
+    // Writes to an unconnected socket fail, and not with a broken pipe.
+    let unwritable = std::os::fd::OwnedFd::from(std::os::unix::net::UnixDatagram::unbound().unwrap());
     let mut command = Command::new(BINARY);
     command
         .args(["cluster", "--base-port", &base.to_string(), "--data-dir"])
         .arg(dir.path())
         .stdin(Stdio::null())
-        .stdout(full)
+        .stdout(unwritable)
         .stderr(Stdio::piped());
     let output = tokio::task::block_in_place(|| command.output().unwrap());
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -64,11 +64,11 @@ async fn key_bindings_kill_start_and_pause_a_member() {
     let mut terminal = Terminal::start(&command, dir.path().join("transcript"));
     terminal.await_output(0, "★ leader").await;
     // `top` is connected to node1, so killing node1 makes it fail over.
-    let at = terminal.await_output(0, "seen through node1").await;
+    let at = terminal.await_output(0, "via node1").await;
     terminal.press(b"k");
     let at = terminal.await_output(at, "node1 was killed").await;
     let at = terminal.await_output(at, "✕ no answer").await;
-    let at = terminal.await_output(at, "seen through node").await;
+    let at = terminal.await_output(at, "via node").await;
     terminal.press(b"es");
     let at = terminal.await_output(at, "node1 is starting").await;
     // Each event is followed by its explanation.

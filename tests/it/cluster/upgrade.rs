@@ -19,12 +19,12 @@ use rand::{Rng, SeedableRng};
 use crate::faults::crash::{assert_members_equal, await_progress, check_history};
 use crate::storage::fixtures::unpack;
 use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::from_env;
 use crate::support::history::Tally;
 use crate::support::leases::Leases;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response, channel};
 use crate::support::workload::Workload;
+use crate::support::{from_env, stressed};
 
 /// The revision of both fixtures.
 const REVISION: i64 = 214;
@@ -149,7 +149,7 @@ fn sled_files(dir: &Path) -> Vec<PathBuf> {
 async fn damage_in_the_applied_state_costs_at_most_one_restart() {
     let seed = from_env("PONTOON_SEED", 1);
     let mut rng = StdRng::seed_from_u64(seed);
-    for _ in 0..from_env("PONTOON_FLIPS", 12) {
+    for _ in 0..stressed(12) {
         let mut cluster = Cluster::prepare(1, &[]).await;
         let data_dir = cluster.members[0].data_dir();
         unpack("data-dir-1-clean.tar.gz", &data_dir);

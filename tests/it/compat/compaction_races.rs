@@ -6,8 +6,6 @@
 //! if the revision was not written before the call. There is a single writer, so the contents of each
 //! revision are known. After the race, both servers are compacted at the same revision and must then return
 //! identical results for reads at every revision and for watches.
-//!
-//! `PONTOON_SEED` and `PONTOON_RACES` override the seed and the number of writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +20,9 @@ use tonic::Code;
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::Etcd;
-use crate::support::from_env;
 use crate::support::rpc::{Client, Refusal, Request, Response, everything, put_request};
 use crate::support::watcher::{WatchStream, revision, short, watch_all};
+use crate::support::{from_env, stressed};
 
 /// The default number of writes in a run.
 const WRITES: u64 = 500;
@@ -457,7 +455,7 @@ async fn responses_after_racing_compactions_match_etcd() {
 /// Runs the race on three members and then on each of `etcds`, and compares the final responses.
 async fn check_races(etcds: &[Etcd]) {
     let seed = from_env("PONTOON_SEED", 1);
-    let history = Arc::new(History::random(seed, from_env("PONTOON_RACES", WRITES)));
+    let history = Arc::new(History::random(seed, stressed(WRITES)));
     // Compact at a put, because etcd drops deletes at the compacted revision once it has cleaned up.
     let compacted = (history.last() - UNTOUCHED + 1..history.last())
         .find(|revision| !history.is_delete(*revision))

@@ -2,8 +2,7 @@
 //!
 //! The stores are a Pontoon member, a real etcd and the sequential model. One test compares Pontoon with the
 //! model, and another compares all three. Comparing the model with etcd is what lets other tests rely on
-//! the model. The cluster ID, member ID and term are ignored. `PONTOON_SEED` and `PONTOON_REQUESTS` override
-//! the seed and the number of requests. A mismatch prints the seed, the request and the responses.
+//! the model. The cluster ID, member ID and term are ignored. A mismatch prints the seed, the request and the responses.
 //!
 //! Some requests are skipped because etcd has a bug or its versions disagree: see [`excluded`].
 
@@ -15,11 +14,11 @@ use pontoon::pb::etcdserverpb::{RequestOp, TxnRequest};
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::Etcd;
-use crate::support::from_env;
 use crate::support::generate::{Generator, Near};
 use crate::support::model::Model;
 use crate::support::rpc::{Answer, Client, Request, is_read_only};
 use crate::support::ties::settle;
+use crate::support::{from_env, stressed};
 
 /// The default number of requests in a run.
 const REQUESTS: u64 = 20_000;
@@ -159,7 +158,7 @@ impl Coverage {
 /// Sends the same requests to every store; panics at the first difference.
 async fn compare(mut stores: Vec<(String, Store)>) {
     let seed = from_env("PONTOON_SEED", 1);
-    let requests = from_env("PONTOON_REQUESTS", REQUESTS);
+    let requests = stressed(REQUESTS);
     let mut generator = Generator::new(seed);
     // This model only tracks the current and compacted revisions for the generator.
     let mut guide = Model::default();

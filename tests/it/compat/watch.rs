@@ -2,7 +2,7 @@
 //! events.
 //!
 //! Servers may batch events into messages differently, so only each watcher's event sequence and how it ended
-//! are compared. `PONTOON_SEED` and `PONTOON_WATCH_REQUESTS` override the seed and the number of requests.
+//! are compared.
 //!
 //! Three cases are skipped because etcd has a bug or its versions disagree:
 //!
@@ -20,11 +20,11 @@ use rand::{Rng, SeedableRng};
 
 use crate::support::cluster::Cluster;
 use crate::support::etcd::Etcd;
-use crate::support::from_env;
 use crate::support::generate::{Generator, Near};
 use crate::support::model::Model;
 use crate::support::rpc::{Client, Request};
 use crate::support::watcher::{WatchStream, watch_all};
+use crate::support::{from_env, stressed};
 
 /// The default number of writes in a run.
 const REQUESTS: u64 = 1500;
@@ -189,7 +189,7 @@ async fn watch_events_match_etcd() {
     let mut ours = Side::new(&cluster.members[0].client_url, all.clone()).await;
     let mut theirs = Side::new(&etcd.endpoint, all).await;
     let seed = from_env("PONTOON_SEED", 1);
-    let requests = from_env("PONTOON_WATCH_REQUESTS", REQUESTS);
+    let requests = stressed(REQUESTS);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut generator = Generator::new(seed);
     let mut guide = Model::default();

@@ -167,7 +167,7 @@ fn start(dir: &Path, ports: &Ports, block: &str) -> Cluster {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         let banner = std::fs::read_to_string(dir.join("banner")).unwrap_or_default();
-        if banner.contains("Ctrl-C stops all of it") {
+        if banner.contains("Ctrl-C stops the cluster") {
             return cluster;
         }
         assert!(Instant::now() < deadline, "no banner: {banner}");

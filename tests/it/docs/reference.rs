@@ -396,7 +396,7 @@ async fn pages_of_the_reference_match_the_generated_output() {
         assert!(
             kept == printed,
             "{name} is out of date. Regenerate it with\n\n    \
-             PONTOON_REFERENCE=write cargo test pages_of_the_reference\n\n\
+             just generate\n\n\
              The first lines that differ, old and new: {differs:#?}"
         );
     }

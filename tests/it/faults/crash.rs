@@ -3,8 +3,7 @@
 //!
 //! Clients on every member put, get, compare-and-swap and delete a few shared keys while members are killed
 //! and restarted. The test then reads every revision from the store, runs both checkers on the clients'
-//! history, and compares the members with each other. `PONTOON_KILLS` sets the number of kills (50 or more
-//! for a long run), and `PONTOON_SEED` sets the seed.
+//! history, and compares the members with each other.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::support::history::{Past, Recorder, Tally, longest_gap};
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response, everything};
 use crate::support::workload::Workload;
-use crate::support::{from_env, linearize, order};
+use crate::support::{from_env, linearize, order, stressed};
 
 /// The default number of kills.
 const KILLS: u64 = 8;
@@ -76,7 +75,7 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_under_load_lose_nothing() {
     let seed = from_env("PONTOON_SEED", 1);
-    let kills = from_env("PONTOON_KILLS", KILLS);
+    let kills = stressed(KILLS);
     // A small snapshot count, so that the run includes snapshots, log purges and catch-up from a snapshot.
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "300"]).await;
     let endpoints: Vec<String> = cluster

@@ -2,8 +2,6 @@
 //!
 //! The participants are the Lock and Election services through Pontoon's client library, `pontoon lock`, and
 //! optionally etcdctl and a Python library. `support/locks.rs` checks the invariants.
-//!
-//! `PONTOON_LOCK_SECONDS` sets the duration (1,200 for a long run), and `PONTOON_SEED` the seed.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -20,12 +18,12 @@ use tokio::time::Instant;
 
 use crate::compat::clients::python;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
-use crate::support::from_env;
 use crate::support::locks::{LockHistory, client, take_part};
 use crate::support::process::kill_and_reap;
 use crate::support::programs::require;
 use crate::support::proxy::Link;
 use crate::support::rpc::put_request;
+use crate::support::{from_env, stressed};
 
 const SECONDS: u64 = 20;
 /// Writes while holding the lock, with each write fenced by the lock key.
@@ -112,7 +110,7 @@ async fn history(client: &Client) -> LockHistory {
 /// Checks mutual exclusion between Pontoon's clients and the processes that `start_others` returns.
 async fn check_mutual_exclusion(start_others: impl FnOnce(&[String]) -> Vec<Child>) {
     let seed = from_env("PONTOON_SEED", 1);
-    let seconds = from_env("PONTOON_LOCK_SECONDS", SECONDS);
+    let seconds = stressed(SECONDS);
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(3).await;
     let endpoints: Vec<String> = cluster

@@ -1,7 +1,7 @@
 //! Power cuts under load, on the real storage engine and a real file system (see `support::power`).
 //!
 //! After each cut, every member must start under its old ID, without a repair, and hold every acknowledged
-//! write. `PONTOON_POWER_CUTS` sets a number of cuts instead of a duration, and `PONTOON_SEED` the seed.
+//! write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -65,17 +65,13 @@ async fn power_cuts_lose_no_acknowledged_write() {
 
 async fn cut_power_repeatedly(powered: PoweredCluster, duration: Duration) {
     let seed = from_env("PONTOON_SEED", rand::random::<u32>().into());
-    let wanted_cuts = from_env("PONTOON_POWER_CUTS", 0);
+    let duration = Duration::from_secs(stressed(duration.as_secs()));
     println!("seed {seed}");
     let mut run = Run::start(powered, seed).await;
     let began = Instant::now();
     let mut cuts = 0;
-    let is_finished = |cuts| match wanted_cuts {
-        // A slow machine still gets each kind of cut.
-        0 => cuts >= 4 && began.elapsed() >= duration,
-        wanted => cuts >= wanted,
-    };
-    while !is_finished(cuts) {
+    // A slow machine still gets each kind of cut.
+    while cuts < 4 || began.elapsed() < duration {
         cuts += 1;
         run.await_load().await;
         run.cut_and_restart(cuts).await;

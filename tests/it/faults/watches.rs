@@ -1,7 +1,5 @@
 //! Kills, pauses and restarts random members under load. Every watcher must receive the store's entire
 //! history exactly once and in revision order, whichever members it was connected to.
-//!
-//! `PONTOON_KILLS` sets the number of kills (50 or more for a long run), and `PONTOON_SEED` the seed.
 
 use std::time::Duration;
 
@@ -12,11 +10,11 @@ use rand::{Rng, SeedableRng};
 
 use crate::faults::crash::{FAULTS, await_progress, inject_fault};
 use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::from_env;
 use crate::support::history::{Past, Tally};
 use crate::support::observer::Observer;
 use crate::support::watcher::{watch, watch_all};
 use crate::support::workload::Workload;
+use crate::support::{from_env, stressed};
 
 /// The default number of kills.
 const KILLS: u64 = 5;
@@ -26,7 +24,7 @@ const CLIENTS: usize = 2;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_receive_the_full_history_through_kills_and_pauses() {
     let seed = from_env("PONTOON_SEED", 2);
-    let kills = from_env("PONTOON_KILLS", KILLS);
+    let kills = stressed(KILLS);
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "300"]).await;
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, CLIENTS, seed);

@@ -375,14 +375,18 @@ async fn saved_incident_is_replayed_on_another_cluster() {
 
     // Invalid files are rejected with a reason.
     for (name, text, why) in [
-        ("odd.txt", "hello", "Cannot open odd.txt: line 1 is no JSON"),
+        (
+            "odd.txt",
+            "hello",
+            "Cannot open odd.txt: line 1 is not valid JSON",
+        ),
         (
             "later.jsonl",
             r#"{"format":9,"version":"7.0"}"#,
-            "it has format 9, of version 7.0",
+            "it has format 9, written by version 7.0",
         ),
-        ("empty.jsonl", "", "there is no event in it"),
-        ("other.jsonl", r#"{"colour":"blue"}"#, "line 1 is no event"),
+        ("empty.jsonl", "", "it contains no events"),
+        ("other.jsonl", r#"{"colour":"blue"}"#, "line 1 is not an event"),
     ] {
         let invalid = dir.path().join(name);
         std::fs::write(&invalid, text).unwrap();

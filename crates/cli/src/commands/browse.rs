@@ -5,8 +5,9 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
+use pontoon_proto::prefix_end;
 
-use crate::terminal::args::{bytes_parser, prefix_end, prefix_range};
+use crate::terminal::args::{bytes_parser, prefix_range};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;

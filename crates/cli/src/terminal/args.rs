@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use pontoon_proto::prefix_end;
 
 use super::error::CommandError;
 
@@ -72,27 +73,7 @@ pub fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     (or_first_key(prefix), end)
 }
 
-/// The first key after all that begin with `prefix`.
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
-    match prefix.iter().rposition(|byte| *byte != 0xff) {
-        Some(last) => {
-            let mut end = prefix[..=last].to_vec();
-            end[last] += 1;
-            end.into()
-        }
-        None => OPEN_END,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn prefix_end_is_the_next_prefix() {
-        assert_eq!(prefix_end(b"ab"), &b"ac"[..]);
-        assert_eq!(prefix_end(b"a\xff"), &b"b"[..]);
-        assert_eq!(prefix_end(b"\xff\xff"), &b"\0"[..]);
-        assert_eq!(prefix_end(b""), &b"\0"[..]);
-    }
 }

@@ -12,7 +12,7 @@ use crate::support::history::Tally;
 use crate::support::process::wait_for;
 use crate::support::rpc::enable_auth;
 use crate::support::workload::Workload;
-use crate::support::{from_env, http};
+use crate::support::{from_env, http, stressed};
 
 /// The exit code of a removed member.
 const REMOVED: i32 = 6;
@@ -320,7 +320,7 @@ async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_crash_during_a_change_leaves_membership_consistent() {
-    let rounds = from_env("PONTOON_CHANGES", 3);
+    let rounds = stressed(3);
     let mut cluster = Cluster::start(3).await;
     let mut acknowledged = 0;
     for round in 0..rounds {

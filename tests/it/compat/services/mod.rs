@@ -5,8 +5,6 @@
 //! match field by field. Fields that differ between any two clusters are ignored: IDs, terms, names, sizes
 //! and hashes. A remaining TTL may differ by a few seconds, and the order of leases and of a lease's keys is
 //! not compared. Watches are compared by their history: all events in order, and how the watch ended.
-//!
-//! `PONTOON_SEED` and `PONTOON_CALLS` override the seed and the number of calls.
 
 mod server;
 mod source;
@@ -31,9 +29,9 @@ use self::server::{Call, Server, text};
 use self::source::{LEASES, Source};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
-use crate::support::from_env;
 use crate::support::generate::Generator;
 use crate::support::rpc::{Request, put_request};
+use crate::support::{from_env, stressed};
 
 /// The default number of calls in a run.
 const CALLS: u64 = 4_000;
@@ -293,7 +291,7 @@ impl Run {
 #[ignore = "needs etcd"]
 async fn responses_of_all_services_match_etcd() {
     let seed = from_env("PONTOON_SEED", 1);
-    let calls = from_env("PONTOON_CALLS", CALLS);
+    let calls = stressed(CALLS);
     let etcd = Etcd::start(&Etcd::binary()).await;
     let cluster = Cluster::start(1).await;
     let mut run = Run {

@@ -1,6 +1,6 @@
 //! Builds an etcd cluster from a random history, takes it over, and compares everything that clients can see.
 //!
-//! `PONTOON_SEED` selects the first history, and `PONTOON_HISTORIES` the number of histories. Consecutive
+//! `PONTOON_SEED` selects the first history, and `PONTOON_STRESS` the number of histories. Consecutive
 //! seeds cycle through the etcd versions on `PATH`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +17,8 @@ use rand::{Rng, SeedableRng};
 
 use super::site::{Site, retry};
 use crate::support::etcd::Etcd;
-use crate::support::from_env;
 use crate::support::rpc::{Client, Request, Response, channel, enable_auth, everything, put_request};
+use crate::support::{from_env, stressed};
 
 const STEPS: usize = 12;
 const MAX_MEMBERS: usize = 4;
@@ -28,7 +28,7 @@ const MAX_MEMBERS: usize = 4;
 async fn random_history_is_taken_over_unchanged() {
     let binaries: Vec<_> = Etcd::binaries_by_version().into_iter().collect();
     let first = from_env("PONTOON_SEED", 1);
-    for seed in first..first + from_env("PONTOON_HISTORIES", 1) {
+    for seed in first..first + stressed(1) {
         let (version, etcd) = &binaries[seed as usize % binaries.len()];
         println!("PONTOON_SEED={seed}, {version}");
         take_over(etcd, seed).await;

@@ -2,7 +2,7 @@
 //! same clients, as the same users.
 //!
 //! Each variation is tried alone in each position, where its expected outcome is also checked, and then
-//! in random combinations. `PONTOON_SEED` and `PONTOON_CHAINS` set the seed and the number of combinations.
+//! in random combinations.
 
 mod variations;
 mod x509;
@@ -25,10 +25,10 @@ use self::variations::{REVOKED_SERIAL, VARIATIONS, Variation};
 use self::x509::{Fields, Key, crl, pem};
 use crate::support::cluster::{PATIENCE, machine};
 use crate::support::etcd::Etcd;
-use crate::support::from_env;
 use crate::support::memory::memory_dir;
 use crate::support::process::wait_for;
 use crate::support::tls::{Addresses, Authority, flags_of};
+use crate::support::{from_env, stressed};
 
 const RANDOM_CHAINS: u64 = 200;
 
@@ -298,7 +298,7 @@ async fn admission_and_user_match_etcd() {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cases = fixed_cases();
-    cases.extend((0..from_env("PONTOON_CHAINS", RANDOM_CHAINS)).map(|_| random_case(&mut rng)));
+    cases.extend((0..stressed(RANDOM_CHAINS)).map(|_| random_case(&mut rng)));
     let dir = memory_dir();
     let root = Authority::new(dir.path(), "ca").sign("root");
     let (flags, clients) = write_files(dir.path(), &cases, &root);

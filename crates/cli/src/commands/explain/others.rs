@@ -41,7 +41,7 @@ pub(super) const OTHERS: &[Other] = &[
         texts: &[
             "h2 protocol error",
             "did not respond with HTTP/2",
-            "is this the port for clients?",
+            "check that this is a client port",
         ],
         grpc: "none",
         meaning: "The port accepts connections, but does not serve plaintext gRPC.",

@@ -3,11 +3,11 @@
 use pontoon_proto::pb::authpb::Permission;
 use pontoon_proto::pb::authpb::permission::Type;
 use pontoon_proto::pb::etcdserverpb::*;
+use pontoon_proto::prefix_end;
 use prost::Message;
 use serde_json::{Value, json};
 
 use super::{Fields, Printable, base64, json_header, json_object_omitempty, only_header};
-use crate::terminal::args::prefix_end;
 
 only_header!(
     AuthUserAddResponse,

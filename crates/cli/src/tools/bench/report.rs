@@ -175,7 +175,7 @@ impl Report {
         row("measured", format!("{:.2} s", self.results.elapsed.as_secs_f64()));
         row(self.unit(), grouped(stats.completed as f64));
         row(
-            "a second",
+            "per second",
             grouped(per_second(stats.completed, self.results.elapsed)),
         );
         if let Some((writes, missing)) = &self.results.writes {

@@ -13,8 +13,7 @@ use pontoon_proto::pb::etcdserverpb::request_op::Request;
 use pontoon_proto::pb::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
-
-use crate::terminal::args::prefix_end;
+use pontoon_proto::prefix_end;
 
 const PAGE_SIZE: i64 = 2000;
 

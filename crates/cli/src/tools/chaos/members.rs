@@ -61,7 +61,7 @@ impl Members {
             let index = reached.iter().position(|(id, ..)| *id == listed.id);
             let (id, url, client) = index.map(|index| reached.swap_remove(index)).ok_or_else(|| {
                 format!(
-                    "{} does not answer at {}: start it, or list all members in --endpoints",
+                    "{} is unreachable at {}: start it, or list all members in --endpoints",
                     listed.name,
                     listed.client_ur_ls.join(",")
                 )

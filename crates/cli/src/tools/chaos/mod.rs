@@ -155,8 +155,9 @@ async fn find_members(
 ) -> Result<Members, CommandError> {
     let endpoints_list = endpoints.join(",");
     let unhealthy = |why: String| {
-        let next =
-            format!("nothing was broken; find the problem with: pontoon doctor --endpoints {endpoints_list}");
+        let next = format!(
+            "no fault was injected; find the problem with: pontoon doctor --endpoints {endpoints_list}"
+        );
         CommandError::new(exit::BAD_CONNECTION, format!("{why}; {next}"))
     };
     let members = Members::find(endpoints, &context.options)

@@ -224,7 +224,7 @@ fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
          pontoon top --cluster {dir} --endpoints {all}\n  \
          pontoon events --follow --endpoints {all}\n  \
          kill -9 $(cat {pid})      crash one member; the others keep serving\n\n\
-         Ctrl-C stops all of it; the same command restarts it.\n"
+         Ctrl-C stops the cluster; the same command restarts it.\n"
     )
 }
 

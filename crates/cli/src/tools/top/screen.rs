@@ -96,7 +96,7 @@ impl View {
         for row in &mut self.rows {
             row.mark_unreachable(passed);
         }
-        self.source = "nobody".to_string();
+        self.source = "–".to_string();
         self.spare = None;
         self.problems.clear();
     }
@@ -172,7 +172,7 @@ impl View {
                 Some(spare) => span("", format!("  fault tolerance {spare}")),
                 None => span("", ""),
             },
-            span(DIM, format!("  seen through {}", self.source)),
+            span(DIM, format!("  via {}", self.source)),
             span("", format!("  {rate:.0} req/s")),
             span("", format!("  committed {committed}")),
         ];
@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(screen.len(), 14, "{screen:#?}");
         assert_eq!(
             screen[0],
-            "Pontoon  leader a  term 7  seen through b  0 req/s  committed 11"
+            "Pontoon  leader a  term 7  via b  0 req/s  committed 11"
         );
         assert!(screen[3].starts_with("a       ★ leader"), "{}", screen[3]);
         assert!(
@@ -352,7 +352,7 @@ mod tests {
         let screen = plain(&view.draw(&[], false, 80, 10));
         assert_eq!(
             screen[0],
-            "Pontoon  leader none  term –  seen through nobody  0 req/s  committed 11"
+            "Pontoon  leader none  term –  via –  0 req/s  committed 11"
         );
         assert!(screen[3].ends_with("1.5 s ago"), "{}", screen[3]);
         assert_eq!(screen[9], "e explain  q quit");
