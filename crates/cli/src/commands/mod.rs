@@ -97,7 +97,8 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
     /// not accept them.
     pub fn add_global_options(root: clap::Command) -> clap::Command {
         let options = GlobalOptions::command();
-        let options = || options.get_arguments().cloned();
+        // Resetting the display order places them after each subcommand's own options.
+        let options = || options.get_arguments().map(|arg| arg.clone().display_order(None));
         root.args(options()).mut_subcommands(|subcommand| {
             if Self::has_subcommand(subcommand.get_name()) {
                 subcommand.args(options().map(|option| option.global(true)))
