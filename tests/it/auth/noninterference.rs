@@ -3,7 +3,6 @@
 //! Two runs differ only in the names, not the number, of the keys, leases, users and roles that alice may not
 //! see. Alice, an unauthenticated client and a client with a forged token then send the same random requests
 //! to every method, with the hidden names of both runs among their guesses. The responses must be identical.
-//! `PONTOON_SEED` and `PONTOON_REQUESTS` override the seed and the number of requests.
 //!
 //! Lease IDs are not guessed. They are random, and a grant with a chosen ID always reveals whether that ID is
 //! taken.

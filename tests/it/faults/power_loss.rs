@@ -28,6 +28,7 @@ use crate::support::leases::{Leases, attach};
 use crate::support::power::PoweredCluster;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response, channel, op, put_request};
+use crate::support::stressed;
 use crate::support::{from_env, http};
 
 const MEMBERS: usize = 3;

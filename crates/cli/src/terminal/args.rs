@@ -72,8 +72,3 @@ pub fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
     (or_first_key(prefix), end)
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-}
