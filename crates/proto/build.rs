@@ -3,13 +3,14 @@
 use std::path::PathBuf;
 
 const PROTO_DIR: &str = "../../proto";
-const PROTOS: [&str; 9] = [
+const PROTOS: [&str; 10] = [
     "etcd/kv.proto",
     "etcd/auth.proto",
     "etcd/rpc.proto",
     "etcd/v3lock.proto",
     "etcd/v3election.proto",
     "client.proto",
+    "history.proto",
     "command.proto",
     "peer.proto",
     "takeover.proto",

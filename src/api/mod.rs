@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth` | one etcd service each |
 //! | `concurrency` | the Lock and Election services |
-//! | `auth::user_keys`, `discovery` | Pontoon's own services |
+//! | `auth::user_keys`, `discovery`, `history` | Pontoon's own services |
 //! | `policy` | the authorization policy of each method |
 //! | `services` | combines all services into one |
 //! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
@@ -18,6 +18,7 @@ mod auth;
 mod cluster;
 mod concurrency;
 mod discovery;
+mod history;
 mod kv;
 mod learner_filter;
 mod lease;
@@ -46,6 +47,7 @@ use pontoon_proto::pb::etcdserverpb::kv_server::KvServer;
 use pontoon_proto::pb::etcdserverpb::lease_server::LeaseServer;
 use pontoon_proto::pb::etcdserverpb::maintenance_server::MaintenanceServer;
 use pontoon_proto::pb::pontoon::client::discovery_server::DiscoveryServer;
+use pontoon_proto::pb::pontoon::client::history_server::HistoryServer;
 use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeysServer;
 use pontoon_proto::pb::v3electionpb::election_server::ElectionServer;
 use pontoon_proto::pb::v3lockpb::lock_server::LockServer;
@@ -127,6 +129,7 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
         .add_service(limited!(LockServer::from_arc(api.clone())))
         .add_service(limited!(ElectionServer::from_arc(api.clone())))
         .add_service(limited!(UserKeysServer::from_arc(api.clone())))
+        .add_service(limited!(HistoryServer::from_arc(api.clone())))
         .add_service(DiscoveryServer::from_arc(api.clone()))
         .add_service(health)
         .add_service(reflection().build_v1()?)
@@ -190,6 +193,7 @@ fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credent
         common_name: common_name.map(|name| name.0.clone()),
         token: token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token).to_string()),
         verified_user: extensions.get().cloned(),
+        client: extensions.get().cloned(),
     }
 }
 

@@ -68,6 +68,8 @@ const fn policy(method: Method) -> Policy {
         | AuthRoleDelete
         | AuthRoleGrantPermission
         | AuthRoleRevokePermission
+        | HistoryList
+ | HistoryRevisionAt
         | UserKeysAdd
         | UserKeysRevoke
         | UserKeysList

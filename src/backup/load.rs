@@ -15,9 +15,9 @@ use sha2::{Digest, Sha256};
 use super::bolt::{Bucket, Database};
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CHECKSUM, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, META, ROLES,
-    SCHEDULED, SECTOR, USERS, corrupt, parse_revision_key,
+    SCHEDULED, SECTOR, STAMPS, USERS, corrupt, parse_revision_key,
 };
-use crate::mvcc::{NEVER_COMPACTED, Revision, Version};
+use crate::mvcc::{EncodedStamp, NEVER_COMPACTED, Revision, Version};
 use crate::storage::keys;
 
 type Pair = (Bytes, Bytes);
@@ -156,15 +156,25 @@ impl Backup {
             .pairs(KEY)?
             .filter(move |pair| !matches!(pair, Ok((key, value)) if value.is_empty() && is_bump(key)));
         let mut last = Revision::default();
+        let mut stamps = Stamps {
+            rest: self.pairs(STAMPS)?,
+            current: (0, None),
+        };
         Ok(pairs.map(move |pair| {
             let (key, value) = pair?;
-            let version = version(&key, value)?;
+            let mut version = version(&key, value)?;
+            version.stamp = stamps.of(version.revision.main)?;
             if version.revision > std::mem::replace(&mut last, version.revision) {
                 Ok(version)
             } else {
                 Err(corrupt("two versions have the same revision"))
             }
         }))
+    }
+
+    /// Whether any version records its time and author.
+    pub fn has_stamps(&self) -> bool {
+        self.buckets.contains_key(STAMPS.as_bytes())
     }
 
     /// Leases, users and roles, as the state stores them (`storage/keys.rs`), in key order.
@@ -209,6 +219,32 @@ impl Backup {
             .map(|bucket| self.database.pairs(bucket))
             .transpose()?;
         Ok(pairs.into_iter().flatten())
+    }
+}
+
+/// Looks up the stamps of ascending revisions. Either side may have gaps: etcd adds no stamps to a database that
+/// it restored, and its compactions remove none.
+struct Stamps<I> {
+    rest: I,
+    /// The last main revision that was read, and its stamp.
+    current: (i64, Option<EncodedStamp>),
+}
+
+impl<I: Iterator<Item = io::Result<Pair>>> Stamps<I> {
+    fn of(&mut self, main: i64) -> io::Result<Option<EncodedStamp>> {
+        while self.current.0 < main {
+            let Some((key, value)) = self.rest.next().transpose()? else {
+                self.current = (i64::MAX, None);
+                break;
+            };
+            let stamp = EncodedStamp::from_bytes(&value);
+            stamp.decode().map_err(corrupt)?;
+            self.current = (
+                key[..].try_into().map(i64::from_be_bytes).map_err(corrupt)?,
+                Some(stamp),
+            );
+        }
+        Ok(self.current.1.clone().filter(|_| self.current.0 == main))
     }
 }
 
@@ -266,6 +302,7 @@ fn version(key: &Bytes, value: Bytes) -> io::Result<Version> {
             revision,
             tombstone,
             kv,
+            stamp: None,
         })
     } else {
         Err(corrupt(format_args!(

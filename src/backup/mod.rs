@@ -29,6 +29,9 @@ const LEASE: &str = "lease";
 const MEMBERS: &str = "members";
 const META: &str = "meta";
 const CONSISTENT_INDEX: &str = "consistent_index";
+/// Pontoon's own bucket, which etcd ignores. Stamps must not be in the `key` bucket, which etcd hashes and
+/// serves.
+const STAMPS: &str = "pontoon_stamps";
 const AUTH: &str = "auth";
 const AUTH_ENABLED: &str = "authEnabled";
 const AUTH_REVISION: &str = "authRevision";

@@ -12,10 +12,10 @@ use serde_json::json;
 use super::bolt::Writer;
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS, META, ROLES,
-    SCHEDULED, TOMBSTONE, USERS, revision_key, text,
+    SCHEDULED, STAMPS, TOMBSTONE, USERS, revision_key, text,
 };
 use crate::mvcc::{Revision, SnapshotSource, Version};
-use crate::storage::keys;
+use crate::storage::{self, keys};
 
 /// The etcd version whose format is written.
 const CLUSTER_VERSION: &str = "3.5.0";
@@ -55,7 +55,33 @@ pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) ->
         sorted(source.unversioned_records(keys::removed_members()).map(removed)),
     )?;
     writer.bucket(META, sorted(meta(source, origin).into_iter()))?;
+    let mut stamps = stamps(source.versions()).peekable();
+    if stamps.peek().is_some() {
+        writer.bucket(STAMPS, stamps)?;
+    }
     writer.finish()
+}
+
+/// Returns one stamp for each main revision that has one. This reads the versions a second time, so that
+/// memory use does not grow with their number.
+fn stamps(
+    versions: impl Iterator<Item = storage::Result<Version>>,
+) -> impl Iterator<Item = io::Result<Pair>> {
+    let mut last = 0;
+    versions.filter_map(move |version| {
+        let version = match version {
+            Ok(version) => version,
+            Err(error) => return Some(Err(io::Error::other(error))),
+        };
+        let main = version.revision.main;
+        let stamp = version
+            .stamp
+            .filter(|_| std::mem::replace(&mut last, main) != main)?;
+        Some(Ok((
+            Bytes::copy_from_slice(&main.to_be_bytes()),
+            Bytes::copy_from_slice(stamp.as_bytes()),
+        )))
+    })
 }
 
 fn sorted(pairs: impl Iterator<Item = Pair>) -> impl Iterator<Item = io::Result<Pair>> {

@@ -33,7 +33,7 @@ use crate::server::data_dir::{DataDir, etcd_takeover, force_new_cluster};
 use crate::server::environment::Environment;
 use crate::server::listen::bind::{BoundListener, Socket, bind};
 use crate::server::listen::certificates::Certificates;
-use crate::server::maintenance::corruption;
+use crate::server::maintenance::{corruption, feature_level};
 use crate::server::members::addresses::{AdvertisedPeers, track_peers};
 use crate::server::resources::fd_limit;
 use crate::server::wiring::Member;
@@ -295,6 +295,7 @@ async fn enter_cluster(
         // On the first start, publish before serving, so that clients that reach this member find it in the
         // member list.
         background::publish(server.clone(), own).await;
+        feature_level::raise_at_first_start(server, &bootstrap.peer_info).await;
     }
     if config.initial_corrupt_check {
         corruption::check_own(server).await?;

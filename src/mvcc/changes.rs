@@ -49,11 +49,20 @@ impl View {
     /// Returns the events starting at main revision `from`, which must not be compacted. Stops after about
     /// `enough` bytes, but never before the first revision is complete.
     pub fn changes(&self, from: i64, enough: usize) -> Result<Changes> {
+        let (versions, last) = self.versions_from(from, enough)?;
+        Ok(Changes {
+            events: versions.into_iter().map(Version::into_event).collect(),
+            last,
+        })
+    }
+
+    /// Like [`changes`](Self::changes), but returns whole versions, and the last main revision covered.
+    pub fn versions_from(&self, from: i64, enough: usize) -> Result<(Vec<Version>, i64)> {
         let mut versions: Vec<Version> = Vec::new();
         let mut bytes = 0;
         let mut after = Revision::end_of(from.max(1) - 1);
         let mut last = self.revision;
-        while let Some(more) = self.versions_after(after)? {
+        while let Some(more) = self.versions_after(after, KEYS_PER_LOCK)? {
             after = more.last().map_or(after, |version| version.revision);
             bytes += more.iter().map(Version::size).sum::<usize>();
             versions.extend(more);
@@ -64,10 +73,7 @@ impl View {
                 break;
             }
         }
-        Ok(Changes {
-            events: versions.into_iter().map(Version::into_event).collect(),
-            last,
-        })
+        Ok((versions, last))
     }
 
     /// Returns the key-value pair as it was before main revision `main`. Returns `None` if the key did not
@@ -84,13 +90,18 @@ impl View {
     }
 
     /// Returns the next batch of versions after `after`, in order, or `None` if there are no more.
-    fn versions_after(&self, mut after: Revision) -> Result<Option<Vec<Version>>> {
+    /// Copies at most `max_in_memory` versions under the lock, or else reads one block.
+    pub(super) fn versions_after(
+        &self,
+        mut after: Revision,
+        max_in_memory: usize,
+    ) -> Result<Option<Vec<Version>>> {
         let end = Revision::end_of(self.revision);
         loop {
             let evicted = {
                 let inner = self.store.read();
                 if after >= inner.evicted {
-                    let next = inner.recent.range(after, end).take(KEYS_PER_LOCK);
+                    let next = inner.recent.range(after, end).take(max_in_memory);
                     let next: Vec<Version> = next.cloned().collect();
                     return Ok((!next.is_empty()).then_some(next));
                 }

@@ -25,6 +25,7 @@
 //! | `lease_index` | lease → its keys |
 //! | `write`, `write_budget` | the changes of one command, and a limit on its work |
 //! | `view`, `changes`, `version_reader` | reads at a revision, events for watches, loading of values |
+//! | `history` | the versions of a range, with their stamps; the revision at a time |
 //! | `read_budget` | limits on the work of one read, and how a read is sliced |
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
@@ -35,6 +36,7 @@
 mod changes;
 mod defrag;
 mod gc;
+mod history;
 pub mod index;
 mod key_range;
 mod lease_index;
@@ -79,6 +81,7 @@ pub use self::versions::block::Version;
 use self::versions::cache::ClockCache;
 use self::versions::encoded_range_cache::EncodedSegment;
 use self::versions::recent_versions::RecentVersions;
+pub use self::versions::stamp::EncodedStamp;
 pub use self::view::View;
 pub use self::write::Write;
 pub use self::write_budget::WriteBudget;

@@ -147,12 +147,12 @@ impl Store {
         revisions.iter().map(find).collect()
     }
 
-    /// Loads the key-value pair of a version without caching it, for scans that read everything once.
-    pub(super) fn load_uncached(&self, revision: Revision) -> Result<KeyValue> {
+    /// Loads a whole version without caching it, for history and for scans that read everything once.
+    pub(super) fn load_version(&self, revision: Revision) -> Result<Version> {
         if let Some(version) = self.read().recent.get(revision) {
-            return Ok(version.kv.clone());
+            return Ok(version.clone());
         }
-        Ok(BlockReader::new(&*self.engine()).find(revision)?.kv)
+        BlockReader::new(&*self.engine()).find(revision)
     }
 }
 

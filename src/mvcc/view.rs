@@ -300,7 +300,7 @@ impl View {
         let value = if meta.is_tombstone() {
             Bytes::new()
         } else {
-            self.store.load_uncached(meta.revision)?.value
+            self.store.load_version(meta.revision)?.kv.value
         };
         Ok(meta.add_to_checksum(crc, key, &value))
     }

@@ -12,7 +12,7 @@ use super::index::split_key::Key;
 use super::version_reader::Caching;
 use super::versions::block::Version;
 use super::versions::cache::compact_copy;
-use super::{Inner, KeyRange, KeyVisitor, Revision, Store, Versions, WriteBudget};
+use super::{EncodedStamp, Inner, KeyRange, KeyVisitor, Revision, Store, Versions, WriteBudget};
 use crate::storage::{Error, Result};
 
 impl Store {
@@ -32,6 +32,7 @@ impl Store {
             main,
             sub: 0,
             budget,
+            stamp: None,
             undo: Vec::new(),
         }
     }
@@ -43,6 +44,7 @@ pub struct Write<'a> {
     main: i64,
     sub: u32,
     budget: WriteBudget,
+    stamp: Option<EncodedStamp>,
     /// The undo log for all changes other than versions, oldest first.
     undo: Vec<Undo>,
 }
@@ -61,6 +63,11 @@ enum Undo {
 impl Write<'_> {
     pub fn budget(&self) -> &WriteBudget {
         &self.budget
+    }
+
+    /// Sets the stamp of the versions that are written from now on.
+    pub fn set_stamp(&mut self, stamp: Option<EncodedStamp>) {
+        self.stamp = stamp;
     }
 
     pub fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
@@ -92,6 +99,7 @@ impl Write<'_> {
             revision,
             tombstone: false,
             kv: pair,
+            stamp: self.stamp.clone(),
         };
         self.add(version, before.map_or(0, |meta| meta.lease));
     }
@@ -119,6 +127,7 @@ impl Write<'_> {
             let version = Version {
                 revision,
                 tombstone: true,
+                stamp: self.stamp.clone(),
                 kv: KeyValue {
                     key,
                     mod_revision: main,

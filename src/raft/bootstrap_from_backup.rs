@@ -47,6 +47,7 @@ const LEADER: u64 = 0;
 pub fn write_initial_state(
     fs: &dyn Fs,
     path: &Path,
+    feature_level: u32,
     records: impl Iterator<Item = io::Result<Bytes>>,
 ) -> io::Result<String> {
     let mut hash = Sha256::new();
@@ -55,7 +56,13 @@ pub fn write_initial_state(
             hash_record(&mut hash, record);
         }
     });
-    snapshot::write(fs, path, &SnapshotMeta::default(), hashed)?;
+    snapshot::write(
+        fs,
+        path,
+        snapshot::Format::for_level(feature_level),
+        &SnapshotMeta::default(),
+        hashed,
+    )?;
     Ok(hexadecimal(hash))
 }
 
@@ -89,8 +96,9 @@ impl Replica {
         let snapshots = self.snapshots().clone();
         let prepared = threads::spawn_blocking(move || {
             let meta = meta(members)?;
-            let records = records(&snapshots.open_file(&path)?, &meta)?;
-            snapshots.prepare(meta, records)
+            let restored = snapshots.open_file(&path)?;
+            let records = records(&restored, &meta)?;
+            snapshots.prepare(restored.format()?, meta, records)
         });
         let prepared = prepared.await.map_err(|error| error.to_string())?;
         let snapshot = prepared.map_err(|error| format!("cannot use the restored state: {error}"))?;

@@ -280,7 +280,13 @@ mod tests {
             wal.append(entries.collect(), Box::new(|_| {}));
             wal.close().unwrap();
             let snapshots = SnapshotStore::open(fs, &storage.snapshot_dir).unwrap();
-            let snapshot = snapshots.prepare(meta.clone(), std::iter::empty()).unwrap();
+            let snapshot = snapshots
+                .prepare(
+                    crate::raft::snapshot::Format::for_level(1),
+                    meta.clone(),
+                    std::iter::empty(),
+                )
+                .unwrap();
             snapshots.mark_installed(&snapshot.snapshot, &meta).unwrap();
 
             let found = force_single_voter(&storage).unwrap();

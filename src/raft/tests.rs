@@ -60,6 +60,7 @@ fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
         options: Options::default(),
         applied: watch::channel(0).0,
         lease_sink: Arc::new(|_| {}),
+        feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         members: watch::channel(()).0,
         change_feed: Default::default(),

@@ -186,12 +186,20 @@ impl Server {
     pub async fn propose_as(&self, credentials: &Credentials, op: Op) -> Result<Response, Error> {
         self.long_work.throttle().note_other_request();
         self.quota_guard.admit(&op).await?;
+        let client = credentials.client.as_ref();
         if !self.reader().auth().enabled() {
-            return self.proposer.propose_for(Caller::default().principal(), op).await;
+            return self
+                .proposer
+                .propose_for(Caller::default().principal(), client, op)
+                .await;
         }
         for _ in 0..MAX_AUTH_ATTEMPTS {
             let caller = self.authenticator.identify(credentials).await?;
-            match self.proposer.propose_for(caller.principal(), op.clone()).await {
+            match self
+                .proposer
+                .propose_for(caller.principal(), client, op.clone())
+                .await
+            {
                 // The member that rejected the write may have applied more entries than this one.
                 Err(Error::AuthOldRevision) => self.barrier.wait_linearizable().await?,
                 response => return response,

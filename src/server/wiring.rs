@@ -191,6 +191,7 @@ fn replica_options(
         snapshot_count: config.snapshot_count,
         identity: Arc::new(identity),
         lease_sink: lease_clock.sink(),
+        feature_level_sink: Arc::new(data_dir.raise_format()),
         token_sink: Arc::new(move |change| tokens.apply(change)),
         metrics: metrics.clone(),
         resources: resource_report(config, data_dir, certificates, environment),

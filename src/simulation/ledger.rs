@@ -7,8 +7,10 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 
+use crate::mvcc::EncodedStamp;
 use crate::raft::LogId;
 use crate::raft::replica::Replica;
+use crate::state::View;
 
 /// How far a member has been checked.
 #[derive(Debug, Clone, Copy, Default)]
@@ -23,6 +25,8 @@ pub struct Ledger {
     log: BTreeMap<u64, LogId>,
     /// The events of each revision, from 2 on, and when they were first seen.
     revisions: Vec<(Duration, Vec<Event>)>,
+    /// The stamp of each revision, as the first member recorded it.
+    stamps: BTreeMap<i64, Option<EncodedStamp>>,
     seen: BTreeMap<usize, Progress>,
 }
 
@@ -112,7 +116,29 @@ impl Ledger {
                 }
             }
         }
+        self.check_stamps(member, &view, first)?;
         Ok(changes.last)
+    }
+
+    /// Checks that all members record the same history, whatever their own clocks show.
+    fn check_stamps(&mut self, member: usize, view: &View, first: i64) -> Result<(), String> {
+        let (versions, _) = view
+            .versions_from(first, usize::MAX)
+            .map_err(|error| error.to_string())?;
+        for version in versions {
+            let revision = version.revision.main;
+            let known = self
+                .stamps
+                .entry(revision)
+                .or_insert_with(|| version.stamp.clone());
+            if *known != version.stamp {
+                return Err(format!(
+                    "at revision {revision} m{member} has stamp {:?}, but another member has {known:?}",
+                    version.stamp
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Resets the position of a member that restarts, as it may have lost applied state.

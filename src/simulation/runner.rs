@@ -307,7 +307,7 @@ fn simulated_clusters_pass_all_checks() {
 }
 
 /// Each injected bug, and a seed that finds it.
-const FOUND_BY: [(InjectedBug, u64); 26] = [
+const FOUND_BY: [(InjectedBug, u64); 27] = [
     (InjectedBug::LeaderRestore, 8),
     (InjectedBug::ReadWithoutQuorum, 10),
     (InjectedBug::ReadFromFollower, 1),
@@ -334,6 +334,7 @@ const FOUND_BY: [(InjectedBug, u64); 26] = [
     (InjectedBug::UnusedStateLeaks, 21),
     (InjectedBug::LogPurgedInTransit, 21),
     (InjectedBug::SickLeaderStays, 2),
+    (InjectedBug::StampFromOwnClock, 1),
 ];
 
 /// Any change to the server's timing changes what a seed does. So if a seed no longer finds its bug, the test

@@ -117,8 +117,8 @@ pub(super) fn apply_op(
             lease::checkpoint(write, request, position, leases)?;
             Ok(Response::Done(Done {}))
         }
-        Some(Op::SetFeatureLevel(request)) => {
-            feature_level::set(write, request.level);
+        Some(Op::SetFeatureLevel(request) | Op::RequireFeatureLevel(request)) => {
+            feature_level::set(write, request.level)?;
             Ok(Response::Done(Done {}))
         }
         None => Err(unknown(position)),

@@ -14,27 +14,64 @@
 //! | 1 | the first version, which has no feature levels and skips unknown commands |
 //! | 2 | `SetFeatureLevel` |
 //! | 3 | public keys of users ([`USER_KEYS_LEVEL`]) |
+//! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel` |
 
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
+use pontoon_proto::pb::pontoon::command::command::Op;
 
-use crate::mvcc::{Store, Write};
-use crate::storage::keys;
+use crate::mvcc::{SnapshotSource, Store, Write};
+use crate::storage::{self, keys};
 
 /// The level of this build.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 /// The level of a cluster that has never set one.
 pub const FIRST_LEVEL: u32 = 1;
 
 /// The first level that supports public keys for users.
 pub const USER_KEYS_LEVEL: u32 = 3;
+/// The first level at which versions record their time, author and cause.
+pub const HISTORY_LEVEL: u32 = 4;
 
-/// Raises the cluster's level.
-pub fn set(write: &mut Write<'_>, level: u32) {
-    let current = write.record(&keys::feature_level()).map_or(FIRST_LEVEL, decode);
-    if level > current {
-        let value = Bytes::copy_from_slice(&level.to_be_bytes());
-        write.set_record(keys::feature_level(), Some(value));
+/// The command that raises the cluster's level.
+pub fn raise_command(level: u32) -> Op {
+    let request = SetFeatureLevel { level };
+    if level < HISTORY_LEVEL {
+        Op::SetFeatureLevel(request)
+    } else {
+        Op::RequireFeatureLevel(request)
     }
+}
+
+/// Raises the cluster's level. A level above that of this build stops the member, because a level may change
+/// how existing commands are applied.
+pub fn set(write: &mut Write<'_>, level: u32) -> storage::Result<()> {
+    if level > FEATURE_LEVEL {
+        return Err(storage::Error::Newer(format!(
+            "the cluster has feature level {level}, but this version of pontoon supports up to \
+             {FEATURE_LEVEL}: upgrade this member to match the others"
+        )));
+    }
+    if level > write.record(&keys::feature_level()).map_or(FIRST_LEVEL, decode) {
+        let (key, value) = record(level);
+        write.set_record(key, Some(value));
+    }
+    Ok(())
+}
+
+/// The record that stores a level.
+pub fn record(level: u32) -> (Bytes, Bytes) {
+    (
+        keys::feature_level(),
+        Bytes::copy_from_slice(&level.to_be_bytes()),
+    )
+}
+
+/// The level of the state in a snapshot.
+pub fn of_snapshot(source: &SnapshotSource) -> u32 {
+    let key = keys::feature_level();
+    let found = source.unversioned_records(key.clone()..keys::after(&key)).next();
+    found.map_or(FIRST_LEVEL, |(_, value)| decode(value))
 }
 
 /// The cluster's level.

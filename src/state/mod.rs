@@ -21,6 +21,7 @@
 //! | `check`, `intervals` | stateless request validation; key sets |
 //! | `lease`, `alarm`, `cluster`, [`auth`] | leases, alarms, members, users and roles |
 //! | `feature_level` | the command types that all members support |
+//! | `history` | stamps, and queries about them |
 //! | `counts` | operation counts for metrics |
 //!
 //! The scripts in `testscripts/` show the semantics of the commands by example.
@@ -32,7 +33,8 @@ pub mod auth;
 mod check;
 mod cluster;
 mod counts;
-mod feature_level;
+pub mod feature_level;
+mod history;
 mod intervals;
 mod lease;
 mod outcome;
@@ -49,6 +51,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::command::command::Op;
 
 use self::apply::{apply_op, token_change};
 use self::auth::Auth;
@@ -58,7 +61,7 @@ pub use self::check::{
 };
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
-pub use self::feature_level::{FEATURE_LEVEL, FIRST_LEVEL, USER_KEYS_LEVEL};
+pub use self::feature_level::{FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL};
 use self::outcome::ApplyError;
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
 pub use self::range::chunks::{RangeChunks, is_in_key_order};
@@ -77,6 +80,8 @@ use crate::storage::{self, Engine, ValuePointer};
 pub struct State {
     store: Arc<Store>,
     auth: Arc<Auth>,
+    /// A copy of the record in the store, because every write needs it.
+    feature_level: u32,
     current: Arc<ArcSwap<Store>>,
     /// The published auth state, for readers.
     current_auth: Arc<ArcSwap<Auth>>,
@@ -117,6 +122,7 @@ impl State {
         Ok(State {
             current: Arc::new(ArcSwap::new(store.clone())),
             current_auth: Arc::new(ArcSwap::new(auth.clone())),
+            feature_level: feature_level::current(&store),
             store,
             auth,
         })
@@ -142,6 +148,9 @@ impl State {
         budget: WriteBudget,
     ) -> storage::Result<Option<ApplyOutcome>> {
         let mut write = self.store.write_within(budget);
+        if self.feature_level >= HISTORY_LEVEL {
+            write.set_stamp(history::stamp(command));
+        }
         let mut leases = LeaseChanges::new();
         let mut counts = OpCounts::default();
         let outputs = (&mut leases, &mut counts);
@@ -172,6 +181,9 @@ impl State {
         };
         let change_count = write.change_count();
         let revision = write.finish();
+        if let Some(Op::SetFeatureLevel(_) | Op::RequireFeatureLevel(_)) = command.op {
+            self.feature_level = feature_level::current(&self.store);
+        }
         counts.end_pass();
         Ok(Some(ApplyOutcome {
             tokens: token_change(command.op.as_ref(), &response),
@@ -181,6 +193,11 @@ impl State {
             leases,
             counts,
         }))
+    }
+
+    /// The feature level after the last applied command.
+    pub fn feature_level(&self) -> u32 {
+        self.feature_level
     }
 
     /// Updates the member records to match a new Raft membership.

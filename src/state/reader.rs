@@ -128,7 +128,7 @@ impl Reader {
     }
 
     /// Rejects reads while the CORRUPT alarm is active.
-    fn check_corrupt_alarm(&self) -> Result<(), Error> {
+    pub(super) fn check_corrupt_alarm(&self) -> Result<(), Error> {
         if self.has_alarm(AlarmType::Corrupt) {
             Err(Error::Corrupt)
         } else {

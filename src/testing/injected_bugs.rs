@@ -64,6 +64,8 @@ pub enum InjectedBug {
     LogPurgedInTransit,
     /// A degraded leader does not transfer leadership to a healthier voter.
     SickLeaderStays,
+    /// A member stamps versions with the time at which it decodes the command, not the time in the command.
+    StampFromOwnClock,
 }
 
 #[cfg(not(test))]
@@ -95,7 +97,7 @@ mod inject {
     }
 
     impl InjectedBug {
-        pub const ALL: [InjectedBug; 26] = [
+        pub const ALL: [InjectedBug; 27] = [
             InjectedBug::LeaderRestore,
             InjectedBug::ReadWithoutQuorum,
             InjectedBug::ReadFromFollower,
@@ -122,6 +124,7 @@ mod inject {
             InjectedBug::UnusedStateLeaks,
             InjectedBug::LogPurgedInTransit,
             InjectedBug::SickLeaderStays,
+            InjectedBug::StampFromOwnClock,
         ];
     }
 }

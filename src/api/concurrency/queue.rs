@@ -18,11 +18,10 @@ use pontoon_proto::pb::etcdserverpb::{
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 use pontoon_proto::pb::v3electionpb::LeaderResponse;
-use pontoon_transport::tls::CommonName;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Extensions, Request, Status};
 
 use super::{not_leader, refused};
 use crate::api::{Api, credentials, header, status};
@@ -46,7 +45,7 @@ impl Api {
         Ok(QueueClient {
             api: self.clone(),
             metadata: request.metadata().clone(),
-            common_name: request.extensions().get().cloned(),
+            extensions: request.extensions().clone(),
             user: user.map_err(status).map_err(refused)?,
         })
     }
@@ -58,8 +57,8 @@ pub(super) struct QueueClient {
     api: Api,
     /// The metadata of the request, with the token.
     metadata: MetadataMap,
-    /// The common name in the connection's certificate.
-    common_name: Option<CommonName>,
+    /// The extensions of the request, which identify its connection.
+    extensions: Extensions,
     /// The authenticated user, if authentication was enabled when the call began.
     user: Option<VerifiedUser>,
 }
@@ -125,9 +124,7 @@ impl QueueClient {
     pub(super) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         *request.metadata_mut() = self.metadata.clone();
-        if let Some(name) = &self.common_name {
-            request.extensions_mut().insert(name.clone());
-        }
+        *request.extensions_mut() = self.extensions.clone();
         if let Some(user) = &self.user {
             request.extensions_mut().insert(user.clone());
         }

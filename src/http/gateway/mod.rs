@@ -27,6 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future;
 use futures::stream::{self, Stream, StreamExt};
+use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body::Frame;
@@ -43,6 +44,7 @@ use self::json_pieces::{json_body, json_text, parse_request};
 use self::protobuf_json::{DynamicCodec, JsonObjectSplitter};
 use super::grpc::Grpc;
 use super::response::{read_body, status_code, text_response};
+use crate::server::auth::ClientName;
 use crate::server::runtimes::LongWork;
 
 /// How long a client may take to send the first object of a request stream.
@@ -94,18 +96,13 @@ impl Gateway {
             return text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
         }
         let (head, body) = request.into_parts();
-        match self.call(route, &head.headers, body).await {
+        match self.call(route, &head, body).await {
             Ok(response) => response,
             Err(status) => error_response(&status),
         }
     }
 
-    async fn call(
-        &self,
-        route: &Route,
-        headers: &HeaderMap,
-        body: Incoming,
-    ) -> Result<Response<Body>, Status> {
+    async fn call(&self, route: &Route, head: &Parts, body: Incoming) -> Result<Response<Body>, Status> {
         let requests: Requests = if route.is_client_streaming {
             requests(
                 self.long_work.clone(),
@@ -123,7 +120,7 @@ impl Gateway {
             )
             .await?]))
         };
-        self.invoke(route, headers, requests).await
+        self.invoke(route, head, requests).await
     }
 
     /// The route of a path.
@@ -141,11 +138,10 @@ impl Gateway {
     pub async fn invoke(
         &self,
         route: &Route,
-        headers: &HeaderMap,
+        head: &Parts,
         requests: Requests,
     ) -> Result<Response<Body>, Status> {
-        let mut request = tonic::Request::new(requests);
-        *request.metadata_mut() = metadata(headers);
+        let request = grpc_request(head, requests);
         let mut grpc = tonic::client::Grpc::new(self.grpc.clone()).max_decoding_message_size(usize::MAX);
         // `client_streaming` requires this call; the service is always ready.
         if grpc.ready().await.is_err() {
@@ -238,8 +234,19 @@ fn paths(method: &MethodDescriptor, annotation: &ExtensionDescriptor) -> Vec<Str
         .collect()
 }
 
+/// Wraps a message in a gRPC request on behalf of an HTTP request. As in etcd, the client's certificate is
+/// not passed on as a credential.
+pub fn grpc_request<T>(head: &Parts, message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    *request.metadata_mut() = metadata(&head.headers);
+    if let Some(client) = head.extensions.get::<ClientName>() {
+        request.extensions_mut().insert(client.clone());
+    }
+    request
+}
+
 /// The gRPC metadata from HTTP headers: the token, the timeout, and headers with the prefix `grpc-metadata-`.
-pub fn metadata(headers: &HeaderMap) -> MetadataMap {
+fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut metadata = MetadataMap::new();
     for (name, value) in headers {
         let name = match name.as_str() {
@@ -391,6 +398,7 @@ mod tests {
         let ours: Vec<(String, bool, bool)> = annotated_methods()
             .unwrap()
             .into_iter()
+            .filter(|(_, method)| method.parent_service().package_name() != "pontoon.client")
             .map(|(path, method)| (path, method.is_client_streaming(), method.is_server_streaming()))
             .collect();
         let mut etcd_routes: Vec<(String, bool, bool)> = ETCD

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
+use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -52,8 +53,11 @@ pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Incomin
         return text_response(StatusCode::BAD_REQUEST, "Sec-WebSocket-Key is missing\n");
     };
     let has_token = headers.contains_key(header::SEC_WEBSOCKET_PROTOCOL);
-    let headers = with_token(headers.clone());
     let upgraded = hyper::upgrade::on(&mut request);
+    let (mut head, _) = request.into_parts();
+    head.headers = with_token(head.headers);
+    // `after` will own the future that owns `head`, so keeping this would leak both.
+    head.extensions.remove::<AfterUpgrade>();
     after.set(async move {
         if let (Ok(upgraded), Some(route)) = (upgraded.await, gateway.route(&path)) {
             let limit = Some(gateway.json_limit());
@@ -62,7 +66,7 @@ pub fn respond(gateway: Arc<Gateway>, path: String, mut request: Request<Incomin
                 .max_frame_size(limit);
             let io = TokioIo::new(upgraded);
             let socket = WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await;
-            if let Err(error) = serve(&gateway, route, &headers, socket).await {
+            if let Err(error) = serve(&gateway, route, &head, socket).await {
                 tracing::debug!(%error, "WebSocket closed with an error");
             }
         }
@@ -93,12 +97,7 @@ fn with_token(mut headers: HeaderMap) -> HeaderMap {
     headers
 }
 
-async fn serve<S>(
-    gateway: &Gateway,
-    route: &Route,
-    headers: &HeaderMap,
-    socket: S,
-) -> Result<(), tungstenite::Error>
+async fn serve<S>(gateway: &Gateway, route: &Route, head: &Parts, socket: S) -> Result<(), tungstenite::Error>
 where
     S: Stream<Item = Result<Message, tungstenite::Error>> + Sink<Message, Error = tungstenite::Error>,
 {
@@ -107,7 +106,7 @@ where
     let refusal = tokio::select! {
         // The client closed the socket or sent an invalid request.
         refusal = receive(gateway, route, &mut messages, requests) => refusal,
-        sent = send(gateway, route, headers, received, &mut responses) => return sent,
+        sent = send(gateway, route, head, received, &mut responses) => return sent,
     };
     if let Err(status) = refusal {
         responses.send(text(stream_error(&status))).await?;
@@ -139,7 +138,7 @@ async fn receive(
 async fn send(
     gateway: &Gateway,
     route: &Route,
-    headers: &HeaderMap,
+    head: &Parts,
     received: mpsc::Receiver<DynamicMessage>,
     responses: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
 ) -> Result<(), tungstenite::Error> {
@@ -147,9 +146,7 @@ async fn send(
         Some((received.recv().await?, received))
     });
     let most = if route.is_client_streaming { usize::MAX } else { 1 };
-    let response = gateway
-        .invoke(route, headers, Box::pin(requests.take(most)))
-        .await;
+    let response = gateway.invoke(route, head, Box::pin(requests.take(most))).await;
     let mut body = response
         .unwrap_or_else(|status| error_response(&status))
         .into_body();

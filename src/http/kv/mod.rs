@@ -87,11 +87,11 @@ impl KvEndpoint {
         let request = KvRequest {
             key: percent_decode(key).into(),
             query,
-            headers: head.headers,
+            head,
         };
-        let result = match request.query.check(parameters(&head.method)) {
+        let result = match request.query.check(parameters(&request.head.method)) {
             Err(unknown) => Err(unknown),
-            Ok(()) => self.dispatch(&head.method, &request, body).await,
+            Ok(()) => self.dispatch(&request.head.method, &request, body).await,
         };
         result.unwrap_or_else(|status| {
             text_response(kv_status_code(&status), format!("{}\n", status.message()))

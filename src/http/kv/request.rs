@@ -1,20 +1,21 @@
 //! Parses a request to `/kv/…` and builds the corresponding gRPC messages.
 
 use bytes::Bytes;
-use http::{HeaderMap, header};
+use http::header;
+use http::request::Parts;
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::{Compare, RangeRequest};
 use pontoon_proto::prefix_end;
 use tonic::Status;
 
-use crate::http::gateway::metadata;
+use crate::http::gateway::grpc_request;
 use crate::http::query::Query;
 
 /// The key, parameters and headers of one request.
 pub(super) struct KvRequest {
     pub(super) key: Bytes,
     pub(super) query: Query,
-    pub(super) headers: HeaderMap,
+    pub(super) head: Parts,
 }
 
 impl KvRequest {
@@ -29,13 +30,11 @@ impl KvRequest {
 
     /// A gRPC request with the caller's token.
     pub(super) fn message<T>(&self, message: T) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        *request.metadata_mut() = metadata(&self.headers);
-        request
+        grpc_request(&self.head, message)
     }
 
     pub(super) fn header(&self, name: http::HeaderName) -> Option<&str> {
-        self.headers.get(name)?.to_str().ok()
+        self.head.headers.get(name)?.to_str().ok()
     }
 
     pub(super) fn number(&self, name: &str) -> Result<Option<i64>, Status> {
@@ -113,10 +112,13 @@ mod tests {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.clone(), HeaderValue::from_static(value)));
+        let query = Query::of(&http_request);
+        let (mut head, ()) = http_request.into_parts();
+        head.headers = headers.collect();
         KvRequest {
             key: Bytes::from_static(b"k"),
-            query: Query::of(&http_request),
-            headers: headers.collect(),
+            query,
+            head,
         }
     }
 

@@ -85,6 +85,7 @@ impl From<&Version> for VersionMeta {
             revision,
             tombstone,
             kv,
+            ..
         } = version;
         if *tombstone {
             return VersionMeta::tombstone(*revision);

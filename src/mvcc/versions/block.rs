@@ -7,15 +7,18 @@
 //!
 //! ```text
 //! block   = count u32 | offset u32 × count | version × count      (little-endian)
-//! version = main i64 | sub u32 | tombstone u8 | KeyValue, protobuf, to the next offset
+//! version = main i64 | sub u32 | flags u8 | stamp, if flagged | KeyValue, protobuf, to the next offset
+//! stamp   = length varint | Stamp, protobuf
 //! offset  = distance from the first version
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_proto::pb::mvccpb::KeyValue;
 use prost::Message;
+use prost::encoding::{decode_varint, encode_varint};
 
 use super::pair::{self, KeyValueRef};
+use super::stamp::EncodedStamp;
 use crate::mvcc::revision::Revision;
 use crate::storage::{Error, Result};
 
@@ -23,6 +26,9 @@ use crate::storage::{Error, Result};
 /// version.
 const BLOCK_BYTES: usize = 6 << 10;
 const HEADER_LEN: usize = 13;
+const TOMBSTONE_FLAG: u8 = 1;
+/// Since feature level 4.
+const STAMP_FLAG: u8 = 2;
 
 /// One state of one key.
 #[derive(Debug, Clone, PartialEq)]
@@ -31,39 +37,75 @@ pub struct Version {
     /// If true, only the key and the mod revision of `kv` are set.
     pub tombstone: bool,
     pub kv: KeyValue,
+    /// Unset if the version was written by etcd or before feature level 4.
+    pub stamp: Option<EncodedStamp>,
 }
 
 impl Version {
     /// The approximate encoded size in a block, in bytes.
     pub fn size(&self) -> usize {
-        HEADER_LEN + 40 + self.kv.key.len() + self.kv.value.len()
+        HEADER_LEN + 40 + self.stamp_len() + self.kv.key.len() + self.kv.value.len()
+    }
+
+    pub fn stamp_len(&self) -> usize {
+        self.stamp.as_ref().map_or(0, |stamp| stamp.as_bytes().len())
     }
 
     fn encode(&self, out: &mut BytesMut) {
         out.put_i64_le(self.revision.main);
         out.put_u32_le(self.revision.sub);
-        out.put_u8(u8::from(self.tombstone));
+        let flags = if self.tombstone { TOMBSTONE_FLAG } else { 0 };
+        match &self.stamp {
+            Some(stamp) => {
+                out.put_u8(flags | STAMP_FLAG);
+                encode_varint(stamp.as_bytes().len() as u64, out);
+                out.put_slice(stamp.as_bytes());
+            }
+            None => out.put_u8(flags),
+        }
         pair::encode(&self.kv, out);
     }
 
-    fn decode(mut bytes: Bytes) -> Result<Version> {
-        let (revision, tombstone) = read_header(&mut bytes)?;
-        let kv = KeyValue::decode(bytes).map_err(|error| corrupt(&error.to_string()))?;
+    fn decode(bytes: Bytes) -> Result<Version> {
+        let parts = Parts::of(&bytes)?;
+        let kv =
+            KeyValue::decode(bytes.slice_ref(parts.pair)).map_err(|error| corrupt(&error.to_string()))?;
         Ok(Version {
-            revision,
-            tombstone,
+            revision: parts.revision,
+            tombstone: parts.tombstone,
             kv,
+            stamp: parts.stamp.map(EncodedStamp::from_bytes),
         })
     }
 }
 
-fn read_header(bytes: &mut Bytes) -> Result<(Revision, bool)> {
-    if bytes.len() < HEADER_LEN {
-        return Err(truncated());
+/// An encoded version, split into its parts.
+struct Parts<'a> {
+    revision: Revision,
+    tombstone: bool,
+    stamp: Option<&'a [u8]>,
+    pair: &'a [u8],
+}
+
+impl<'a> Parts<'a> {
+    fn of(version: &'a [u8]) -> Result<Parts<'a>> {
+        let (mut header, mut rest) = version.split_at_checked(HEADER_LEN).ok_or_else(truncated)?;
+        let main = header.get_i64_le();
+        let sub = header.get_u32_le();
+        let flags = header.get_u8();
+        let mut stamp = None;
+        if flags & STAMP_FLAG != 0 {
+            let length = decode_varint(&mut rest).map_err(|_| truncated())?;
+            let length = usize::try_from(length).map_err(|_| truncated())?;
+            stamp = Some(rest.split_off(..length).ok_or_else(truncated)?);
+        }
+        Ok(Parts {
+            revision: Revision { main, sub },
+            tombstone: flags & TOMBSTONE_FLAG != 0,
+            stamp,
+            pair: rest,
+        })
     }
-    let main = bytes.get_i64_le();
-    let sub = bytes.get_u32_le();
-    Ok((Revision { main, sub }, bytes.get_u8() != 0))
 }
 
 /// Encodes versions, which are in revision order, as one block.
@@ -161,15 +203,10 @@ impl Block {
     /// All versions in order, borrowed from the block.
     pub fn refs(&self) -> impl Iterator<Item = Result<(Revision, KeyValueRef<'_>)>> {
         (0..self.len()).map(|at| {
-            let (mut header, pair) = self
-                .slice(at)?
-                .split_at_checked(HEADER_LEN)
-                .ok_or_else(truncated)?;
-            let main = header.get_i64_le();
-            let sub = header.get_u32_le();
-            let pair =
-                pair::decode_ref(pair).ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
-            Ok((Revision { main, sub }, pair))
+            let parts = Parts::of(self.slice(at)?)?;
+            let pair = pair::decode_ref(parts.pair)
+                .ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
+            Ok((parts.revision, pair))
         })
     }
 
@@ -178,7 +215,7 @@ impl Block {
         let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
-            match read_header(&mut self.encoded(middle)?)?.0.cmp(&revision) {
+            match Parts::of(self.slice(middle)?)?.revision.cmp(&revision) {
                 std::cmp::Ordering::Equal => return self.get(middle).map(Some),
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
@@ -208,6 +245,7 @@ mod tests {
             ..KeyValue::default()
         };
         Version {
+            stamp: (main % 2 == 0).then(|| EncodedStamp::from_bytes(&vec![7; 60 * sub as usize])),
             revision: Revision { main, sub },
             tombstone: main % 3 == 0,
             kv,

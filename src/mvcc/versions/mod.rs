@@ -13,3 +13,4 @@ pub mod cache;
 pub mod encoded_range_cache;
 pub mod pair;
 pub mod recent_versions;
+pub mod stamp;

@@ -36,7 +36,7 @@ pub struct RecentVersions {
 
 /// Bytes that a version takes in memory.
 fn memory_size(version: &Version) -> usize {
-    OVERHEAD + version.kv.key.len() + version.kv.value.len()
+    OVERHEAD + version.stamp_len() + version.kv.key.len() + version.kv.value.len()
 }
 
 /// Whether a version is a gap. Every real version has a non-zero mod revision.
@@ -132,6 +132,7 @@ impl RecentVersions {
         {
             self.bytes -= memory_size(version);
             version.kv = KeyValue::default();
+            version.stamp = None;
             self.bytes += memory_size(version);
         }
     }
@@ -163,6 +164,7 @@ mod tests {
 
     fn version(revision: Revision) -> Version {
         Version {
+            stamp: None,
             revision,
             tombstone: false,
             kv: KeyValue {

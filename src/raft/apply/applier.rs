@@ -62,6 +62,8 @@ pub(super) type Deadline = tokio::time::Instant;
 
 /// Called with each change of auth tokens as it is applied.
 pub type TokenSink = Arc<dyn Fn(TokenChange) + Send + Sync>;
+/// Called with a new feature level before any data of that level is persisted. It may block.
+pub type FeatureLevelSink = Arc<dyn Fn(u32) -> io::Result<()> + Send + Sync>;
 /// Called with lease changes in log order, after they are published and before the applied index is.
 pub type LeaseSink = Arc<dyn Fn(&[LeaseChange]) + Send + Sync>;
 
@@ -79,6 +81,8 @@ pub struct StateMachineContext {
     pub applied: watch::Sender<u64>,
     /// Receives changes to auth tokens, before any proposer gets its response.
     pub token_sink: TokenSink,
+    /// Prepares the data directory for a feature level.
+    pub feature_level_sink: FeatureLevelSink,
     /// Notified when member records may have changed.
     pub members: watch::Sender<()>,
     /// Passes changes to the watch hub.
@@ -143,7 +147,12 @@ impl CommittedEntry {
 }
 
 fn decode(command: Bytes) -> io::Result<Command> {
-    Command::decode(command).map_err(io::Error::other)
+    let mut command = Command::decode(command).map_err(io::Error::other)?;
+    if is_injected(InjectedBug::StampFromOwnClock) {
+        let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+        command.header.get_or_insert_default().time_ms = now.as_millis() as i64;
+    }
+    Ok(command)
 }
 
 /// Owns the state.
@@ -156,6 +165,8 @@ pub(super) struct Applier {
     members_changed: bool,
     /// Revisions since the last publish.
     new_revisions: NewRevisions,
+    /// The last level that was passed to the sink, or 0.
+    feature_level: u32,
     persist_thread: PersistThread,
     latency: ApplyLatencyMonitor,
     context: StateMachineContext,
@@ -200,6 +211,7 @@ impl Applier {
             leases: LeaseChanges::new(),
             members_changed: false,
             new_revisions: NewRevisions::default(),
+            feature_level: 0,
             persist_thread,
             latency: ApplyLatencyMonitor::new(context.metrics.clone()),
             context,
@@ -237,6 +249,12 @@ impl Applier {
         }
         if count == 0 {
             return Ok(());
+        }
+        // Only published state is persisted. An installed snapshot needs no such step, as its own format
+        // keeps older versions out.
+        if self.state.feature_level() != self.feature_level {
+            self.feature_level = self.state.feature_level();
+            (self.context.feature_level_sink)(self.feature_level)?;
         }
         self.publish();
         for (responder, reply) in responses.proposed {

@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::applied_meta::AppliedMeta;
 use super::applier::{Applier, CommittedEntry, Deadline};
-pub use super::applier::{LeaseSink, StateMachineContext, TokenSink};
+pub use super::applier::{FeatureLevelSink, LeaseSink, StateMachineContext, TokenSink};
 use super::snapshot_loader::SnapshotLoader;
 use crate::journal::Event;
 use crate::metrics::Metrics;

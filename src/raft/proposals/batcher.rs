@@ -6,10 +6,14 @@
 //! others. Commands therefore go first to a task that [gathers](crate::tasks::batch) them, and then sends
 //! them to openraft together.
 
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use bytes::Bytes;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
+use pontoon_proto::pb::pontoon::command::{Command, Header};
+use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 
 use super::forwarded::ProposalOutcome;
@@ -66,9 +70,11 @@ impl ProposalBatcher {
 async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Proposal>) {
     let mut proposals = Vec::new();
     while gather(&mut queue, &mut proposals, BATCH_MAX).await {
+        let time = encode_time(SystemTime::now());
         for proposal in proposals.drain(..) {
+            let command = [&proposal.command[..], &time].concat();
             let mut write = raft
-                .write(CommandBytes(proposal.command))
+                .write(CommandBytes(command.into()))
                 .responder(proposal.responder);
             if let Some(leader) = proposal.leader {
                 write = write.with_leader(leader);
@@ -78,6 +84,21 @@ async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Proposal>) {
             }
         }
     }
+}
+
+/// Encodes the time as a suffix for an encoded command. Protobuf merges it into the command's header. Every
+/// command passes here on the leader, so all times within a term come from one clock.
+fn encode_time(now: SystemTime) -> Vec<u8> {
+    let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let header = Header {
+        time_ms: i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX),
+        ..Header::default()
+    };
+    let suffix = Command {
+        header: Some(header),
+        op: None,
+    };
+    suffix.encode_to_vec()
 }
 
 /// Waits for a command's outcome.

@@ -258,7 +258,7 @@ fn op(op: Option<Op>) -> (&'static str, Option<Bytes>) {
         Some(Op::LeaseExpire(_)) => ("lease expiry", None),
         Some(Op::LeaseCheckpoint(_)) => ("lease checkpoint", None),
         Some(Op::Alarm(_)) => ("alarm", None),
-        Some(Op::SetFeatureLevel(_)) => ("feature level", None),
+        Some(Op::SetFeatureLevel(_) | Op::RequireFeatureLevel(_)) => ("feature level", None),
         None => ("no-op", None),
     }
 }

@@ -56,7 +56,9 @@ pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::defragmenter::{DefragmentError, Defragmenter};
 use super::apply::snapshot_loader::SnapshotLoader;
-use super::apply::state_machine::{LeaseSink, StateMachine, StateMachineContext, TokenSink};
+use super::apply::state_machine::{
+    FeatureLevelSink, LeaseSink, StateMachine, StateMachineContext, TokenSink,
+};
 pub use super::fatal_error::FatalErrorSignal;
 use super::fatal_error::watch_core;
 use super::identity::Identity;
@@ -115,6 +117,8 @@ pub struct Options {
     pub lease_sink: LeaseSink,
     /// Receives auth token changes before any proposer gets its response.
     pub token_sink: TokenSink,
+    /// Prepares the data directory for a feature level.
+    pub feature_level_sink: FeatureLevelSink,
     /// Counters and the journal.
     pub metrics: Arc<Metrics>,
     /// For the member's status.
@@ -250,6 +254,7 @@ impl Replica {
             forwarded_proposals: forwarded_proposals.clone(),
             failure: failure.clone(),
             metrics: options.metrics.clone(),
+            feature_level_sink: options.feature_level_sink.clone(),
             token_sink: options.token_sink.clone(),
             closed: closed_tx,
         };

@@ -10,7 +10,7 @@ use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::format::{FrameEncoder, FrameReader, encode_head, is_damage, write};
+use super::format::{Format, FrameEncoder, FrameReader, encode_head, is_damage, write};
 use super::loaded::LoadedState;
 use super::names::ReservedNames;
 use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
@@ -145,6 +145,10 @@ impl SnapshotFile {
         self.damage.0.get().cloned()
     }
 
+    pub fn format(&self) -> io::Result<Format> {
+        Ok(self.frames()?.format)
+    }
+
     /// The linked value files, by number.
     pub fn value_files(&self) -> &BTreeMap<u32, PathBuf> {
         &self.value_files
@@ -164,8 +168,8 @@ impl SnapshotFile {
 
     /// Copies the snapshot to a single file with all records inline.
     pub fn copy_to(&self, fs: &Arc<dyn Fs>, path: &Path) -> io::Result<SnapshotFile> {
-        let meta = self.frames()?.meta;
-        write(&**fs, path, &meta, self.records()?)?;
+        let frames = self.frames()?;
+        write(&**fs, path, frames.format, &frames.meta, self.records()?)?;
         Ok(SnapshotFile {
             fs: fs.clone(),
             path: path.to_path_buf(),
@@ -213,7 +217,7 @@ async fn send_chunks(
 ) -> io::Result<()> {
     let mut head = Some(head);
     let mut offset = 0;
-    let mut encoder = FrameEncoder::default();
+    let mut encoder = FrameEncoder::new(frames.format);
     encoder.frame(&encode_head(&frames.meta))?;
     loop {
         let record = frames.next_placed_record()?;
@@ -281,7 +285,7 @@ mod tests {
             last_log_id: Some(new_log_id(2, 3, 4)),
             ..SnapshotMeta::default()
         };
-        let mut writer = SnapshotWriter::create(&fs, &path, &meta).unwrap();
+        let mut writer = SnapshotWriter::create(&fs, &path, Format::for_level(4), &meta).unwrap();
         frames.iter().for_each(|frame| writer.record(frame).unwrap());
         writer.finish().unwrap();
         (fs, path)

@@ -24,11 +24,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::names::value_file_name;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
+use crate::state::HISTORY_LEVEL;
 use crate::storage::ValuePointer;
 use crate::storage::fs::{File, Fs};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
-const FORMAT: u32 = 2;
+/// The newest format. It differs from format 2 only in that its versions may have stamps.
+const FORMAT: u32 = 3;
+/// The format that is written until all members can read stamps.
+const FORMAT_WITHOUT_STAMPS: u32 = 2;
 /// The oldest format that can be read. It has no linked records.
 const OLDEST_FORMAT: u32 = 1;
 const PREAMBLE_LEN: u64 = 12;
@@ -42,6 +46,21 @@ const MAX_FRAME: u32 = 256 << 20;
 const WRITE_BYTES: usize = 1 << 20;
 /// The size of one read, in bytes.
 const READ_BYTES: u64 = 256 << 10;
+
+/// The format in which a snapshot is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Format(u32);
+
+impl Format {
+    /// The oldest format that can hold the state of a feature level.
+    pub fn for_level(feature_level: u32) -> Format {
+        Format(if feature_level < HISTORY_LEVEL {
+            FORMAT_WITHOUT_STAMPS
+        } else {
+            FORMAT
+        })
+    }
+}
 
 /// The payload of the first frame.
 pub fn encode_head(meta: &SnapshotMeta) -> Bytes {
@@ -94,10 +113,11 @@ fn in_file(path: &Path, error: &io::Error) -> io::Error {
 pub fn write(
     fs: &dyn Fs,
     path: &Path,
+    format: Format,
     meta: &SnapshotMeta,
     records: impl Iterator<Item = io::Result<Bytes>>,
 ) -> io::Result<()> {
-    let mut writer = SnapshotWriter::create(fs, path, meta)?;
+    let mut writer = SnapshotWriter::create(fs, path, format, meta)?;
     for record in records {
         writer.record(&record?)?;
     }
@@ -113,20 +133,18 @@ pub struct FrameEncoder {
     frames: u64,
 }
 
-impl Default for FrameEncoder {
-    fn default() -> Self {
+impl FrameEncoder {
+    pub fn new(Format(format): Format) -> Self {
         let mut buffer = BytesMut::with_capacity(WRITE_BYTES + WRITE_BYTES / 4);
         buffer.put_slice(MAGIC);
-        buffer.put_u32_le(FORMAT);
+        buffer.put_u32_le(format);
         FrameEncoder {
             buffer,
-            chain: FORMAT,
+            chain: format,
             frames: 0,
         }
     }
-}
 
-impl FrameEncoder {
     /// Adds a frame with an inline payload. Fails if it is longer than [`MAX_FRAME`].
     pub fn frame(&mut self, payload: &[u8]) -> io::Result<()> {
         self.flagged_frame(payload, 0)
@@ -170,8 +188,8 @@ pub struct SnapshotWriter {
 
 impl SnapshotWriter {
     /// Creates the file and adds the head frame.
-    pub fn create(fs: &dyn Fs, path: &Path, meta: &SnapshotMeta) -> io::Result<Self> {
-        let mut encoder = FrameEncoder::default();
+    pub fn create(fs: &dyn Fs, path: &Path, format: Format, meta: &SnapshotMeta) -> io::Result<Self> {
+        let mut encoder = FrameEncoder::new(format);
         encoder.frame(&encode_head(meta))?;
         Ok(SnapshotWriter {
             file: fs.create(path)?,
@@ -231,6 +249,8 @@ pub struct FrameReader {
     file: Box<dyn File>,
     /// The log id and membership of the snapshot.
     pub meta: SnapshotMeta,
+    /// The format for a copy of the snapshot.
+    pub format: Format,
     /// Bytes of the snapshot file.
     size: u64,
     /// The size that the part read so far would have with all records inline.
@@ -272,7 +292,7 @@ impl FrameReader {
         let format = preamble.get_u32_le();
         if !(OLDEST_FORMAT..=FORMAT).contains(&format) {
             let text = format!(
-                "the snapshot has format {format}, but this version of pontoon supports format {FORMAT}"
+                "the snapshot has format {format}, but this version of pontoon supports up to {FORMAT}"
             );
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
@@ -281,6 +301,7 @@ impl FrameReader {
             path: path.to_path_buf(),
             file,
             meta: SnapshotMeta::default(),
+            format: Format(format.max(FORMAT_WITHOUT_STAMPS)),
             size,
             inline_size: PREAMBLE_LEN,
             at: PREAMBLE_LEN,

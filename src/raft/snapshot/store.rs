@@ -11,13 +11,14 @@ use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use tonic::{Status, Streaming};
 
 use super::file::{SnapshotFile, TempFile, verify};
-use super::format::{FrameReader, SnapshotWriter, write};
+use super::format::{Format, FrameReader, SnapshotWriter, write};
 use super::names::{
     ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, parse_file_name, prefix,
     value_file_name,
 };
 use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{Snapshot, SnapshotMeta, StoredMembership};
+use crate::state::feature_level;
 use crate::state::{SnapshotRecord, SnapshotSource};
 use crate::storage::fs::Fs;
 use crate::storage::{DiskBudget, LinkTargets};
@@ -141,7 +142,7 @@ impl SnapshotStore {
     pub fn write_linked(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<SnapshotFile> {
         let Some(names) = self.reserve_names(meta) else {
             let records = source.records().map(|record| record.map_err(io::Error::other));
-            return Ok(self.prepare(meta.clone(), records)?.snapshot);
+            return Ok(self.prepare(format_of(&source), meta.clone(), records)?.snapshot);
         };
         let mut temp_file = self.new_temp_file(meta);
         temp_file.names = Some(names);
@@ -167,7 +168,7 @@ impl SnapshotStore {
             fs: &*self.fs,
             of: &|number| self.dir.join(value_file_name(meta, number)),
         });
-        let mut writer = SnapshotWriter::create(&*self.fs, path, meta)?;
+        let mut writer = SnapshotWriter::create(&*self.fs, path, format_of(source), meta)?;
         for piece in pieces.map_err(io::Error::other)? {
             match piece.map_err(io::Error::other)? {
                 SnapshotRecord::Inline(record) => writer.record(&record)?,
@@ -254,11 +255,12 @@ impl SnapshotStore {
     /// Writes a snapshot that is to be installed. When this returns it is durable, but not current.
     pub fn prepare(
         &self,
+        format: Format,
         meta: SnapshotMeta,
         records: impl Iterator<Item = io::Result<Bytes>>,
     ) -> io::Result<Snapshot> {
         let temp_file = self.new_temp_file(&meta);
-        write(&*self.fs, &temp_file.path, &meta, records)?;
+        write(&*self.fs, &temp_file.path, format, &meta, records)?;
         let mut written = verify(&self.fs, &temp_file.path)?;
         written.snapshot.temp_file = Some(Arc::new(temp_file));
         Ok(written)
@@ -415,6 +417,10 @@ fn data_loss(error: io::Error) -> Status {
 
 fn disk_error(error: io::Error) -> Status {
     Status::internal(format!("cannot store the snapshot: {error}"))
+}
+
+fn format_of(source: &SnapshotSource) -> Format {
+    Format::for_level(feature_level::of_snapshot(source))
 }
 
 #[cfg(test)]

@@ -172,7 +172,13 @@ fn opened_snapshot_survives_power_loss() {
         last_log_id: Some(at),
         ..SnapshotMeta::default()
     };
-    let written = open(&fs).prepare(meta, std::iter::empty()).unwrap();
+    let written = open(&fs)
+        .prepare(
+            crate::raft::snapshot::Format::for_level(1),
+            meta,
+            std::iter::empty(),
+        )
+        .unwrap();
     let unnamed = dir.join(written.snapshot.name());
     fs.rename(&unnamed, &dir.join("9.snapshot")).unwrap();
     assert!(open(&fs).current().is_some());

@@ -52,6 +52,7 @@ async fn single_member(dir: &Path) -> Replica {
         snapshot_count: 0,
         identity: Arc::new(Identity::new(ME, 1, Box::new(|_| Ok(())))),
         lease_sink: Arc::new(|_| {}),
+        feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
         resources: Arc::new(Default::default),

@@ -56,6 +56,25 @@ pub struct Credentials {
     /// The user, if the enclosing call has already authenticated. A blocking call, such as Lock, may outlive
     /// its token.
     pub verified_user: Option<VerifiedUser>,
+    /// The client to record in the history of keys. It grants no permissions.
+    pub client: Option<ClientName>,
+}
+
+/// Identifies a connection's client in the history of keys, whether or not authentication is enabled.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientName(Arc<str>);
+
+impl ClientName {
+    /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
+    const MAX_CHARS: usize = 64;
+
+    pub fn new(name: &str) -> ClientName {
+        ClientName(name.chars().take(Self::MAX_CHARS).collect::<String>().into())
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
 }
 
 /// An authenticated user and their credentials at that time. The name alone is not enough, as it may later be
@@ -299,7 +318,7 @@ impl Authenticator {
                 revision: auth.revision(),
                 system: false,
             };
-            match proposer.propose_for(unauthenticated, login).await {
+            match proposer.propose_for(unauthenticated, None, login).await {
                 Ok(Response::Authenticated(granted)) => {
                     return match &self.jwt {
                         Some(jwt) => jwt.issue(name, auth.revision()),

@@ -160,6 +160,7 @@ async fn member_without_cluster(
         snapshot_count: 0,
         identity: Arc::new(Identity::new(member_id, 0, Box::new(|_| Ok(())))),
         lease_sink: Arc::new(|_| {}),
+        feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),
         metrics: Arc::default(),
         resources: Arc::new(Default::default),

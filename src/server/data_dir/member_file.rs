@@ -9,9 +9,12 @@ use serde::{Deserialize, Serialize};
 
 use super::durable_fs::{cannot_write, sync_dir};
 use super::etcd_takeover::Takeover;
+use crate::state::HISTORY_LEVEL;
 
-/// The format version of the whole directory. A member rejects a newer version.
-const FORMAT: u32 = 1;
+/// The format of a new directory. It stays at this format while the member can still be downgraded.
+const FIRST_FORMAT: u32 = 1;
+/// The newest format, whose versions may have stamps. A member rejects anything newer.
+const FORMAT: u32 = 2;
 
 /// The content of `member.toml`. Ids are hexadecimal, as etcdctl prints them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -68,7 +71,7 @@ impl MemberFile {
     /// A new member with a random id.
     pub fn new(name: &str, restored: Option<RestoreOrigin>) -> MemberFile {
         MemberFile {
-            format: FORMAT,
+            format: FIRST_FORMAT,
             member_id: format!("{:x}", random_id()),
             cluster_id: "0".to_string(),
             name: name.to_string(),
@@ -105,6 +108,16 @@ impl MemberFile {
             tracing::warn!(old, new = name, "renamed the member in --data-dir");
         }
         Ok(member)
+    }
+
+    /// Raises the format to what the feature level needs. Older versions then refuse the directory, instead of
+    /// mistaking its state for corruption.
+    pub fn raise_format(&mut self, feature_level: u32, dir: &Path) -> io::Result<()> {
+        if feature_level < HISTORY_LEVEL || self.format == FORMAT {
+            return Ok(());
+        }
+        self.format = FORMAT;
+        self.write(dir)
     }
 
     /// A member without a cluster has neither voted nor accepted a write.

@@ -190,6 +190,16 @@ impl DataDir {
         }
     }
 
+    /// Returns the function that prepares the directory for the data of a feature level.
+    pub fn raise_format(&self) -> impl Fn(u32) -> io::Result<()> + Send + Sync + use<> {
+        let path = self.path.clone();
+        let member = self.member.clone();
+        move |feature_level| {
+            let mut member = member.lock().unwrap_or_else(PoisonError::into_inner);
+            member.raise_format(feature_level, &path)
+        }
+    }
+
     /// Stores the ids that the member receives when it joins a cluster. If its member id changes, the Raft
     /// data stored under the old id is deleted. That data is empty, as the member had no cluster.
     pub fn assign_member_id(&self, member_id: u64, cluster_id: u64) -> anyhow::Result<()> {

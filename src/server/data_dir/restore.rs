@@ -17,7 +17,7 @@ use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, layout, top_level, wal_dir};
 use crate::backup::Backup;
 use crate::backup::etcd_wal::{self, EtcdWal};
 use crate::raft::bootstrap_from_backup;
-use crate::state::snapshot_records;
+use crate::state::{FIRST_LEVEL, HISTORY_LEVEL, feature_level, snapshot_records};
 use crate::storage::fs::RealFs;
 
 /// Entries that a file system or `--auto-tls` may leave in a data directory that has no member.
@@ -139,6 +139,7 @@ pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) 
     bootstrap_from_backup::write_initial_state(
         &RealFs,
         &dir.join(RESTORED_SNAPSHOT),
+        feature_level_of(backup),
         records(backup, summary)?,
     )
 }
@@ -148,11 +149,25 @@ pub(super) fn hash_state(backup: &Backup) -> io::Result<String> {
     bootstrap_from_backup::hash_initial_state(records(backup, RestoreSummary::of(backup)?)?)
 }
 
+/// The level at which a restored cluster starts.
+fn feature_level_of(backup: &Backup) -> u32 {
+    if backup.has_stamps() {
+        HISTORY_LEVEL
+    } else {
+        FIRST_LEVEL
+    }
+}
+
 fn records(backup: &Backup, summary: RestoreSummary) -> io::Result<impl Iterator<Item = io::Result<Bytes>>> {
+    let mut unversioned = backup.unversioned_records()?;
+    let level = feature_level_of(backup);
+    if level > FIRST_LEVEL {
+        unversioned.push(feature_level::record(level));
+    }
     Ok(snapshot_records(
         summary.revision,
         summary.compacted,
-        backup.unversioned_records()?,
+        unversioned,
         backup.versions()?,
     ))
 }

@@ -45,6 +45,7 @@ use tokio_util::either::Either;
 use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
 use self::warnings::Warnings;
+use super::auth::ClientName;
 use crate::config::Connections;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
@@ -84,13 +85,14 @@ where
 {
 }
 
-/// Adds connection information to each request: whether it uses TLS, and the common name in the client's
-/// certificate.
+/// Adds connection information to each request: whether it uses TLS, the common name in the client's
+/// certificate, and the client's name for the history of keys.
 #[derive(Clone)]
 struct WithConnection<S> {
     inner: S,
     encrypted: Option<Encrypted>,
     name: Option<CommonName>,
+    client: ClientName,
     after_upgrade: AfterUpgrade,
 }
 
@@ -106,6 +108,7 @@ impl<S: Service<http::Request<Incoming>>> Service<http::Request<Incoming>> for W
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
         }
+        request.extensions_mut().insert(self.client.clone());
         if request.version() < http::Version::HTTP_2 && request.headers().contains_key(header::UPGRADE) {
             request.extensions_mut().insert(self.after_upgrade.clone());
         }
@@ -243,6 +246,7 @@ struct Opened {
     stream: Either<Stream, TlsStream<Stream>>,
     /// The common name in the client's certificate.
     name: Option<CommonName>,
+    client: ClientName,
 }
 
 /// Waits for the first bytes, and performs the TLS handshake if the socket has certificates. Returns `None`
@@ -298,6 +302,10 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
         Either::Left(stream) => stream.readable().await?,
         Either::Right(stream) => stream.readable().await?,
     }
+    let address = match &stream {
+        Either::Left(_) => ClientName::new(&remote.ip().to_canonical().to_string()),
+        Either::Right(_) => ClientName::new("unix"),
+    };
     let tls = match encryption {
         Encryption::Off => None,
         Encryption::On(tls) => Some(tls),
@@ -307,11 +315,14 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
         Some(tls) => {
             let (stream, name) = tls.handshake(stream, remote).await?;
             let stream = Either::Right(stream);
-            Ok(Opened { stream, name })
+            let named = name.as_ref().filter(|name| !name.0.is_empty());
+            let client = named.map_or(address, |name| ClientName::new(&name.0));
+            Ok(Opened { stream, name, client })
         }
         None => Ok(Opened {
             stream: Either::Left(stream),
             name: None,
+            client: address,
         }),
     }
 }
@@ -329,7 +340,7 @@ async fn begins_handshake(stream: &Stream) -> io::Result<bool> {
 
 /// Serves a connection until it closes.
 async fn serve_connection<B>(
-    Opened { stream, name }: Opened,
+    Opened { stream, name, client }: Opened,
     limits: Connections,
     service: impl HttpService<B>,
     stopping: &mut watch::Receiver<bool>,
@@ -342,6 +353,7 @@ async fn serve_connection<B>(
         inner: service,
         encrypted: matches!(stream, Either::Right(_)).then_some(Encrypted),
         name,
+        client,
     };
     let executor = InlineExecutor::default();
     let builder = http_connection_builder(limits, executor.clone());

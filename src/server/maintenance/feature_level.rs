@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
-use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::peer::IdentifyRequest;
 
 use crate::raft::Node;
@@ -13,36 +11,48 @@ use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::server::Server;
 use crate::state::FIRST_LEVEL;
+use crate::state::feature_level::raise_command;
 
-/// The interval between checks while this member is the leader and the level could be higher. A new cluster
-/// gets its level after the first check.
+/// The interval between checks while the level could be higher.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a new member waits for its level before it serves clients. The wait times out only if some member
+/// is down or runs an older version.
+const FIRST_START_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for a feature level: long enough for a new cluster to reach it.
 const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a member may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until the cluster reaches this member's feature level.
 pub async fn raise(server: Server, peer_info: PeerInfo) {
-    while server.reader().feature_level() < peer_info.feature_level {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        if !server.replica().is_leader() {
-            continue;
-        }
-        let level = lowest_level(&server, &peer_info).await;
-        if level.is_some_and(|level| level > server.reader().feature_level()) {
-            let level = level.unwrap_or(FIRST_LEVEL);
-            match server
-                .propose(Op::SetFeatureLevel(SetFeatureLevel { level }))
-                .await
-            {
+    raise_every(CHECK_INTERVAL, &server, &peer_info).await;
+}
+
+/// Raises the level of a new cluster immediately, so that its first write is recorded in the history.
+pub async fn raise_at_first_start(server: &Server, peer_info: &PeerInfo) {
+    let raised = raise_every(POLL_INTERVAL, server, peer_info);
+    // After a timeout, `raise` continues in the background.
+    let _ = tokio::time::timeout(FIRST_START_TIMEOUT, raised).await;
+}
+
+async fn raise_every(interval: Duration, server: &Server, peer_info: &PeerInfo) {
+    let is_reached = || server.reader().feature_level() >= peer_info.feature_level;
+    while !is_reached() {
+        if server.replica().is_leader()
+            && let Some(level) = lowest_level(server, peer_info).await
+            && level > server.reader().feature_level()
+        {
+            match server.propose(raise_command(level)).await {
                 Ok(_) => tracing::info!(
                     feature_level = level,
                     "raised the feature level, which all members support"
                 ),
                 Err(error) => tracing::debug!(%error, "cannot raise the feature level yet"),
             }
+        }
+        if !is_reached() {
+            tokio::time::sleep(interval).await;
         }
     }
 }

@@ -27,6 +27,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
+use super::auth::ClientName;
 use crate::metrics::Metrics;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
@@ -116,10 +117,16 @@ impl Proposer {
     }
 
     /// Proposes a command on behalf of a caller, and waits until it is applied on this member.
-    pub async fn propose_for(&self, principal: Principal<'_>, op: Op) -> Result<Response, Error> {
+    pub async fn propose_for(
+        &self,
+        principal: Principal<'_>,
+        client: Option<&ClientName>,
+        op: Op,
+    ) -> Result<Response, Error> {
         let header = Header {
             user: principal.user.to_string(),
             auth_revision: principal.revision,
+            client: client.map_or("", ClientName::as_str).to_string(),
             ..self.header()
         };
         self.propose_with(op, header).await

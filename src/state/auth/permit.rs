@@ -61,7 +61,8 @@ impl Auth {
                 | Op::ClaimMember(_)
                 | Op::LeaseExpire(_)
                 | Op::LeaseCheckpoint(_)
-                | Op::SetFeatureLevel(_),
+                | Op::SetFeatureLevel(_)
+                | Op::RequireFeatureLevel(_),
             )
             | None => self.permit_root(principal),
         }

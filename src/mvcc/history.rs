@@ -1,0 +1,124 @@
+//! Reads of history: the versions of a range of keys, and the revision that was current at a time.
+//!
+//! Neither needs an index of its own. The key index lists the revisions of each key, and revisions are in
+//! time order, so a time is found by binary search.
+//!
+//! **Clocks are not trusted to be monotonic.** Forcing times to increase would let one leader with a clock in
+//! the future freeze history. If a clock jumped back, several revisions match a time, and the search returns
+//! one of them: a revision whose time is not later, and whose successor's time is later.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::Range;
+
+use super::revision::INITIAL_REVISION;
+use super::view::KEYS_PER_LOCK;
+use super::{KeyRange, Revision, Version, View};
+use crate::storage::Result;
+
+/// The result of [`View::revision_at`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RevisionAt {
+    /// The revision that was current. If the time precedes the compacted revision, this is the compacted
+    /// revision, and `time_ms` is later than the requested time.
+    pub revision: i64,
+    /// The time of that revision, if it has a stamp.
+    pub time_ms: Option<i64>,
+    /// The time of the next revision, if there is one.
+    pub next_time_ms: Option<i64>,
+}
+
+impl View {
+    /// Returns the positions of the newest `count` readable versions of `range` within `revisions`, newest
+    /// first. Scans the index in slices, so that the writer is never blocked for long.
+    pub fn newest_revisions(
+        &self,
+        range: &KeyRange,
+        revisions: Range<Revision>,
+        count: usize,
+    ) -> Vec<Revision> {
+        let end = revisions.end.min(Revision::end_of(self.revision));
+        let mut newest = BinaryHeap::with_capacity(count + 1);
+        let mut rest = Some(range.clone());
+        while let Some(range) = rest.take() {
+            let inner = self.store.read();
+            let Some(bounds) = range.bounds() else { break };
+            let mut work = 0;
+            for (key, versions) in inner.index.range(bounds) {
+                versions.readable_since(self.compacted, |readable| {
+                    let before_end = &readable[..readable.partition_point(|meta| meta.revision < end)];
+                    for meta in before_end.iter().rev() {
+                        let oldest_kept = newest.peek().filter(|_| newest.len() == count);
+                        if meta.revision < oldest_kept.map_or(revisions.start, |Reverse(kept)| *kept) {
+                            break;
+                        }
+                        newest.push(Reverse(meta.revision));
+                        if newest.len() > count {
+                            newest.pop();
+                        }
+                        work += 1;
+                    }
+                });
+                work += 1;
+                if work >= KEYS_PER_LOCK {
+                    rest = Some(range.rest_after(key));
+                    break;
+                }
+            }
+            drop(inner);
+            self.end_slice(0);
+        }
+        let sorted = newest.into_sorted_vec().into_iter();
+        sorted.map(|Reverse(revision)| revision).collect()
+    }
+
+    /// Loads the versions at positions that [`View::newest_revisions`] returned, with their stamps.
+    pub fn load_versions<'a>(
+        &'a self,
+        revisions: &'a [Revision],
+    ) -> impl Iterator<Item = Result<Version>> + 'a {
+        revisions
+            .iter()
+            .map(|revision| self.store.load_version(*revision))
+    }
+
+    /// Finds the revision that was current at a time, in milliseconds since the Unix epoch. A revision without
+    /// a stamp counts as older than any time.
+    pub fn revision_at(&self, time_ms: i64) -> Result<RevisionAt> {
+        // `low` is the oldest readable revision or is not later than the time. `high` is later or unwritten.
+        let mut low = self.compacted.max(INITIAL_REVISION);
+        let mut high = self.revision + 1;
+        let mut found = RevisionAt {
+            revision: low,
+            time_ms: self.time_of(low)?,
+            next_time_ms: None,
+        };
+        if found.time_ms > Some(time_ms) {
+            return Ok(found);
+        }
+        while high - low > 1 {
+            let middle = low.midpoint(high);
+            let time = self.time_of(middle)?;
+            if time > Some(time_ms) {
+                high = middle;
+                found.next_time_ms = time;
+            } else {
+                low = middle;
+                found.revision = middle;
+                found.time_ms = time;
+            }
+        }
+        Ok(found)
+    }
+
+    /// The time of a main revision that is not older than the compacted one.
+    fn time_of(&self, main: i64) -> Result<Option<i64>> {
+        let versions = self
+            .versions_after(Revision::end_of(main - 1), 1)?
+            .unwrap_or_default();
+        // The initial revision has no versions, and neither has one that a restore skipped.
+        let first = versions.first().filter(|version| version.revision.main == main);
+        let stamp = first.and_then(|version| version.stamp.as_ref());
+        stamp.map(|stamp| Ok(stamp.decode()?.time_ms)).transpose()
+    }
+}

@@ -1,0 +1,117 @@
+//! History: stamps a command's versions when it is applied, and answers queries about them.
+//!
+//! The leader's clock travels in the command, so every member records the same stamp. The time is only data:
+//! no command's outcome depends on it.
+
+use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
+use pontoon_proto::pb::pontoon::client::stamp::Cause;
+use pontoon_proto::pb::pontoon::client::{
+    Change, ListHistoryRequest, ListHistoryResponse, RevisionAtResponse, Stamp,
+};
+use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::command::command::Op;
+
+use super::outcome::header;
+use super::{ReadError, Reader};
+use crate::mvcc::{EncodedStamp, KeyRange, Revision, Version, Versions};
+use crate::storage;
+
+/// The maximum number of changes in a response.
+const MAX_CHANGES: usize = 1000;
+/// A response ends with the change that makes it larger than this.
+const ENOUGH_BYTES: usize = 1 << 20;
+
+/// Returns the stamp for the versions that a command writes, or `None` if it cannot write any.
+pub(super) fn stamp(command: &Command) -> Option<EncodedStamp> {
+    let cause = match command.op.as_ref()? {
+        Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) => Cause::Request,
+        Op::LeaseRevoke(_) => Cause::LeaseRevoked,
+        Op::LeaseExpire(_) => Cause::LeaseExpired,
+        _ => return None,
+    };
+    let header = command.header.as_ref()?;
+    Some(EncodedStamp::new(&Stamp {
+        time_ms: header.time_ms,
+        user: header.user.clone(),
+        client: header.client.clone(),
+        cause: cause.into(),
+    }))
+}
+
+impl Version {
+    /// Converts the version to its representation in the API.
+    pub fn into_change(self) -> storage::Result<Change> {
+        Ok(Change {
+            stamp: self.stamp.map(|stamp| stamp.decode()).transpose()?,
+            kv: Some(self.kv),
+            deleted: self.tombstone,
+            sub_revision: self.revision.sub,
+            author_hidden: false,
+        })
+    }
+}
+
+impl Reader {
+    /// Returns one page of the history of a range. The response's header has only the revision.
+    pub fn history(&self, request: &ListHistoryRequest) -> Result<ListHistoryResponse, ReadError> {
+        self.check_corrupt_alarm()?;
+        let view = self.view();
+        let limit = match usize::try_from(request.limit) {
+            Ok(limit @ 1..=MAX_CHANGES) => limit,
+            _ => MAX_CHANGES,
+        };
+        let start = Revision {
+            main: request.min_revision,
+            sub: 0,
+        };
+        let end = match request.before_revision {
+            ..=0 => Revision::end_of(i64::MAX),
+            main => Revision {
+                main,
+                sub: request.before_sub_revision,
+            },
+        };
+        let range = KeyRange::new(&request.key, &request.range_end);
+        // One more than the limit shows whether there is another page.
+        let revisions = view.newest_revisions(&range, start..end, limit + 1);
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        for version in view.load_versions(&revisions).take(limit) {
+            let mut version = version?;
+            bytes += version.size();
+            if request.keys_only {
+                version.kv.value.clear();
+            }
+            changes.push(version.into_change()?);
+            if bytes >= ENOUGH_BYTES {
+                break;
+            }
+        }
+        Ok(ListHistoryResponse {
+            header: header(view.revision()),
+            more: changes.len() < revisions.len(),
+            changes,
+            compact_revision: view.compacted().max(0),
+        })
+    }
+
+    /// Returns the revision that was current at a time. The response's header has only the revision.
+    pub fn revision_at(&self, time_ms: i64) -> Result<RevisionAtResponse, ReadError> {
+        self.check_corrupt_alarm()?;
+        let view = self.view();
+        let found = view.revision_at(time_ms)?;
+        let outcome = match found.time_ms {
+            Some(recorded) if recorded > time_ms => Outcome::Compacted,
+            // Revision 1 is the empty store, which is current until the first write.
+            None if found.revision > 1 => Outcome::NotRecorded,
+            _ => Outcome::Found,
+        };
+        Ok(RevisionAtResponse {
+            header: header(view.revision()),
+            outcome: outcome.into(),
+            revision: found.revision,
+            time_ms: found.time_ms.unwrap_or(0),
+            next_time_ms: found.next_time_ms.unwrap_or(0),
+        })
+    }
+}
