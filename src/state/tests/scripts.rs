@@ -8,6 +8,7 @@ use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, Tar
 use pontoon_proto::pb::etcdserverpb::range_request::SortTarget;
 use pontoon_proto::pb::etcdserverpb::response_op::Response as OpResponse;
 use pontoon_proto::pb::etcdserverpb::*;
+use pontoon_proto::pb::pontoon::client::ListHistoryRequest;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::{AuthChange, Authenticate, Header};
 
@@ -42,11 +43,22 @@ impl Runner {
             auth_revision: args.option("auth_revision").unwrap_or(reader.auth().revision()),
             system: args.flag("system"),
             max_txn_ops: args.option("max_txn_ops").unwrap_or(0),
+            time_ms: args.option("time").unwrap_or(0),
+            client: args.option("client").unwrap_or_default(),
             ..Header::default()
         };
         let name = args.word();
         match name.as_str() {
             "get" => get(&reader, &header, &parse_range(args)),
+            "history" => Ok(history(&reader, &parse_range(args))),
+            "revision_at" => {
+                let found = reader.revision_at(args.word().parse().unwrap()).unwrap();
+                Ok(format!(
+                    "revision_at: {:?} revision={}",
+                    found.outcome(),
+                    found.revision
+                ))
+            }
             "user_get" => Ok(format!("roles: {:?}", reader.auth().user(&args.word())?)),
             "leases" => {
                 let leases = reader.leases().unwrap().into_iter().map(|lease| lease.id);
@@ -98,6 +110,30 @@ impl Runner {
     }
 }
 
+fn history(reader: &Reader, range: &RangeRequest) -> String {
+    let request = ListHistoryRequest {
+        key: range.key.clone(),
+        range_end: range.range_end.clone(),
+        ..ListHistoryRequest::default()
+    };
+    let changes = reader.history(&request).unwrap().changes.into_iter();
+    let lines = changes.map(|change| {
+        let kv = change.kv.unwrap();
+        let kind = if change.deleted { "DELETE" } else { "PUT" };
+        let stamp = change.stamp.map_or("no stamp".to_string(), |stamp| {
+            format!(
+                "time={} {}@{} {:?}",
+                stamp.time_ms,
+                stamp.user,
+                stamp.client,
+                stamp.cause()
+            )
+        });
+        format!("{kind} {} mod={} {stamp}", kv.key.escape_ascii(), kv.mod_revision)
+    });
+    outline("history:".to_string(), lines)
+}
+
 /// Validates, authorizes and reads a range, as the KV service does.
 fn get(reader: &Reader, header: &Header, request: &RangeRequest) -> Result<String, Error> {
     let principal = Principal {
@@ -119,6 +155,7 @@ fn parse_op(name: &str, args: &mut Args) -> Op {
         "put" => Op::Put(parse_put(args)),
         "delete" => Op::DeleteRange(parse_delete(args)),
         "txn" => Op::Txn(parse_txn(args)),
+        "feature_level" => crate::state::feature_level::raise_command(args.word().parse().unwrap()),
         "compact" => Op::Compact(CompactionRequest {
             revision: args.number(),
             physical: false,

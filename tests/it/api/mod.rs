@@ -4,6 +4,7 @@ mod bad_input;
 mod concurrency;
 mod gateway;
 mod grpc;
+pub mod history;
 mod http;
 mod lease;
 mod maintenance;

@@ -27,6 +27,11 @@ pub fn unpack(fixture: &str, data_dir: &Path) {
         match header[156] {
             b'0' => fs::write(&path, &contents[..size]).unwrap(),
             b'1' => fs::hard_link(data_dir.join(text(&header[157..257])), &path).unwrap(),
+            b'2' => {
+                std::os::unix::fs::symlink(text(&header[157..257]), &path).unwrap();
+                rest = contents;
+                continue;
+            }
             b'5' => fs::create_dir_all(&path).unwrap(),
             other => panic!("{fixture}: unsupported entry type {:?}", char::from(other)),
         }
