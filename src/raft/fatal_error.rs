@@ -23,13 +23,16 @@ impl Default for FatalErrorSignal {
 }
 
 impl FatalErrorSignal {
-    /// Reports a fatal error. Only the first report is kept.
+    /// Reports a fatal error. Only the first report is kept and logged: later ones are its consequences, and
+    /// could follow the error that the process prints last.
     pub fn report(&self, reason: String) {
-        tracing::error!(%reason, "this member must stop");
         self.reason.send_if_modified(|first| {
-            let new = first.is_none();
-            first.get_or_insert(reason);
-            new
+            let is_first = first.is_none();
+            if is_first {
+                tracing::error!(%reason, "this member must stop");
+                *first = Some(reason);
+            }
+            is_first
         });
     }
 
