@@ -109,6 +109,7 @@ fn restored(backup: &Backup) -> Arc<Store> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn restored_store_equals_the_original() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("backup");

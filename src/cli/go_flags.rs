@@ -82,7 +82,7 @@ mod tests {
     fn serve_accepts_flags_with_a_single_dash() {
         let serve = Command::new("serve")
             .arg(arg!(--name <VALUE>).alias("called"))
-            .arg(arg!(-v));
+            .arg(arg!(verbose: -v));
         let rewrite = |line: &str| {
             let args = line.split(' ').map(OsString::from).collect();
             let words: Vec<String> = accept_single_dash_flags(&serve, args)

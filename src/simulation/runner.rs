@@ -265,7 +265,7 @@ fn injected_bug(name: &str) -> InjectedBug {
 fn same_seed_gives_identical_trace() {
     let (_dir, entropy) = entropy();
     let traces = [(); 2].map(|()| Run::of(4).execute(&entropy).trace);
-    assert!(traces[0].contains("all members serve"), "{}", traces[0]);
+    assert!(traces[0].contains("all members are serving"), "{}", traces[0]);
     assert_eq!(traces[0], traces[1]);
 }
 

@@ -98,6 +98,8 @@ impl Http {
                 let read = timeout(TIMEOUT, self.stream.read_exact(&mut answer.body)).await;
                 read.expect("timed out reading the body").ok()?;
             }
+            // "Not Modified" has no body.
+            None if answer.status == 304 => {}
             None => {
                 while let Some(chunk) = self.chunk().await {
                     answer.body.extend(chunk);

@@ -149,7 +149,7 @@ impl<'a> Replay<'a> {
         let before = self.past.at(revision - 1);
         let now = self.past.at(revision);
         Err(format!(
-            "nobody wrote revision {revision}: {before:?} became {now:?}"
+            "no client wrote revision {revision}: {before:?} became {now:?}"
         ))
     }
 

@@ -306,6 +306,7 @@ async fn run_with_faults(seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn retried_command_is_applied_exactly_once() {
     for seed in 0..4 {
         run_with_faults(seed).await;

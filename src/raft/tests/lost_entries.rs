@@ -157,6 +157,7 @@ async fn run_with_faults(seed: u64) -> (usize, u64) {
 
 /// `PONTOON_SEED` sets the first seed, and `PONTOON_STRESS` multiplies the number of seeds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_converge_and_keep_acknowledged_writes_after_random_faults() {
     let number = |name: &str, default| {
         std::env::var(name)

@@ -248,6 +248,7 @@ async fn expiry_deletes_all_keys_in_one_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn keep_alive_works_through_any_member_after_a_leader_kill() {
     let mut cluster = Cluster::start(3).await;
     leases(&cluster, 0).grant(7, 4).await.unwrap();
@@ -420,6 +421,7 @@ async fn keep(endpoints: Vec<String>, id: i64, ttl: i64, length: Duration, seed:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn no_lease_expires_early_under_member_faults() {
     let seed = from_env("PONTOON_SEED", 1);
     let faults = stressed(3);

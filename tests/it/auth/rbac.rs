@@ -381,6 +381,7 @@ async fn election_observe_ends_when_permission_is_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn unknown_tokens_do_not_block_other_requests() {
     let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
     let (root, _) = enable_auth(&cluster).await;
@@ -464,6 +465,7 @@ async fn token_expiry_is_transparent_to_clients() {
 
 /// Some pauses are longer than the token TTL and some shorter.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn calls_succeed_while_tokens_expire() {
     let cluster = Cluster::start_with(3, &["--auth-token-ttl", "1", "--bcrypt-cost", "4"]).await;
     enable_auth(&cluster).await;

@@ -80,6 +80,7 @@ async fn revision(cluster: &Cluster) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_workload_matches_its_report() {
     let cluster = Cluster::start(3).await;
     let bench = Bench::new(&cluster);

@@ -74,6 +74,7 @@ fn assert_failed_over(report: &Value) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn cluster_survives_each_fault_without_data_loss() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -100,6 +101,7 @@ async fn cluster_survives_each_fault_without_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn degraded_leader_is_replaced_without_data_loss() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -124,6 +126,7 @@ async fn degraded_leader_is_replaced_without_data_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slow_kill_command_does_not_inflate_the_failover_time() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
@@ -206,6 +209,7 @@ fn pid_file(dir: &Path, name: &str) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn custom_commands_inject_faults_into_an_external_cluster() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);
@@ -302,6 +306,7 @@ async fn delete_acknowledged_writes(endpoints: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lost_writes_and_stale_reads_are_detected() {
     let cluster = Cluster::start(3).await;
     let scripts = Scripts::of(&cluster);

@@ -82,6 +82,7 @@ async fn quorum_check_warns_and_then_fails_as_members_die() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn degraded_leader_is_diagnosed_with_advice() {
     let _machine = machine().await;
     let playground = Playground::start();

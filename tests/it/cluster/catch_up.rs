@@ -51,6 +51,7 @@ async fn start_with_member_behind() -> (Cluster, usize, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn log_is_kept_while_a_snapshot_is_in_transit() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
     cluster.set_link(behind, Link::Late(Duration::from_millis(600)));

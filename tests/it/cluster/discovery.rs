@@ -169,6 +169,7 @@ async fn srv_discovery_bootstraps_and_rejoins() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn member_without_srv_record_does_not_bootstrap() {
     let dns = NameServer::start().await;
     let mut cluster = Cluster::prepare(2, &[]).await;

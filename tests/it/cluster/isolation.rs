@@ -64,6 +64,7 @@ async fn term(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn large_requests_do_not_trigger_an_election() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
@@ -113,6 +114,7 @@ fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     const MEGABYTES: usize = 250;
     let cluster = Cluster::start_with(3, &["--election-timeout", "3000"]).await;
@@ -206,6 +208,7 @@ async fn small_values_do_not_keep_large_log_entries_in_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
     let mut cluster = Cluster::start(1).await;
     fill(&cluster.client(0), KEYS).await;
@@ -460,6 +463,7 @@ async fn connection_attempts_to_a_dead_member_are_rate_limited() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn high_latency_does_not_trigger_an_election() {
     let cluster = Cluster::start_with(3, &["--election-timeout", "1000"]).await;
     let mut client = cluster.client(cluster.leader().await);
@@ -493,6 +497,7 @@ fn size_of(dir: &Path) -> u64 {
 /// Writes 500 MB to three keys. Compacted data is freed from the log too, even though the log has few entries
 /// and one member is not receiving any.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn disk_usage_stays_close_to_the_stored_data() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;

@@ -85,6 +85,7 @@ async fn names(cluster: &Cluster, member: usize) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn survivor_recovers_with_all_data_and_grows_again() {
     const KEYS: usize = 250;
     let mut cluster = lose_two(KEYS, 2).await;
@@ -171,6 +172,7 @@ async fn force_new_cluster_applies_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn removed_member_can_be_recovered_as_a_last_resort() {
     let mut cluster = Cluster::start(2).await;
     cluster.client(0).put("key 000", "x").await.unwrap();

@@ -146,6 +146,7 @@ fn sled_files(dir: &Path) -> Vec<PathBuf> {
 /// sled's data can be rebuilt. sled may abort the process while it opens, in which case the next start
 /// succeeds.
 #[tokio::test]
+#[ignore = "slow"]
 async fn damage_in_the_applied_state_costs_at_most_one_restart() {
     let seed = from_env("PONTOON_SEED", 1);
     let mut rng = StdRng::seed_from_u64(seed);

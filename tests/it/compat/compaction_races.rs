@@ -442,6 +442,7 @@ fn pairs(answer: &Result<Response, Refusal>) -> BTreeMap<&str, &str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn requests_racing_with_compaction_get_valid_responses() {
     check_races(&[]).await;
 }

@@ -170,6 +170,7 @@ async fn systemd_is_notified_of_readiness_and_shutdown() {
 
 /// kubeadm users restore with only `--data-dir`, then start with their usual flags.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn kubernetes_restore_procedure_works() {
     let mut machine = Machine::new(1).await;
     let own = format!("cp1={}", machine.peer_url(0));

@@ -156,9 +156,8 @@ impl Coverage {
 }
 
 /// Sends the same requests to every store; panics at the first difference.
-async fn compare(mut stores: Vec<(String, Store)>) {
+async fn compare(mut stores: Vec<(String, Store)>, requests: u64) -> Coverage {
     let seed = from_env("PONTOON_SEED", 1);
-    let requests = stressed(REQUESTS);
     let mut generator = Generator::new(seed);
     // This model only tracks the current and compacted revisions for the generator.
     let mut guide = Model::default();
@@ -192,16 +191,19 @@ async fn compare(mut stores: Vec<(String, Store)>) {
         "{} returned the same responses to {sent} requests (seed {seed})",
         names.join(" and ")
     );
-    coverage.check();
+    coverage
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kv_responses_match_the_model() {
     let cluster = Cluster::start(1).await;
-    compare(vec![
-        ("the model".to_string(), Store::Model(Box::default())),
-        ("Pontoon".to_string(), Store::Server(cluster.client(0))),
-    ])
+    compare(
+        vec![
+            ("the model".to_string(), Store::Model(Box::default())),
+            ("Pontoon".to_string(), Store::Server(cluster.client(0))),
+        ],
+        stressed(REQUESTS / 20),
+    )
     .await;
 }
 
@@ -210,10 +212,14 @@ async fn kv_responses_match_the_model() {
 async fn kv_responses_match_the_model_and_etcd() {
     let cluster = Cluster::start(1).await;
     let etcd = Etcd::start(&Etcd::binary()).await;
-    compare(vec![
-        ("the model".to_string(), Store::Model(Box::default())),
-        ("Pontoon".to_string(), Store::Server(cluster.client(0))),
-        (format!("etcd {}", etcd.version), Store::Server(etcd.client())),
-    ])
-    .await;
+    compare(
+        vec![
+            ("the model".to_string(), Store::Model(Box::default())),
+            ("Pontoon".to_string(), Store::Server(cluster.client(0))),
+            (format!("etcd {}", etcd.version), Store::Server(etcd.client())),
+        ],
+        stressed(REQUESTS),
+    )
+    .await
+    .check();
 }

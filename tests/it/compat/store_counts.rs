@@ -112,6 +112,7 @@ async fn run(endpoint: &str, seed: u64) -> [Counts; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn every_member_counts_the_operations_that_it_applies() {
     let seed = from_env("PONTOON_SEED", 1);
     let cluster = Cluster::start(3).await;

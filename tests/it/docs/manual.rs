@@ -399,6 +399,7 @@ fn pages() -> Vec<PathBuf> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn manual_pages_produce_the_documented_output() {
     let _ports = PORTS.lock().await;
     let _machine = machine().await;

@@ -246,11 +246,7 @@ const CONSTANTS: [(&str, &str, &str); 18] = [
     ("Message from a client", "server/mod.rs", "GRPC_OVERHEAD_BYTES"),
     ("Transactions inside", "server/proposals/mod.rs", "MAX_TXN_DEPTH"),
     ("Time to live", "state/lease.rs", "MAX_TTL"),
-    (
-        "Time in which a client takes nothing",
-        "api/kv/range_stream.rs",
-        "MAX_STALL",
-    ),
+    ("Stall timeout", "api/kv/range_stream.rs", "MAX_STALL"),
     (
         "Watches of a member",
         "server/watches/registry.rs",

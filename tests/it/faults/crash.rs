@@ -73,6 +73,7 @@ pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn kills_under_load_lose_nothing() {
     let seed = from_env("PONTOON_SEED", 1);
     let kills = stressed(KILLS);

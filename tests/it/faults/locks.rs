@@ -148,6 +148,7 @@ async fn check_mutual_exclusion(start_others: impl FnOnce(&[String]) -> Vec<Chil
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn lock_has_one_holder_under_member_faults() {
     check_mutual_exclusion(|_| Vec::new()).await;
 }

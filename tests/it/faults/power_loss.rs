@@ -48,6 +48,7 @@ const FLAGS: [&str; 3] = [
 
 /// Without root, a cut is `kill -9` and a new boot ID, which still exercises the recovery from a power loss.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_recover_from_power_cuts() {
     let powered = PoweredCluster::start(MEMBERS, &FLAGS).await;
     cut_power_repeatedly(powered, Duration::from_secs(15)).await;

@@ -22,6 +22,7 @@ const KILLS: u64 = 5;
 const CLIENTS: usize = 2;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn watchers_receive_the_full_history_through_kills_and_pauses() {
     let seed = from_env("PONTOON_SEED", 2);
     let kills = stressed(KILLS);

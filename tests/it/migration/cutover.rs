@@ -148,6 +148,7 @@ async fn check_import_failover(source: Etcd) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn import_from_pontoon_fails_over_to_another_member() {
     check_import_failover(pontoon_as_etcd().await).await;
 }

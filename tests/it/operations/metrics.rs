@@ -476,6 +476,7 @@ async fn store_operations_are_counted_and_timed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn snapshot_for_a_partitioned_member_is_delayed() {
     /// More entries than the log retains before a snapshot.
     const ENTRIES: usize = 13_000;

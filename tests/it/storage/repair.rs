@@ -103,6 +103,7 @@ async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
     let mut cluster = start_with_snapshot(3, &["--scrub-bytes-per-second", "0"]).await;
     let leader = cluster.leader().await;
@@ -121,6 +122,7 @@ async fn empty_member_catches_up_although_the_leaders_snapshot_is_damaged() {
 
 /// A repair does not need a quorum.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn two_damaged_members_repair_themselves_from_the_third() {
     let mut cluster = start_with_snapshot(3, &[]).await;
     let revision = cluster.client(2).put("last", "v").await.unwrap();

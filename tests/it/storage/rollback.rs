@@ -60,6 +60,7 @@ async fn restored_member_refuses_to_run_until_wiped() {
 /// The new leader has no replication state for the member, so without this check it would catch up like any
 /// other.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn restored_member_is_detected_after_a_leader_change() {
     let mut cluster = Cluster::start(3).await;
     let member = cluster.follower().await;

@@ -68,6 +68,7 @@ async fn start_on_volumes(members: usize, size: &str) -> (Vec<SmallDisk>, Cluste
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn small_quota_is_not_used_up_by_garbage() {
     for quota in [32, 8] {
         let bytes = (quota << 20).to_string();

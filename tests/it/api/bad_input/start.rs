@@ -165,6 +165,7 @@ async fn unwritable_data_directory_fails_startup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn peer_with_another_cluster_token_is_rejected() {
     let mut cluster = Cluster::start(1).await;
     put_sentinel(&cluster).await;

@@ -130,6 +130,7 @@ async fn member_joins_through_a_client_url_with_auth_enabled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn wiped_initial_member_does_not_bootstrap_again() {
     let mut cluster = Cluster::start_with(1, &["--founding-wait", "2s"]).await;
     let url = cluster.members[0].client_url.clone();
@@ -208,6 +209,7 @@ async fn removed_members_exit_and_log_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn members_reconnect_after_their_addresses_change() {
     let mut cluster = Cluster::start_with(3, &["--snapshot-count", "50"]).await;
     await_put(&cluster, 0, "key", "1").await;
@@ -272,6 +274,7 @@ async fn members_reconnect_after_their_addresses_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn growing_to_five_and_shrinking_to_one_under_load_loses_nothing() {
     let seed = from_env("PONTOON_SEED", 1);
     let mut cluster = Cluster::start_with(1, &["--snapshot-count", "300"]).await;

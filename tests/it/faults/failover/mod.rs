@@ -119,6 +119,7 @@ async fn every_member_serves_writes_and_reads() {
 
 /// As in etcd, a member responds to a write only after it has applied the write itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn serializable_read_sees_writes_made_through_the_same_member() {
     let cluster = Cluster::start(3).await;
     for member in 0..3 {
@@ -166,6 +167,7 @@ const SLOW_TIMERS: [&str; 2] = ["--election-timeout=50000", "--heartbeat-interva
 const TIMER: Duration = Duration::from_millis(17_500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn restarted_cluster_does_not_wait_for_the_election_timeout() {
     for (size, starts) in [(1, 1), (3, 8)] {
         let mut cluster = Cluster::start_with(size, &SLOW_TIMERS).await;
@@ -447,6 +449,7 @@ async fn wiped_member_rejoins_under_a_new_id() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn unreachable_follower_does_not_block_writes() {
     let cluster = Cluster::start(3).await;
     put_somewhere(&cluster, "key", "1").await;

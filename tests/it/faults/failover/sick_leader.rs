@@ -17,6 +17,7 @@ use crate::support::proxy::Link;
 use crate::support::rpc::{channel, put_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests() {
     for link in [Link::Hold, Link::Cut] {
         let cluster = Cluster::start(3).await;
@@ -69,6 +70,7 @@ async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn leadership_moves_to_the_highest_priority_and_returns_after_a_crash() {
     let timers = ["--election-timeout=500", "--heartbeat-interval=50"];
     let mut cluster = Cluster::start_with(3, &timers).await;

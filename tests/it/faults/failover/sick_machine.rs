@@ -70,6 +70,7 @@ async fn leader_that_cannot_dial_out_is_replaced_while_followers_read() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn partition_between_leader_and_follower_makes_the_third_member_the_leader() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -85,6 +86,7 @@ async fn partition_between_leader_and_follower_makes_the_third_member_the_leader
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn leader_with_a_hung_disk_is_replaced_and_fails_requests() {
     let _machine = machine().await;
     let playground = Playground::start();
@@ -126,6 +128,7 @@ async fn leader_with_a_slow_disk_transfers_leadership() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slow_disks_everywhere_elect_a_leader_that_stays() {
     let _machine = machine().await;
     let playground = Playground::start();

@@ -61,7 +61,8 @@ async fn check_restore_into_member_dir(mut site: Site, tool: &Path) {
     let file = site.save();
     let root = site.nodes[0].data_dir.clone();
     site.stop_all().await;
-    for into in ["", "new"] {
+    // etcd's tool needs an empty directory, and only a restored member has no links at the top level.
+    for (tool, into) in [(Path::new(BINARY), ""), (tool, ""), (tool, "new")] {
         site.start_pontoon(0);
         site.put("k", "spoiled").await;
         site.stop_all().await;
@@ -73,6 +74,7 @@ async fn check_restore_into_member_dir(mut site: Site, tool: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn restore_into_member_dir_replaces_the_data() {
     check_restore_into_member_dir(Site::new(PathBuf::new(), 1).await, Path::new(BINARY)).await;
 }

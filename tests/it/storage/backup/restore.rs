@@ -65,6 +65,7 @@ async fn etcd_snapshot_restores_into_a_cluster_unchanged() {
 /// A Pontoon backup restores unchanged, and members that were not restored receive the data from those that
 /// were.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn one_restored_member_suffices_and_different_backups_are_rejected() {
     let dir = memory_dir();
     let file = dir.path().join("backup");

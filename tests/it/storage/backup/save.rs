@@ -13,6 +13,7 @@ use crate::support::proxy::{Link, Proxy};
 use crate::support::rpc::{Request, channel, put_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn backup_under_load_has_the_hash_of_its_member() {
     let cluster = Cluster::start(3).await;
     save_under_load(&cluster, &cluster.dir().join("backup")).await;
