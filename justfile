@@ -95,6 +95,6 @@ previous-release:
     [ ! -x "$binary" ] || exit 0
     source=$(mktemp -d)
     trap 'rm -rf "$source"' EXIT
-    git archive {{ previous_release }} | tar -x -C "$source"
+    git archive {{ previous_release }} | tar -x --touch -C "$source"
     cargo build --locked --manifest-path "$source/Cargo.toml" --target-dir target --features tokio/test-util
     mv target/debug/pontoon "$binary"

@@ -32,7 +32,7 @@ use crate::support::{from_env, stressed};
 /// The revision of the format 1 fixtures.
 const REVISION: i64 = 214;
 /// The time of the last change in the format 2 fixture.
-const FIXTURE_TIME: i64 = 0;
+const FIXTURE_TIME: i64 = 1_798_264_019_351;
 
 async fn range(client: &mut Client, key: &str, range_end: &str, revision: i64) -> Vec<(String, String)> {
     let request = RangeRequest {
