@@ -1,10 +1,13 @@
-//! The text format of lists and watches: one line for each key or event, with fields separated by tabs.
+//! The text format of lists, watches and history: one line for each key or change, with tabs between fields.
 
 use std::fmt::Write;
 
+use jiff::Timestamp;
 use pontoon_proto::pb::etcdserverpb::WatchResponse;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
+use pontoon_proto::pb::pontoon::client::stamp::Cause;
+use pontoon_proto::pb::pontoon::client::{Change, Stamp};
 use tonic::Status;
 
 /// The target size of a piece of text, in bytes. The last line may exceed it.
@@ -76,6 +79,47 @@ fn write_event(event: &Event, keys_only: bool, lines: &mut String) {
     lines.push('\n');
 }
 
+/// One line for each change: revision, time, user, client, kind, key and, for a put, the value.
+pub(super) fn history_lines(changes: &[Change], keys_only: bool) -> String {
+    let mut lines = String::new();
+    let unknown = Stamp::default();
+    for change in changes {
+        let Some(kv) = &change.kv else { continue };
+        let stamp = change.stamp.as_ref().unwrap_or(&unknown);
+        let time = format_time(stamp.time_ms);
+        let _ = write!(lines, "{}\t{}\t", kv.mod_revision, time.as_deref().unwrap_or("-"));
+        for name in [&stamp.user, &stamp.client] {
+            match name.as_str() {
+                "" => lines.push('-'),
+                // A user who is named `-` must not look anonymous.
+                "-" => lines.push_str("\\x2d"),
+                name => escape(name.as_bytes(), &mut lines),
+            }
+            lines.push('\t');
+        }
+        lines.push_str(match stamp.cause() {
+            _ if !change.deleted => "PUT\t",
+            Cause::Request => "DELETE\t",
+            Cause::LeaseRevoked => "LEASE_REVOKED\t",
+            Cause::LeaseExpired => "LEASE_EXPIRED\t",
+        });
+        escape(&kv.key, &mut lines);
+        if !change.deleted && !keys_only {
+            lines.push('\t');
+            escape(&kv.value, &mut lines);
+        }
+        lines.push('\n');
+    }
+    lines
+}
+
+/// Formats a recorded time as RFC 3339 in UTC, or returns `None` if there is none. The milliseconds are always
+/// included, so that passing the time to `at=` does not read the state before the change.
+pub(super) fn format_time(time_ms: i64) -> Option<String> {
+    let time = Timestamp::from_millisecond(time_ms).ok()?;
+    (time_ms != 0).then(|| format!("{time:.3}"))
+}
+
 /// Appends bytes as escaped text that contains no tabs or line breaks.
 fn escape(bytes: &[u8], line: &mut String) {
     for chunk in bytes.utf8_chunks() {
@@ -116,6 +160,30 @@ mod tests {
         let mut line = String::new();
         escape(b"a\tb\nc\\d\xff\xc3\xa4\r\0", &mut line);
         assert_eq!(line, "a\\tb\\nc\\\\d\\xffä\\r\0");
+    }
+
+    #[test]
+    fn history_lines_show_a_dash_for_unknown_fields() {
+        let change = |stamp| Change {
+            kv: Some(KeyValue {
+                key: Bytes::from_static(b"k"),
+                mod_revision: 7,
+                ..KeyValue::default()
+            }),
+            deleted: true,
+            stamp,
+            ..Change::default()
+        };
+        let stamp = Stamp {
+            time_ms: 1000,
+            user: "-".to_string(),
+            client: "a\tb".to_string(),
+            cause: Cause::LeaseExpired.into(),
+        };
+        assert_eq!(
+            history_lines(&[change(None), change(Some(stamp))], false),
+            "7\t-\t-\t-\tDELETE\tk\n7\t1970-01-01T00:00:01.000Z\t\\x2d\ta\\tb\tLEASE_EXPIRED\tk\n"
+        );
     }
 
     #[test]

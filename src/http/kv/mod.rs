@@ -6,6 +6,7 @@
 //! GET    /kv/co?prefix                      → colour⇥blue          one line for each key
 //! GET    /kv/co?prefix&keys                 → colour
 //! GET    /kv/colour?watch                   → 7⇥PUT⇥colour⇥blue    one line for each event, as it happens
+//! GET    /kv/colour?history                 → 7⇥TIME⇥USER⇥CLIENT⇥PUT⇥colour⇥blue    newest first
 //! DELETE /kv/colour                         → 1
 //! ```
 //!
@@ -15,7 +16,9 @@
 //!
 //! | parameter | effect |
 //! |---|---|
-//! | `rev=` | reads at this revision; with `watch`, starts there. To resume a watch, use the last line's revision plus one |
+//! | `rev=` | reads at this revision; with `history`, omits older changes; with `watch`, starts there. To resume a watch, use the last line's revision plus one |
+//! | `at=` | reads at the revision that was current at this RFC 3339 time |
+//! | `before=` | with `history`, continues at the position in the header `Pontoon-Next` |
 //! | `limit=` | limits the number of lines; the header `Pontoon-More: true` means that there are more |
 //! | `serializable` | reads locally, without the read barrier |
 //! | `ttl=` | attaches a new lease with this TTL in seconds |
@@ -26,8 +29,10 @@
 //! on a GET avoids resending an unchanged value (304). The header `Pontoon-Revision` is the revision of the
 //! store.
 //!
-//! [`request`] parses parameters and preconditions, and [`lines`] implements the text format.
+//! [`request`] parses parameters and preconditions, [`lines`] implements the text format, and [`history`]
+//! serves `?history` and `at=`.
 
+mod history;
 mod lines;
 mod request;
 
@@ -99,10 +104,14 @@ impl KvEndpoint {
     }
 
     async fn dispatch(&self, method: &Method, request: &KvRequest, body: Incoming) -> KvResult {
+        request.check_combination()?;
         match *method {
             Method::GET | Method::HEAD if request.query.is_set("watch") => self.watch(request).await,
-            Method::GET | Method::HEAD if request.query.is_set("prefix") => self.list(request).await,
-            Method::GET | Method::HEAD => self.get(request).await,
+            Method::GET | Method::HEAD if request.query.is_set("history") => self.history(request).await,
+            Method::GET | Method::HEAD => match request.query.get("at") {
+                Some(time) => self.read_at(request, time).await,
+                None => self.read(request, request.number("rev")?.unwrap_or(0)).await,
+            },
             Method::PUT | Method::POST => self.put(request, body).await,
             Method::DELETE => self.delete(request).await,
             _ => Ok(text_response(
@@ -116,10 +125,19 @@ impl KvEndpoint {
         KvClient::new(self.grpc.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    async fn get(&self, request: &KvRequest) -> KvResult {
+    /// Reads a key or prefix at a revision, or at the current one for 0.
+    async fn read(&self, request: &KvRequest, revision: i64) -> KvResult {
+        if request.query.is_set("prefix") {
+            self.list(request, revision).await
+        } else {
+            self.get(request, revision).await
+        }
+    }
+
+    async fn get(&self, request: &KvRequest, revision: i64) -> KvResult {
         let reply = self
             .kv()
-            .range(request.message(request.range()?))
+            .range(request.message(request.range(revision)?))
             .await?
             .into_inner();
         let Some(kv) = reply.kvs.into_iter().next() else {
@@ -156,13 +174,13 @@ impl KvEndpoint {
         Ok(with_revision_header(response, reply.header.as_ref()))
     }
 
-    async fn list(&self, request: &KvRequest) -> KvResult {
+    async fn list(&self, request: &KvRequest, revision: i64) -> KvResult {
         let keys_only = request.query.is_set("keys");
         let range = RangeRequest {
             range_end: prefix_end(&request.key),
             key: range_start(request.key.clone()),
             keys_only,
-            ..request.range()?
+            ..request.range(revision)?
         };
         let mut kv = self.kv();
         let range = request.message(range);
@@ -342,7 +360,17 @@ fn is_refused<T>(written: &Result<Option<T>, Status>) -> bool {
 /// The query parameters of a method.
 fn parameters(method: &Method) -> &'static [&'static str] {
     match *method {
-        Method::GET | Method::HEAD => &["prefix", "keys", "limit", "rev", "serializable", "watch"],
+        Method::GET | Method::HEAD => &[
+            "prefix",
+            "keys",
+            "limit",
+            "rev",
+            "at",
+            "serializable",
+            "watch",
+            "history",
+            "before",
+        ],
         Method::PUT | Method::POST => &["ttl", "lease"],
         _ => &["prefix"],
     }

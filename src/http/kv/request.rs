@@ -11,6 +11,15 @@ use tonic::Status;
 use crate::http::gateway::grpc_request;
 use crate::http::query::Query;
 
+/// Pairs of parameters that contradict each other.
+const CONFLICTS: [(&str, &str); 5] = [
+    ("history", "watch"),
+    ("history", "at"),
+    ("history", "serializable"),
+    ("at", "watch"),
+    ("at", "rev"),
+];
+
 /// The key, parameters and headers of one request.
 pub(super) struct KvRequest {
     pub(super) key: Bytes,
@@ -19,6 +28,23 @@ pub(super) struct KvRequest {
 }
 
 impl KvRequest {
+    /// Rejects combinations of parameters in which one would have to be ignored.
+    pub(super) fn check_combination(&self) -> Result<(), Status> {
+        let has = |name: &str| match name {
+            "at" | "rev" | "before" => self.query.get(name).is_some(),
+            switch => self.query.is_set(switch),
+        };
+        if let Some((one, other)) = CONFLICTS.into_iter().find(|&(one, other)| has(one) && has(other)) {
+            return Err(Status::invalid_argument(format!(
+                "the parameters {one} and {other} cannot be combined; remove one of them"
+            )));
+        }
+        if has("before") && !has("history") {
+            return Err(Status::invalid_argument("before= requires the parameter history"));
+        }
+        Ok(())
+    }
+
     /// Key and range end: a single key, or with `?prefix` all keys with that prefix.
     pub(super) fn keys(&self) -> (Bytes, Bytes) {
         if self.query.is_set("prefix") {
@@ -42,12 +68,12 @@ impl KvRequest {
         number.map_err(|_| Status::invalid_argument(format!("{name}= must be a number")))
     }
 
-    /// The range request for the key, with the parameters of the query.
-    pub(super) fn range(&self) -> Result<RangeRequest, Status> {
+    /// The range request for the key at a revision, with the parameters of the query.
+    pub(super) fn range(&self, revision: i64) -> Result<RangeRequest, Status> {
         Ok(RangeRequest {
             key: self.key.clone(),
             limit: self.number("limit")?.unwrap_or(0),
-            revision: self.number("rev")?.unwrap_or(0),
+            revision,
             serializable: self.query.is_set("serializable"),
             ..RangeRequest::default()
         })

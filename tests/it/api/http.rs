@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use jiff::Timestamp;
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -10,7 +11,7 @@ use tokio::net::TcpStream;
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http::{Answer, Http, ask, get, post};
 use crate::support::process::{free_port, wait_for};
-use crate::support::rpc::{channel, everything, put_request};
+use crate::support::rpc::{channel, enable_auth, everything, put_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_endpoints_report_why_a_member_is_unhealthy() {
@@ -192,6 +193,126 @@ async fn kv_endpoint_reads_and_writes_without_json() {
         (200, "2\n".to_string())
     );
     assert_eq!(get(url, "/kv/colour").await.status, 404);
+}
+
+/// The time of each line of a history response, and the lines without their times.
+fn split_times(response: &Answer) -> (Vec<String>, Vec<String>) {
+    assert_eq!(response.status, 200, "{}", response.text());
+    let split = |line: &str| {
+        let mut fields: Vec<&str> = line.split('\t').collect();
+        (fields.remove(1).to_string(), fields.join("|"))
+    };
+    response.text().lines().map(split).unzip()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kv_history_lists_changes_in_pages() {
+    let cluster = Cluster::start(1).await;
+    let url = &cluster.members[0].client_url;
+    ask(url, "PUT", "/kv/app/a", &[], b"one\ttwo\xff").await;
+    ask(url, "PUT", "/kv/app/b%0a", &[], b"").await;
+    ask(url, "DELETE", "/kv/app/?prefix", &[], b"").await;
+    post(url, "/v3/lease/grant", r#"{"ID":"10","TTL":"1000"}"#).await;
+    ask(url, "PUT", "/kv/app/lock?lease=a", &[], b"held").await;
+    post(url, "/v3/lease/revoke", r#"{"ID":"10"}"#).await;
+    ask(url, "PUT", "/kv/other", &[], b"x").await;
+    let all = [
+        "6|-|127.0.0.1|LEASE_REVOKED|app/lock",
+        "5|-|127.0.0.1|PUT|app/lock|held",
+        "4|-|127.0.0.1|DELETE|app/b\\n",
+        "4|-|127.0.0.1|DELETE|app/a",
+        "3|-|127.0.0.1|PUT|app/b\\n|",
+        "2|-|127.0.0.1|PUT|app/a|one\\ttwo\\xff",
+    ];
+    let lines = async |path: &str| split_times(&get(url, path).await).1;
+    assert_eq!(lines("/kv/app/?history&prefix").await, all);
+    assert_eq!(lines("/kv/app/a?history").await, [all[3], all[5]]);
+    assert_eq!(lines("/kv/app/?history&prefix&rev=5").await, all[..2]);
+    assert_eq!(lines("/kv/app/?history&prefix&before=4").await, all[4..]);
+    assert_eq!(
+        lines("/kv/?history&prefix&keys&limit=1").await,
+        ["7|-|127.0.0.1|PUT|other"]
+    );
+    assert!(lines("/kv/none?history").await.is_empty());
+
+    // The first page ends in the middle of revision 4.
+    let first = get(url, "/kv/app/?history&prefix&limit=3").await;
+    assert_eq!(split_times(&first).1, all[..3]);
+    assert_eq!(first.header("pontoon-more"), Some("true"));
+    let next = first.header("pontoon-next").unwrap();
+    let second = get(url, &format!("/kv/app/?history&prefix&limit=3&before={next}")).await;
+    assert_eq!(split_times(&second).1, all[3..]);
+    assert_eq!(second.header("pontoon-next"), None);
+
+    for (query, error) in [
+        ("history&before=x", "before= must be a revision"),
+        ("history&watch", "cannot be combined"),
+        ("before=4", "requires the parameter history"),
+    ] {
+        let response = get(url, &format!("/kv/app/a?{query}")).await;
+        assert_eq!(response.status, 400, "{query}");
+        assert!(response.text().contains(error), "{}", response.text());
+    }
+
+    post(url, "/v3/kv/compaction", r#"{"revision":"7"}"#).await;
+    let compacted = get(url, "/kv/app/?history&prefix").await;
+    assert_eq!(compacted.text(), "");
+    assert_eq!(compacted.header("pontoon-compact-revision"), Some("7"));
+    enable_auth(url, "secret").await;
+    assert_ne!(get(url, "/kv/other?history").await.status, 200);
+    let login = post(
+        url,
+        "/v3/auth/authenticate",
+        r#"{"name":"root","password":"secret"}"#,
+    )
+    .await
+    .json();
+    let token = [("authorization", login["token"].as_str().unwrap())];
+    ask(url, "DELETE", "/kv/other", &token, b"").await;
+    let as_root = ask(url, "GET", "/kv/other?history&limit=1", &token, b"").await;
+    assert_eq!(split_times(&as_root).1, ["8|root|127.0.0.1|DELETE|other"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kv_read_at_a_time_names_its_revision() {
+    let cluster = Cluster::start(1).await;
+    let url = &cluster.members[0].client_url;
+    let mut times = Vec::new();
+    for value in ["one", "two", "three"] {
+        ask(url, "PUT", "/kv/a", &[], value.as_bytes()).await;
+        let time = split_times(&get(url, "/kv/a?history").await).0.remove(0);
+        let written = time.parse::<Timestamp>().unwrap().as_millisecond();
+        wait_for(PATIENCE, "the next millisecond", || async {
+            (Timestamp::now().as_millisecond() > written).then_some(())
+        })
+        .await;
+        times.push(time);
+    }
+    let first = get(url, &format!("/kv/a?at={}", times[0])).await;
+    assert_eq!(first.text(), "one");
+    assert_eq!(first.header("pontoon-at-revision"), Some("2"));
+    assert_eq!(first.header("pontoon-at-time"), Some(times[0].as_str()));
+    let with_offset = times[1].replace('Z', "+00:00");
+    let second = get(url, &format!("/kv/?prefix&at={with_offset}")).await;
+    assert_eq!(second.text(), "a\ttwo\n");
+    assert_eq!(second.header("pontoon-at-revision"), Some("3"));
+    let empty = get(url, "/kv/a?at=2001-01-01T00:00:00Z").await;
+    assert_eq!(
+        (empty.status, empty.header("pontoon-at-revision")),
+        (404, Some("1"))
+    );
+
+    post(url, "/v3/kv/compaction", r#"{"revision":"3"}"#).await;
+    let compacted = format!("history before revision 3, written at {}, is compacted", times[1]);
+    for (time, error) in [
+        (times[0].as_str(), compacted.as_str()),
+        ("yesterday", "at= must be an RFC 3339 time"),
+        ("2001-01-01T00:00:00Z&rev=3", "cannot be combined"),
+    ] {
+        let response = get(url, &format!("/kv/a?at={time}")).await;
+        assert_eq!(response.status, 400, "{time}");
+        assert!(response.text().contains(error), "{}", response.text());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
