@@ -113,8 +113,8 @@ pub(super) fn history_lines(changes: &[Change], keys_only: bool) -> String {
     lines
 }
 
-/// Formats a recorded time as RFC 3339 in UTC, or returns `None` if there is none. The milliseconds are always
-/// included, so that passing the time to `at=` does not read the state before the change.
+/// Formats a recorded time as RFC 3339 in UTC, or returns `None` if there is none. The milliseconds are
+/// always included, so that passing the time to `at=` does not read the state before the change.
 pub(super) fn format_time(time_ms: i64) -> Option<String> {
     let time = Timestamp::from_millisecond(time_ms).ok()?;
     (time_ms != 0).then(|| format!("{time:.3}"))
