@@ -30,6 +30,7 @@ macro_rules! files {
 files! {
     "/", "index.html", HTML;
     "/ui/style.css", "style.css", STYLE;
+    "/ui/keys.css", "keys.css", STYLE;
     "/ui/icon.svg", "icon.svg", IMAGE;
     "/ui/app.js", "app.js", SCRIPT;
     "/ui/canary.js", "canary.js", SCRIPT;
@@ -39,6 +40,14 @@ files! {
     "/ui/faults.js", "faults.js", SCRIPT;
     "/ui/feed.js", "feed.js", SCRIPT;
     "/ui/incident.js", "incident.js", SCRIPT;
+    "/ui/key-bytes.js", "key-bytes.js", SCRIPT;
+    "/ui/key-changes.js", "key-changes.js", SCRIPT;
+    "/ui/key-diff.js", "key-diff.js", SCRIPT;
+    "/ui/key-editor.js", "key-editor.js", SCRIPT;
+    "/ui/key-history.js", "key-history.js", SCRIPT;
+    "/ui/key-restore.js", "key-restore.js", SCRIPT;
+    "/ui/key-tree.js", "key-tree.js", SCRIPT;
+    "/ui/key-watch.js", "key-watch.js", SCRIPT;
     "/ui/keys.js", "keys.js", SCRIPT;
     "/ui/log.js", "log.js", SCRIPT;
     "/ui/members.js", "members.js", SCRIPT;
@@ -116,7 +125,7 @@ mod tests {
     #[test]
     fn the_page_is_small_and_loads_nothing_from_other_sites() {
         let size: usize = FILES.iter().map(|(_, _, text)| text.len()).sum();
-        assert!(size < 120_000, "{size} bytes");
+        assert!(size < 160_000, "{size} bytes");
         for (path, _, text) in FILES.iter().filter(|(path, _, _)| *path != "/ui/icon.svg") {
             let text = text.replace("http://www.w3.org/2000/svg", "");
             assert!(!text.contains("http://") && !text.contains("https://"), "{path}");

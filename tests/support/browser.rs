@@ -165,7 +165,18 @@ impl Browser {
 
     /// Returns a PNG screenshot of the window.
     pub async fn picture(&self) -> Vec<u8> {
-        let path = format!("{}/screenshot", self.session);
+        self.screenshot(&self.session).await
+    }
+
+    /// Returns a PNG screenshot of one element.
+    pub async fn picture_of(&self, selector: &str) -> Vec<u8> {
+        let element = self.element(selector).await;
+        self.screenshot(&format!("{}/element/{element}", self.session))
+            .await
+    }
+
+    async fn screenshot(&self, subject: &str) -> Vec<u8> {
+        let path = format!("{subject}/screenshot");
         let picture = value(ask(&self.endpoint, "GET", &path, &[], b"").await);
         let picture = picture.as_str().unwrap();
         BASE64_STANDARD.decode(picture).unwrap()

@@ -117,6 +117,7 @@ feed.addEventListener("hello", ({ detail }) => {
   faults.connect(detail.control);
   // `pontoon cluster` is for experiments, so canary writes start enabled.
   if (detail.control && !wasConnected) setCanary(true);
+  if (!wasConnected) keys.start(detail.auth);
   wasConnected = true;
 });
 
@@ -239,7 +240,7 @@ $("login").querySelector("form").addEventListener("submit", async (event) => {
     $("password").value = "";
     setText($("login-open"), $("user").value);
     $("login").close();
-    keys.list();
+    keys.reset();
   } catch (error) {
     setText($("login-says"), error.message);
   }

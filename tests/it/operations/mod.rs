@@ -1,5 +1,6 @@
 //! Configuration and monitoring of a member.
 
+mod key_browser;
 mod metrics;
 mod page;
 mod settings;

@@ -95,7 +95,7 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
         browser.click("#edit button[type=submit]").await;
         let script = format!(
             "return document.getElementById('edit-says').textContent.startsWith('put at revision') \
-             && document.querySelectorAll('#history tbody tr').length === {versions}"
+             && document.querySelectorAll('#versions tr').length === {versions}"
         );
         browser.wait("the key to be written", &script).await;
     }
@@ -115,7 +115,7 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
     .await;
     assert_eq!(
         browser
-            .run("return document.querySelectorAll('#keys b').length")
+            .run("return document.querySelectorAll('#browser b').length")
             .await,
         0,
         "values must be escaped"
