@@ -76,7 +76,7 @@ generate:
 
 # Retake the README's screenshots
 screenshots:
-    PONTOON_PICTURES=docs/img cargo test --release --test it operations::page -- --include-ignored
+    PONTOON_PICTURES=docs/img cargo test --release --test it -- --include-ignored operations::page operations::key_browser
 
 # Compare throughput, latency and memory with etcd
 bench *args:

@@ -4,7 +4,7 @@ use http::Request;
 use tonic::Status;
 
 /// Parameters that need no value.
-const SWITCHES: [&str; 4] = ["prefix", "keys", "serializable", "watch"];
+const SWITCHES: [&str; 5] = ["history", "prefix", "keys", "serializable", "watch"];
 
 /// The parameters of a query string. A parameter may have no value, as in `?prefix`.
 pub(super) struct Query(Vec<(String, String)>);
