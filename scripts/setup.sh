@@ -37,3 +37,10 @@ for tool in just cargo-deny; do
         cargo install --locked --root "$tools" "$tool"
     fi
 done
+
+# The archive tests use `rclone serve s3`, which is newer than the rclone in Debian 12.
+if [[ $(rclone serve s3 --help 2>/dev/null) != *--auth-key* ]]; then
+    micromamba create -qy -p "$tools/rclone" -c conda-forge rclone ||
+        { echo "install rclone 1.65 or later, or micromamba" >&2 && exit 1; }
+    ln -sf "$tools/rclone/bin/rclone" "$tools/bin/"
+fi

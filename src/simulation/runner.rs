@@ -308,13 +308,13 @@ fn simulated_clusters_pass_all_checks() {
 
 /// Each injected bug, and a seed that finds it.
 const FOUND_BY: [(InjectedBug, u64); 27] = [
-    (InjectedBug::LeaderRestore, 8),
+    (InjectedBug::LeaderRestore, 13),
     (InjectedBug::ReadWithoutQuorum, 10),
     (InjectedBug::ReadFromFollower, 1),
     (InjectedBug::ReadBeforeApply, 5),
     (InjectedBug::VoteNotSaved, 1),
     (InjectedBug::AppendBeforeDisk, 7),
-    (InjectedBug::WriteRepeated, 8),
+    (InjectedBug::WriteRepeated, 5),
     (InjectedBug::LeaseForgotten, 3),
     (InjectedBug::LeaseCutShort, 9),
     (InjectedBug::WatchSkipsSnapshot, 25),
@@ -327,14 +327,14 @@ const FOUND_BY: [(InjectedBug, u64); 27] = [
     (InjectedBug::SyncErrorIgnored, 20),
     (InjectedBug::SnapshotNotSynced, 8),
     (InjectedBug::IndexAfterData, 1),
-    (InjectedBug::StateTrusted, 188),
+    (InjectedBug::StateTrusted, 13),
     (InjectedBug::IdReused, 3),
     (InjectedBug::GcTrustsRecordKeys, 15),
     (InjectedBug::GcReadsDeadRecords, 15),
     (InjectedBug::UnusedStateLeaks, 21),
     (InjectedBug::LogPurgedInTransit, 21),
     (InjectedBug::SickLeaderStays, 2),
-    (InjectedBug::StampFromOwnClock, 1),
+    (InjectedBug::StampFromOwnClock, 2),
 ];
 
 /// Any change to the server's timing changes what a seed does. So if a seed no longer finds its bug, the test

@@ -80,10 +80,10 @@ struct Block {
 }
 
 impl Block {
-    /// Returns the third-party program that the block needs. `break` marks the README's failover.
+    /// Returns the third-party program that the block needs. `break` and `undo` mark sections of the README.
     fn program(&self) -> Option<&str> {
         let kind = self.kind.as_str();
-        (!["", "break"].contains(&kind)).then_some(kind)
+        (!["", "break", "undo"].contains(&kind)).then_some(kind)
     }
 }
 
@@ -192,6 +192,7 @@ async fn follow_readme(with_programs: bool) {
             }
             "" => "OK\nhello\nworld\n",
             "break" => "OK\nhello\nstill here\n",
+            "undo" => "1\nREVISION",
             "etcdctl" => "OK\nhello\nagain\n",
             "curl" => "OK\nblue\ncolour\tblue\n{\"header\":{\"cluster_id\":",
             other => panic!("unknown block kind {other}"),
@@ -202,6 +203,10 @@ async fn follow_readme(with_programs: bool) {
         assert!(
             output.status.success() && stdout.starts_with(expected),
             "{text}\n{stdout}{stderr}"
+        );
+        assert!(
+            kind != "undo" || stdout.ends_with("Reverted 1 key at revision 4\n"),
+            "{stdout}"
         );
         has_failed_over |= kind == "break";
     }
