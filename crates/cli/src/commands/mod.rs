@@ -10,6 +10,7 @@ mod endpoint;
 mod explain;
 mod kv;
 mod lease;
+mod local_data;
 mod lock;
 mod maintenance;
 mod member;
@@ -23,6 +24,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Subcommand};
 use pontoon_proto::ETCD_VERSION;
 
+pub use self::local_data::{ArchiveOptions, ArchiveQuery, BackupPairs, KeyRange, LocalData};
 use crate::terminal::context::{Context, GlobalOptions};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -113,8 +115,10 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
         self,
         global: &GlobalOptions,
         run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+        local_data: &impl LocalData,
     ) -> ExitCode {
-        self.dispatch(global, run_snapshot).await.unwrap_or_else(|error| {
+        let result = self.dispatch(global, run_snapshot, local_data).await;
+        result.unwrap_or_else(|error| {
             if !error.message.is_empty() {
                 output::error_line(format!("Error: {}", error.message));
                 print_explain_hint(&error.message);
@@ -127,6 +131,7 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
         self,
         global: &GlobalOptions,
         run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+        _local_data: &impl LocalData,
     ) -> Result<ExitCode, CommandError> {
         let context = || Context::new(global, None);
         let success = |()| ExitCode::SUCCESS;

@@ -15,3 +15,4 @@ pub(crate) mod password;
 pub(crate) mod shown;
 pub(crate) mod signals;
 pub mod text_file;
+pub mod time;

@@ -1,0 +1,78 @@
+//! The interface to backups and archives, for `revert --from` and `history --archive`.
+//!
+//! Reading those files needs the storage code, which this crate does not depend on. The `pontoon` binary
+//! implements [`LocalData`] and passes it to [`Command::run`](super::Command::run).
+
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::pb::pontoon::client::Change;
+
+use crate::terminal::error::CommandError;
+
+/// Reads data that is stored outside the cluster.
+pub trait LocalData {
+    /// Returns the live key-value pairs of `range` in a backup file.
+    fn backup_pairs(&self, file: &Path, range: &KeyRange) -> Result<BackupPairs, CommandError>;
+
+    /// Returns the newest changes in an archive that match `query`, newest first.
+    fn archived_changes(
+        &self,
+        query: &ArchiveQuery<'_>,
+    ) -> impl Future<Output = Result<Vec<Change>, CommandError>>;
+}
+
+/// A key or a range of keys, as in a `RangeRequest`.
+#[derive(Clone, Debug)]
+pub struct KeyRange {
+    pub key: Bytes,
+    /// Empty for the single key `key`, and `\0` for all keys from `key` on.
+    pub range_end: Bytes,
+}
+
+impl KeyRange {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match &self.range_end[..] {
+            b"" => *key == self.key,
+            b"\0" => key >= &self.key[..],
+            end => key >= &self.key[..] && key < end,
+        }
+    }
+}
+
+/// A range of keys in a backup.
+pub struct BackupPairs {
+    /// The revision of the backup.
+    pub revision: i64,
+    /// The pairs in key order, with their values and leases.
+    pub pairs: Box<dyn Iterator<Item = Result<KeyValue, CommandError>>>,
+}
+
+/// Selects changes in an archive.
+pub struct ArchiveQuery<'a> {
+    /// A directory, or `s3://BUCKET/PREFIX`.
+    pub location: &'a str,
+    pub options: &'a ArchiveOptions,
+    pub range: &'a KeyRange,
+    /// The maximum number of changes; at least 1.
+    pub limit: usize,
+    /// If set, selects only changes whose stamp is not earlier. In milliseconds since the Unix epoch.
+    pub min_time_ms: Option<i64>,
+}
+
+// The options of every command that reads an archive. A doc comment would replace those commands' help.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct ArchiveOptions {
+    /// File with the archive's encryption key
+    // The global option `--key` has the ID `key_file`.
+    #[arg(id = "archive_key_file", long = "key-file", value_name = "FILE")]
+    pub key_file: Option<PathBuf>,
+    /// Cluster ID in hexadecimal; required if the archive holds several clusters
+    #[arg(id = "archive_cluster", long = "cluster", value_name = "ID", value_parser = parse_cluster_id)]
+    pub cluster: Option<u64>,
+}
+
+fn parse_cluster_id(text: &str) -> Result<u64, String> {
+    u64::from_str_radix(text, 16).map_err(|error| format!("{error}; expected a hexadecimal cluster ID"))
+}
