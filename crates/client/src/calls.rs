@@ -7,9 +7,11 @@ use pontoon_proto::pb::etcdserverpb::lease_client::LeaseClient;
 use pontoon_proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::pb::etcdserverpb::request_op::Request as Op;
 use pontoon_proto::pb::etcdserverpb::*;
+use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
 use pontoon_proto::pb::pontoon::client::user_keys_client::UserKeysClient;
 use pontoon_proto::pb::pontoon::client::{
-    AddKeyRequest, AddKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
+    AddKeyRequest, AddKeyResponse, ListHistoryRequest, ListHistoryResponse, ListKeysRequest,
+    ListKeysResponse, RevisionAtRequest, RevisionAtResponse, RevokeKeyRequest, RevokeKeyResponse,
 };
 use pontoon_proto::pb::v3electionpb::election_client::ElectionClient;
 use pontoon_proto::pb::v3electionpb::{
@@ -48,6 +50,10 @@ fn kv(channel: Channel) -> KvClient<Channel> {
         .max_encoding_message_size(usize::MAX)
 }
 
+fn history(channel: Channel) -> HistoryClient<Channel> {
+    HistoryClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
 calls! {
     /// Reads a range.
     range(kv, range, RangeRequest) -> RangeResponse, Idempotent;
@@ -57,6 +63,11 @@ calls! {
     delete_range(kv, delete_range, DeleteRangeRequest) -> DeleteRangeResponse, Never;
     /// Compacts the history up to a revision.
     compact(kv, compact, CompactionRequest) -> CompactionResponse, Never;
+
+    /// Lists one page of the versions of a range, newest first. etcd responds with `UNIMPLEMENTED`.
+    history(history, list, ListHistoryRequest) -> ListHistoryResponse, Idempotent;
+    /// Finds the revision that was current at a time. etcd responds with `UNIMPLEMENTED`.
+    revision_at(history, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
 
     /// Revokes a lease.
     lease_revoke(LeaseClient::new, lease_revoke, LeaseRevokeRequest) -> LeaseRevokeResponse, Never;
