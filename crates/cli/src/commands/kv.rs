@@ -11,6 +11,7 @@ use pontoon_proto::pb::etcdserverpb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse,
 };
 
+use super::history::resolve;
 use crate::terminal::args::{
     OPEN_END, bytes_parser, is_serializable, parse_decimal, parse_lease_id, prefix_range,
 };
@@ -18,6 +19,7 @@ use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::format::{OutputFormat, Style, delete_lines, pair_lines, put_lines};
 use crate::terminal::output;
+use crate::terminal::time::Time;
 
 const EXAMPLES_GET: &str = "\
 Examples:
@@ -25,6 +27,7 @@ Examples:
   pontoon get users/ --prefix --keys-only
   pontoon get users/a users/m                  from users/a up to, not including, users/m
   pontoon get counter --rev 17 -w json         as it was at revision 17
+  pontoon get counter --at 15m                 as it was 15 minutes ago
   pontoon get --fail lock/owner > /dev/null || echo nobody";
 
 const EXAMPLES_PUT: &str = "\
@@ -56,6 +59,9 @@ pub struct GetArgs {
     /// Read at this revision
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     rev: Option<i64>,
+    /// Read at this time, such as 15m, 09:14 or 2026-12-19T09:14:00Z
+    #[arg(long, value_name = "TIME", conflicts_with = "rev")]
+    at: Option<Time>,
     /// Sort order: ASCEND or DESCEND
     #[arg(long, value_name = "VALUE")]
     order: Option<String>,
@@ -172,6 +178,12 @@ fn key_range(
 }
 
 pub fn get_request(args: GetArgs) -> Result<RangeRequest, CommandError> {
+    // `get` resolves the time before it builds the request.
+    if args.at.is_some() {
+        return Err(CommandError::bad_arguments(
+            "--at is not supported in a transaction: use --rev",
+        ));
+    }
     let (key, range_end) = key_range(args.key, args.range_end, args.prefix, args.from_key)?;
     let sort_order = match args.order.unwrap_or_default().to_uppercase().as_str() {
         "" => SortOrder::None,
@@ -219,7 +231,10 @@ pub fn get_request(args: GetArgs) -> Result<RangeRequest, CommandError> {
     })
 }
 
-pub async fn get(context: &Context, args: GetArgs) -> Result<ExitCode, CommandError> {
+pub async fn get(context: &Context, mut args: GetArgs) -> Result<ExitCode, CommandError> {
+    if let Some(time) = args.at.take() {
+        args.rev = Some(resolve::revision_at(context, time).await?);
+    }
     let GetArgs {
         print_value_only,
         stream,

@@ -62,7 +62,7 @@ pub struct ArchiveQuery<'a> {
 }
 
 // The options of every command that reads an archive. A doc comment would replace those commands' help.
-#[derive(clap::Args, Clone, Debug, Default)]
+#[derive(clap::Args, Clone, Debug, Default, PartialEq)]
 pub struct ArchiveOptions {
     /// File with the archive's encryption key
     // The global option `--key` has the ID `key_file`.

@@ -8,6 +8,7 @@ mod browse;
 mod check;
 mod endpoint;
 mod explain;
+mod history;
 mod kv;
 mod lease;
 mod local_data;
@@ -55,6 +56,9 @@ pub enum Command<Snapshot: Subcommand> {
     Ls(browse::LsArgs),
     Tree(browse::TreeArgs),
     Exists(browse::ExistsArgs),
+    History(history::list::Args),
+    Diff(history::diff::Args),
+    Revert(history::revert::Args),
     #[command(subcommand)]
     Lease(lease::Command),
     Lock(lock::LockArgs),
@@ -131,7 +135,7 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
         self,
         global: &GlobalOptions,
         run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
-        _local_data: &impl LocalData,
+        local_data: &impl LocalData,
     ) -> Result<ExitCode, CommandError> {
         let context = || Context::new(global, None);
         let success = |()| ExitCode::SUCCESS;
@@ -145,6 +149,9 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
             Self::Ls(args) => browse::ls(&context().await?, args).await,
             Self::Tree(args) => browse::tree(&context().await?, args).await,
             Self::Exists(args) => browse::exists(&context().await?, args).await,
+            Self::History(args) => history::list::run(&context().await?, args, local_data).await,
+            Self::Diff(args) => history::diff::run(&context().await?, args).await,
+            Self::Revert(args) => history::revert::run(&context().await?, global, args, local_data).await,
             Self::Lease(command) => lease::run(&context().await?, command).await.map(success),
             Self::Lock(args) => lock::lock(&context().await?, args).await,
             Self::Elect(args) => lock::elect(&context().await?, args).await,

@@ -100,6 +100,8 @@ pub struct GlobalOptions {
     #[arg(long, value_name = "VALUE")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     insecure_discovery: Option<String>,
+    #[arg(skip)]
+    connection_arguments: Vec<String>,
 }
 
 /// The state that a command needs in addition to its own arguments.
@@ -192,7 +194,16 @@ impl GlobalOptions {
                 _ => arg,
             }
         });
-        GlobalOptions::from_arg_matches(&command.try_get_matches_from(["pontoon"])?)
+        Ok(GlobalOptions {
+            connection_arguments: connection_arguments(matches),
+            ..GlobalOptions::from_arg_matches(&command.try_get_matches_from(["pontoon"])?)?
+        })
+    }
+
+    /// The options from the command line that a suggested command needs to reach the same cluster. Passwords
+    /// and tokens are left out.
+    pub(crate) fn connection_arguments(&self) -> &[String] {
+        &self.connection_arguments
     }
 
     /// The SSH key to authenticate with, if `--identity` or `key_user` is set.
@@ -272,6 +283,25 @@ impl GlobalOptions {
             )),
         }
     }
+}
+
+fn connection_arguments(matches: &ArgMatches) -> Vec<String> {
+    let command = GlobalOptions::command();
+    let given = command
+        .get_arguments()
+        .filter(|arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine));
+    let words = given.filter_map(|arg| {
+        let values = matches.get_raw(arg.get_id().as_str())?;
+        let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
+        let value = values.join(",");
+        match arg.get_long()? {
+            "password" | "auth-jwt-token" | "write-out" | "hex" | "debug" => None,
+            "user" => Some(format!("--user={}", value.split(':').next()?)),
+            name if arg.get_action().takes_values() => Some(format!("--{name}={value}")),
+            name => Some(format!("--{name}")),
+        }
+    });
+    words.collect()
 }
 
 /// An empty option means the same as an absent one.

@@ -150,7 +150,7 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "A read or watch requested a revision that has been compacted, for example by \
              --auto-compaction-retention.",
             "Read the current state, and watch from its revision. If this happens often, retain more \
-             history.",
+             history. To recover older values, see docs/operating/archive.md.",
         ),
         Error::FutureRevision => (
             "The revision comes from another cluster, or from before a backup was restored.",

@@ -167,6 +167,48 @@ pub(super) const OTHERS: &[Other] = &[
         next: "Run pontoon elect --listen NAME to see the leader, and campaign again.",
     },
     Other {
+        code: "no-history",
+        texts: &["the server does not record history"],
+        grpc: "Unimplemented",
+        meaning: "The server has no History service, so it cannot list versions or resolve a time.",
+        cause: "The endpoint is etcd, or a member that runs an older version of Pontoon.",
+        next: "Use get, diff or revert with --rev, or upgrade all members.",
+    },
+    Other {
+        code: "time-not-recorded",
+        texts: &["no time is recorded for revision"],
+        grpc: "none",
+        meaning: "The time precedes the first revision that has a recorded time.",
+        cause: "The earlier revisions were written by etcd, or before all members were upgraded.",
+        next: "Find the revision with pontoon history KEY, and use --rev.",
+    },
+    Other {
+        code: "future-stamp",
+        texts: &["has a recorded time in the future"],
+        grpc: "none",
+        meaning: "The time cannot be resolved reliably, because the next revision's time is in the future.",
+        cause: "The leader's clock was ahead when it wrote that revision, or this machine's clock is behind.",
+        next: "Find the revision with pontoon history KEY, and use --rev. Synchronize the clocks.",
+    },
+    Other {
+        code: "revert-conflict",
+        texts: &["a key in the plan was changed concurrently"],
+        grpc: "none",
+        meaning: "A transaction of the revert was not applied, because it would have overwritten a newer \
+             change.",
+        cause: "Another client wrote one of the keys after the plan was made.",
+        next: "Run the printed command, which skips the changed keys. To revert those too, stop the other \
+             client and review a new plan.",
+    },
+    Other {
+        code: "revert-too-large",
+        texts: &["is too large for one transaction"],
+        grpc: "none",
+        meaning: "The revert exceeds the members' --max-txn-ops or --max-request-bytes.",
+        cause: "The plan has more than 128 keys or 1.5 MiB, which are the default limits.",
+        next: "Add --in-batches, which is not atomic, or revert a longer prefix, or raise the limits.",
+    },
+    Other {
         code: "backup-failed",
         texts: &[
             "cannot write the backup",

@@ -7,6 +7,7 @@
 mod auth;
 mod cluster;
 mod endpoint;
+mod history;
 mod kv;
 mod lease;
 mod watch;
@@ -16,6 +17,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 pub use cluster::{alarm_lines, alarm_name, member_lines};
 pub use endpoint::{EndpointHash, EndpointHealth, EndpointStatus, PerEndpoint, size};
+pub use history::{as_text, history_lines, key_label, value_preview};
+pub(crate) use kv::json_kv;
 pub use kv::{Style, delete_lines, pair_lines, put_lines, txn_lines};
 use pontoon_proto::pb::etcdserverpb::ResponseHeader;
 use serde_json::{Map, Value, json};

@@ -1,0 +1,102 @@
+//! `diff`: shows how values have changed since a time or a revision.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use pontoon_proto::pb::mvccpb::KeyValue;
+use serde_json::json;
+use similar::TextDiff;
+
+use super::differences::{Difference, Differences};
+use super::pairs::Pairs;
+use super::{Keys, Record, count_keys, resolve};
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+use crate::terminal::format::{Style, as_text, json_kv, key_label};
+use crate::terminal::output;
+use crate::terminal::time::Time;
+
+/// After this long on one value, the diff is still correct, but may not be the shortest.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(1);
+
+const EXAMPLES: &str = "\
+Examples:
+  pontoon diff app/ --prefix --since 15m
+  pontoon diff app/config --rev 17
+  pontoon diff app/ --prefix --since 09:14 -w json     one line per key";
+
+/// Show how values have changed since a time or a revision
+#[derive(clap::Args)]
+#[group(skip)]
+#[command(after_help = EXAMPLES, group = clap::ArgGroup::new("then").required(true))]
+pub struct Args {
+    #[command(flatten)]
+    keys: Keys,
+    /// Compare with this time, such as 15m, 09:14 or 2026-12-19T09:14:00Z
+    #[arg(long, value_name = "TIME", group = "then")]
+    since: Option<Time>,
+    /// Compare with this revision
+    #[arg(long, value_name = "N", group = "then", value_parser = clap::value_parser!(i64).range(1..))]
+    rev: Option<i64>,
+}
+
+pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
+    Record::check_format(context)?;
+    let revision = match args.since {
+        Some(time) => resolve::revision_at(context, time).await?,
+        None => args.rev.expect("clap requires --since or --rev"),
+    };
+    let range = args.keys.range();
+    let mut differences = Differences {
+        then: Pairs::at(&context.client, &range, revision).await?,
+        now: Pairs::at(&context.client, &range, 0).await?,
+    };
+    let mut count = 0;
+    while let Some(difference) = differences.next().await? {
+        if value(&difference.then) == value(&difference.now) {
+            continue;
+        }
+        count += 1;
+        let record = Record(json!({
+            "then": difference.then.as_ref().map(json_kv),
+            "now": difference.now.as_ref().map(json_kv),
+        }));
+        context.print(describe(&difference, context.style).into_bytes(), &record)?;
+    }
+    output::error_line(format!(
+        "{} changed between revisions {revision} and {}",
+        count_keys(count),
+        differences.now.revision()
+    ));
+    if count == 0 {
+        args.keys.suggest_prefix();
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn value(pair: &Option<KeyValue>) -> Option<&[u8]> {
+    pair.as_ref().map(|pair| &pair.value[..])
+}
+
+/// Returns a unified diff, or a summary line if either value is binary.
+fn describe(difference: &Difference, style: Style) -> String {
+    let Difference { key, then, now } = difference;
+    let key = key_label(key, style);
+    let text = |pair| as_text(value(pair).unwrap_or_default());
+    let (Some(old), Some(new)) = (text(then), text(now)) else {
+        let size = |pair| value(pair).map_or("absent".to_string(), |value| format!("{} bytes", value.len()));
+        return format!("Binary value {key} differs: {} -> {}\n", size(then), size(now));
+    };
+    let label = |pair: &Option<KeyValue>| match pair {
+        Some(pair) => format!("{key}\trevision {}", pair.mod_revision),
+        None => format!("{key}\tabsent"),
+    };
+    // Most values have no final newline, so mention it only if it was added or removed.
+    let newline_changed = then.is_some() && now.is_some() && old.ends_with('\n') != new.ends_with('\n');
+    let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old, new);
+    let hunks = diff
+        .unified_diff()
+        .missing_newline_hint(newline_changed)
+        .to_string();
+    format!("--- {}\n+++ {}\n{hunks}", label(then), label(now))
+}

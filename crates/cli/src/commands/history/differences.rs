@@ -1,0 +1,40 @@
+//! Compares two states of a range by merging their pairs in key order, so that neither has to fit in memory.
+
+use bytes::Bytes;
+use pontoon_proto::pb::mvccpb::KeyValue;
+
+use super::pairs::Pairs;
+use crate::terminal::error::CommandError;
+
+/// A key whose existence, value or lease differs.
+pub struct Difference {
+    pub key: Bytes,
+    pub then: Option<KeyValue>,
+    pub now: Option<KeyValue>,
+}
+
+/// The differences between an earlier state and the current one.
+pub struct Differences<'a> {
+    pub then: Pairs<'a>,
+    pub now: Pairs<'a>,
+}
+
+impl Differences<'_> {
+    pub async fn next(&mut self) -> Result<Option<Difference>, CommandError> {
+        loop {
+            let heads = [self.then.peek().await?, self.now.peek().await?];
+            let Some(key) = heads.into_iter().flatten().map(|pair| &pair.key).min().cloned() else {
+                return Ok(None);
+            };
+            let then = self.then.take(&key).await?;
+            let now = self.now.take(&key).await?;
+            if then.as_ref().map(content) != now.as_ref().map(content) {
+                return Ok(Some(Difference { key, then, now }));
+            }
+        }
+    }
+}
+
+fn content(pair: &KeyValue) -> (&Bytes, i64) {
+    (&pair.value, pair.lease)
+}

@@ -1,0 +1,102 @@
+//! History and undo: `history`, `diff`, `revert`, and the `--at` option of `get`.
+//!
+//! Only two steps need Pontoon's History service: listing versions ([`list`]) and finding the revision at a
+//! time ([`resolve`]). `diff` and `revert` otherwise use ordinary reads and transactions, so with `--rev` they
+//! also work against etcd.
+
+pub mod diff;
+mod differences;
+pub mod list;
+mod pairs;
+pub mod resolve;
+pub mod revert;
+
+use bytes::Bytes;
+use pontoon_client::ClientError;
+use serde_json::Value;
+use tonic::Code;
+
+use super::KeyRange;
+use crate::terminal::args::{bytes_parser, prefix_range};
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+use crate::terminal::format::{OutputFormat, Printable};
+use crate::terminal::output;
+
+/// The fix for every error about compacted history.
+const USE_THE_ARCHIVE: &str = "if the cluster has an archive, `pontoon archive extract` writes a backup of \
+                               that point, which `pontoon revert --from` accepts";
+
+// The keys that a command applies to.
+#[derive(clap::Args)]
+struct Keys {
+    /// The key
+    #[arg(value_parser = bytes_parser())]
+    key: Bytes,
+    /// Select all keys with the prefix KEY
+    #[arg(long)]
+    prefix: bool,
+}
+
+impl Keys {
+    fn range(&self) -> KeyRange {
+        let (key, range_end) = if self.prefix {
+            prefix_range(self.key.clone())
+        } else {
+            (self.key.clone(), Bytes::new())
+        };
+        KeyRange { key, range_end }
+    }
+
+    /// Call this when nothing was found: a forgotten `--prefix` would look like there was no change.
+    fn suggest_prefix(&self) {
+        if !self.prefix && self.key.ends_with(b"/") {
+            output::error_line("KEY selects a single key; add --prefix to select the keys under it");
+        }
+    }
+}
+
+/// One item of output that can be too long to collect. With `-w json`, each item is a line.
+struct Record(Value);
+
+impl Record {
+    /// Rejects the formats that cannot be streamed, before the command has done anything.
+    fn check_format(context: &Context) -> Result<(), CommandError> {
+        match context.format {
+            OutputFormat::Simple | OutputFormat::Json => Ok(()),
+            _ => Err(context.unsupported_format()),
+        }
+    }
+}
+
+impl Printable for Record {
+    fn json(&self) -> Value {
+        self.0.clone()
+    }
+}
+
+fn is_unimplemented(error: &ClientError) -> bool {
+    error.code() == Some(Code::Unimplemented)
+}
+
+/// Converts an error from the History service.
+fn service_error(error: ClientError) -> CommandError {
+    if is_unimplemented(&error) {
+        CommandError::other(
+            "the server does not record history, because it is etcd or an older Pontoon; `get`, `diff` and \
+             `revert` still work with --rev",
+        )
+    } else {
+        error.into()
+    }
+}
+
+/// Formats a count such as `1 key` or `2 keys`.
+fn count_keys(count: usize) -> String {
+    format!("{count} {}", if count == 1 { "key" } else { "keys" })
+}
+
+/// The smallest key after `key`.
+fn key_after(key: &[u8]) -> Bytes {
+    [key, b"\0"].concat().into()
+}

@@ -1,0 +1,126 @@
+//! Reads the key-value pairs of a range in key order, one page at a time, from a revision or from a backup.
+
+use std::collections::VecDeque;
+
+use pontoon_client::{Client, ClientError};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
+use pontoon_proto::pb::mvccpb::KeyValue;
+
+use super::{USE_THE_ARCHIVE, key_after};
+use crate::commands::{BackupPairs, KeyRange};
+use crate::terminal::error::CommandError;
+
+/// A range request limits keys, not bytes. So pages start small, and grow while their pairs are small.
+const FIRST_PAGE_KEYS: i64 = 16;
+const MAX_PAGE_KEYS: i64 = 1000;
+const PAGE_BYTES: usize = 8 << 20;
+
+/// A cursor over the pairs of a range at one revision.
+pub struct Pairs<'a> {
+    revision: i64,
+    page: VecDeque<KeyValue>,
+    source: Source<'a>,
+}
+
+enum Source<'a> {
+    /// The request is that for the next page.
+    Cluster(&'a Client, RangeRequest),
+    Backup(BackupPairs),
+    Exhausted,
+}
+
+impl<'a> Pairs<'a> {
+    /// Reads at `revision`, or at the current revision if it is 0.
+    pub async fn at(client: &'a Client, range: &KeyRange, revision: i64) -> Result<Pairs<'a>, CommandError> {
+        let request = RangeRequest {
+            key: range.key.clone(),
+            range_end: range.range_end.clone(),
+            revision,
+            limit: FIRST_PAGE_KEYS,
+            ..RangeRequest::default()
+        };
+        let mut pairs = Pairs {
+            revision,
+            page: VecDeque::new(),
+            source: Source::Cluster(client, request),
+        };
+        pairs.read_page().await?;
+        Ok(pairs)
+    }
+
+    pub fn of_backup(backup: BackupPairs) -> Pairs<'a> {
+        Pairs {
+            revision: backup.revision,
+            page: VecDeque::new(),
+            source: Source::Backup(backup),
+        }
+    }
+
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Returns the next pair without consuming it.
+    pub async fn peek(&mut self) -> Result<Option<&KeyValue>, CommandError> {
+        if self.page.is_empty() {
+            self.read_page().await?;
+        }
+        Ok(self.page.front())
+    }
+
+    /// Consumes all pairs up to and including `key`, and returns the pair of that key if it exists.
+    pub async fn take(&mut self, key: &[u8]) -> Result<Option<KeyValue>, CommandError> {
+        while self.peek().await?.is_some_and(|next| &next.key[..] <= key) {
+            if let Some(pair) = self.page.pop_front().filter(|pair| pair.key == key) {
+                return Ok(Some(pair));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_page(&mut self) -> Result<(), CommandError> {
+        match &mut self.source {
+            Source::Exhausted => {}
+            Source::Backup(backup) => match backup.pairs.next() {
+                Some(pair) => self.page.push_back(pair?),
+                None => self.source = Source::Exhausted,
+            },
+            Source::Cluster(client, request) => {
+                let response = client.range(request.clone()).await;
+                let response = response.map_err(|error| read_error(error, request.revision))?;
+                if self.revision == 0 {
+                    self.revision = response.header.map_or(0, |header| header.revision);
+                }
+                match response.kvs.last() {
+                    Some(last) if response.more => {
+                        request.key = key_after(&last.key);
+                        request.revision = self.revision;
+                        request.limit = next_limit(&response.kvs);
+                    }
+                    _ => self.source = Source::Exhausted,
+                }
+                self.page = response.kvs.into();
+            }
+        }
+        Ok(())
+    }
+}
+
+fn next_limit(page: &[KeyValue]) -> i64 {
+    let largest = page.iter().map(|pair| pair.key.len() + pair.value.len()).max();
+    let fitting = PAGE_BYTES / largest.unwrap_or(0).max(1);
+    (fitting.min(4 * page.len()) as i64).clamp(1, MAX_PAGE_KEYS)
+}
+
+fn read_error(error: ClientError, revision: i64) -> CommandError {
+    match error.to_string() {
+        text if text == Error::Compacted.text() => {
+            CommandError::other(format!("revision {revision} is compacted; {USE_THE_ARCHIVE}"))
+        }
+        text if text == Error::FutureRevision.text() => {
+            CommandError::other(format!("cannot read revision {revision}: {text}"))
+        }
+        _ => error.into(),
+    }
+}

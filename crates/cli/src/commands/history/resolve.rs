@@ -1,0 +1,114 @@
+//! Resolves a time to a revision, and reports that revision on stderr.
+//!
+//! Times come from the leaders' clocks, which may have been wrong. So the user always sees the revision and
+//! its recorded time, and a result that a clock in the future has distorted is rejected.
+
+use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
+use pontoon_proto::pb::pontoon::client::{RevisionAtRequest, RevisionAtResponse};
+
+use super::{USE_THE_ARCHIVE, service_error};
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+use crate::terminal::output;
+use crate::terminal::time::{Time, format_time};
+
+/// How far the leader's clock may be ahead of this machine's before a stamp counts as being in the future.
+const CLOCK_SKEW_MS: i64 = 5_000;
+
+/// Returns the revision that was current at `time`.
+pub async fn revision_at(context: &Context, time: Time) -> Result<i64, CommandError> {
+    let found = look_up(context, time).await?;
+    let revision = found.revision;
+    match found.outcome() {
+        Outcome::Found => {
+            output::error_line(format!("{time} is {}", describe(&found)));
+            Ok(revision)
+        }
+        Outcome::Compacted => Err(CommandError::other(format!(
+            "{time} is before the retained history, which is compacted up to {}; {USE_THE_ARCHIVE}",
+            describe(&found)
+        ))),
+        Outcome::NotRecorded => Err(CommandError::other(format!(
+            "no time is recorded for revision {revision} or earlier, so {time} cannot be resolved; use \
+             --rev {revision} for the last of those revisions"
+        ))),
+    }
+}
+
+/// Returns the first revision that was written at or after `time`, or `None` if that revision is compacted.
+pub(super) async fn first_revision_since(context: &Context, time: Time) -> Result<Option<i64>, CommandError> {
+    let just_before = Time {
+        millis: time.millis - 1,
+    };
+    let found = look_up(context, just_before).await?;
+    let (note, first) = match found.outcome() {
+        Outcome::Found => ("after", Some(found.revision + 1)),
+        Outcome::Compacted => ("before the compacted", None),
+        Outcome::NotRecorded => (
+            "before the recorded times, which begin after",
+            Some(found.revision + 1),
+        ),
+    };
+    output::error_line(format!("{time} is {note} {}", describe(&found)));
+    Ok(first)
+}
+
+pub(super) fn reject_future(time: Time) -> Result<(), CommandError> {
+    let now = Time::now();
+    if time > now {
+        return Err(CommandError::bad_arguments(format!(
+            "{time} is in the future: it is now {now}; check the date and the time zone"
+        )));
+    }
+    Ok(())
+}
+
+async fn look_up(context: &Context, time: Time) -> Result<RevisionAtResponse, CommandError> {
+    reject_future(time)?;
+    let request = RevisionAtRequest { time_ms: time.millis };
+    let found = context.client.revision_at(request).await.map_err(service_error)?;
+    check_successor(&found, Time::now())?;
+    Ok(found)
+}
+
+/// A revision with a time in the future may really have been written before the requested time.
+fn check_successor(found: &RevisionAtResponse, now: Time) -> Result<(), CommandError> {
+    if found.next_time_ms > now.millis + CLOCK_SKEW_MS {
+        return Err(CommandError::other(format!(
+            "revision {} has a recorded time in the future, {}, so the leader's clock or this machine's is \
+             unreliable; find the revision with `pontoon history KEY`, and use --rev",
+            found.revision + 1,
+            format_time(found.next_time_ms)
+        )));
+    }
+    Ok(())
+}
+
+fn describe(found: &RevisionAtResponse) -> String {
+    match (found.revision, found.time_ms) {
+        (1, _) => "revision 1, the empty store".to_string(),
+        (revision, 0) => format!("revision {revision}"),
+        (revision, time_ms) => format!("revision {revision}, written at {}", format_time(time_ms)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successor_in_the_future_is_rejected() {
+        let check = |next_time_ms| {
+            let found = RevisionAtResponse {
+                revision: 7,
+                next_time_ms,
+                ..RevisionAtResponse::default()
+            };
+            check_successor(&found, Time { millis: 1_000_000 })
+        };
+        assert!(check(0).is_ok());
+        assert!(check(1_001_000).is_ok());
+        let message = check(2_000_000).unwrap_err().message;
+        assert!(message.starts_with("revision 8 has a recorded time in the future"));
+    }
+}

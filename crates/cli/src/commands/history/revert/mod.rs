@@ -1,0 +1,213 @@
+//! `revert`: writes the earlier values of keys back.
+//!
+//! A revert is not a special operation. It compares the target state with the current one, prints the
+//! resulting [`plan`], and writes it with ordinary transactions ([`apply`]). Permissions, quotas and watches
+//! work as for any write, and a revert can itself be reverted.
+//!
+//! A plan can be larger than memory. It depends only on fixed revisions, so a revert in batches computes it
+//! twice with the same result: once to print it, and once to apply it.
+
+mod apply;
+mod command_line;
+mod plan;
+mod report;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use self::apply::{Applied, Batch, DEFAULT_REQUEST_BYTES, Failure, Limit};
+use self::command_line::CommandLines;
+use self::plan::{Plan, Target};
+use self::report::Totals;
+use super::{Keys, Record, count_keys, resolve};
+use crate::commands::LocalData;
+use crate::terminal::context::{Context, GlobalOptions};
+use crate::terminal::error::{CommandError, exit};
+use crate::terminal::output;
+use crate::terminal::time::Time;
+
+/// A larger plan is not kept in memory, and needs `--in-batches` whatever the server's limits are.
+const MAX_TRANSACTION_BYTES: usize = 32 << 20;
+
+const HELP: &str = "\
+Prints a plan, and applies it with --yes. The plan is one transaction, which fails if one of its keys \
+changes in the meantime. Keys that had a lease then, or have one now, are skipped.
+
+Examples:
+  pontoon revert app/ --prefix --at 15m              print the plan
+  pontoon revert app/ --prefix --rev 9119 --yes
+  pontoon revert app/ --prefix --from backup.db --in-batches --yes";
+
+/// Restore keys to their values at a time, at a revision or in a backup
+#[derive(clap::Args)]
+#[group(skip)]
+#[command(after_help = HELP, group = clap::ArgGroup::new("target").required(true))]
+pub struct Args {
+    #[command(flatten)]
+    keys: Keys,
+    /// Restore the values at this time, such as 15m, 09:14 or 2026-12-19T09:14:00Z
+    #[arg(long, value_name = "TIME", group = "target")]
+    at: Option<Time>,
+    /// Restore the values at this revision
+    #[arg(long, value_name = "N", group = "target", value_parser = clap::value_parser!(i64).range(1..))]
+    rev: Option<i64>,
+    /// Restore the values in this backup file
+    #[arg(long, value_name = "FILE", group = "target")]
+    from: Option<PathBuf>,
+    /// Skip keys that have changed after this revision, such as that of a plan you have reviewed
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
+    keep_after: Option<i64>,
+    /// Use as many transactions as the plan needs; the revert is then not atomic
+    #[arg(long)]
+    in_batches: bool,
+    /// Apply the plan
+    #[arg(long)]
+    yes: bool,
+}
+
+pub async fn run(
+    context: &Context,
+    global: &GlobalOptions,
+    args: Args,
+    local_data: &impl LocalData,
+) -> Result<ExitCode, CommandError> {
+    Record::check_format(context)?;
+    let target = match (args.at, &args.from) {
+        (Some(time), _) => Target::Revision(resolve::revision_at(context, time).await?),
+        (_, Some(file)) => Target::Backup(file.clone()),
+        _ => Target::Revision(args.rev.expect("clap requires --at, --rev or --from")),
+    };
+    let range = args.keys.range();
+    let plan_at = |now| Plan::new(&context.client, local_data, &range, &target, now, args.keep_after);
+    let mut plan = plan_at(0).await?;
+    let revisions = plan.revisions();
+    let commands = CommandLines::new(global, &args.keys, &target, revisions.keep_after);
+
+    let printed = print_plan(context, &mut plan).await;
+    // A closed pipe normally counts as success, but here it would hide that the plan was not applied.
+    let (totals, whole_plan) = printed.map_err(|error| match error.code {
+        0 if args.yes => CommandError::new(exit::IO, "cannot print the plan, so nothing was written"),
+        _ => error,
+    })?;
+    if totals.writes() == 0 {
+        output::error_line("Nothing to revert.");
+        args.keys.suggest_prefix();
+        return Ok(ExitCode::SUCCESS);
+    }
+    if !args.yes {
+        print_next_step(context, &commands, whole_plan.as_ref(), args.in_batches).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (applied, undo_revision) = if args.in_batches {
+        let plan = plan_at(revisions.now).await?;
+        if plan.revisions() != revisions {
+            return Err(CommandError::other(
+                "--from: the file was replaced after the plan was printed; run the command again",
+            ));
+        }
+        let applied = apply_in_batches(context, &commands, plan, totals.writes()).await?;
+        // An earlier run may have written some of the batches.
+        (applied, revisions.keep_after)
+    } else {
+        let applied = apply_at_once(context, &commands, whole_plan).await?;
+        (applied, applied.revision - 1)
+    };
+    report::print_applied(context, applied, undo_revision)?;
+    output::error_line(format!("To undo this revert: {}", commands.undo(undo_revision)));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the plan's totals, and its writes unless they exceed [`MAX_TRANSACTION_BYTES`].
+async fn print_plan(context: &Context, plan: &mut Plan<'_>) -> Result<(Totals, Option<Batch>), CommandError> {
+    let mut totals = Totals::default();
+    let mut whole_plan = Some(Batch::default());
+    while let Some(step) = plan.next().await? {
+        report::print_step(context, &step, plan.revisions())?;
+        totals.add(step.action);
+        if let Some(batch) = &mut whole_plan {
+            batch.add(&step);
+        }
+        whole_plan = whole_plan.filter(|batch| batch.bytes() <= MAX_TRANSACTION_BYTES);
+    }
+    report::print_totals(context, &totals, plan.revisions())?;
+    Ok((totals, whole_plan))
+}
+
+async fn print_next_step(
+    context: &Context,
+    commands: &CommandLines,
+    whole_plan: Option<&Batch>,
+    in_batches: bool,
+) -> Result<(), CommandError> {
+    let needs_batches = match whole_plan {
+        Some(batch) => batch.has_too_many_operations(&context.client).await?,
+        None => true,
+    };
+    if needs_batches {
+        output::error_line("The plan is too large for one transaction. In batches, it is not atomic.");
+    } else if !in_batches && whole_plan.is_some_and(|batch| batch.bytes() > DEFAULT_REQUEST_BYTES) {
+        output::error_line(
+            "The plan exceeds the default --max-request-bytes, so it may need --in-batches, which is not \
+             atomic.",
+        );
+    }
+    output::error_line(format!(
+        "Nothing was written. To apply this plan: {}",
+        commands.apply(in_batches || needs_batches)
+    ));
+    Ok(())
+}
+
+async fn apply_at_once(
+    context: &Context,
+    commands: &CommandLines,
+    whole_plan: Option<Batch>,
+) -> Result<Applied, CommandError> {
+    let result = match whole_plan {
+        Some(batch) => batch.commit(&context.client).await,
+        None => Err(Failure::TooLarge(Limit::Bytes)),
+    };
+    result.map_err(|failure| match failure {
+        Failure::TooLarge(_) => CommandError::other(format!(
+            "the plan is too large for one transaction, so nothing was written\n\
+             To apply it in batches, which is not atomic: {}",
+            commands.apply(true)
+        )),
+        Failure::Conflict => CommandError::other(format!(
+            "a key in the plan was changed concurrently, so nothing was written\n\
+             To revert the other keys: {}",
+            commands.apply(false)
+        )),
+        Failure::Request(error) if error.is_retryable() => {
+            let mut error = CommandError::from(error);
+            error.message += "\nThe plan may or may not have been applied. It is safe to retry: ";
+            error.message += &commands.apply(false);
+            error
+        }
+        Failure::Request(error) => error.into(),
+    })
+}
+
+async fn apply_in_batches(
+    context: &Context,
+    commands: &CommandLines,
+    plan: Plan<'_>,
+    writes: usize,
+) -> Result<Applied, CommandError> {
+    let resume = commands.apply(true);
+    // Printed first, so that it is available however the process ends.
+    output::error_line(format!(
+        "Reverting in batches. This is not atomic: clients can see a partly reverted state.\n\
+         To resume after an interruption: {resume}"
+    ));
+    let mut applied = Applied::default();
+    let result = apply::in_batches(&context.client, plan, writes, &mut applied).await;
+    result.map(|()| applied).map_err(|mut error| {
+        error.message += &format!(
+            "\nThe revert stopped after {} of {}. To resume: {resume}",
+            applied.keys,
+            count_keys(writes)
+        );
+        error
+    })
+}

@@ -1,0 +1,191 @@
+//! Decides what a revert does with each key that differs from the target.
+//!
+//! Two kinds of keys are skipped. Writing a key that had or has a lease could resurrect a released lock, or
+//! remove a held one. And a key that changed after `--keep-after` was not in the plan that the user reviewed,
+//! so a later or resumed run leaves it alone.
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+
+use pontoon_client::Client;
+use pontoon_proto::pb::pontoon::client::ListHistoryRequest;
+
+use crate::commands::history::differences::{Difference, Differences};
+use crate::commands::history::list::continue_after;
+use crate::commands::history::pairs::Pairs;
+use crate::commands::history::{is_unimplemented, key_after};
+use crate::commands::{KeyRange, LocalData};
+use crate::terminal::error::CommandError;
+
+/// Steps are planned in groups, which end when they reach one of these sizes.
+const GROUP_STEPS: usize = 500;
+const GROUP_BYTES: usize = 4 << 20;
+
+/// The state to restore.
+pub enum Target {
+    Revision(i64),
+    Backup(PathBuf),
+}
+
+/// The revisions that determine a plan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Revisions {
+    pub target: i64,
+    /// The revision at which the current state is read.
+    pub now: i64,
+    /// Changes after this revision are kept. Equal to `now`, unless `--keep-after` is given.
+    pub keep_after: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    Create,
+    Update,
+    Delete,
+    Skip(Reason),
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    HasLease,
+    HadLease,
+    Changed,
+}
+
+pub struct Step {
+    pub action: Action,
+    pub difference: Difference,
+}
+
+/// The steps of a revert, in key order.
+pub struct Plan<'a> {
+    client: &'a Client,
+    differences: Differences<'a>,
+    /// The state at `--keep-after`, if there have been writes since.
+    reviewed: Option<Pairs<'a>>,
+    group: VecDeque<Step>,
+}
+
+impl<'a> Plan<'a> {
+    /// Plans against the revision `now`, or against the current revision if it is 0.
+    pub async fn new(
+        client: &'a Client,
+        local_data: &impl LocalData,
+        range: &KeyRange,
+        target: &Target,
+        now: i64,
+        keep_after: Option<i64>,
+    ) -> Result<Plan<'a>, CommandError> {
+        let then = match target {
+            Target::Revision(revision) => Pairs::at(client, range, *revision).await?,
+            Target::Backup(file) => Pairs::of_backup(local_data.backup_pairs(file, range)?),
+        };
+        let now = Pairs::at(client, range, now).await?;
+        let reviewed = match keep_after.filter(|revision| *revision != now.revision()) {
+            Some(revision) => Some(Pairs::at(client, range, revision).await.map_err(|mut error| {
+                error.message = format!(
+                    "cannot read the keys at --keep-after {revision}: {}\n\
+                     To review a new plan, omit --keep-after and --yes.",
+                    error.message
+                );
+                error
+            })?),
+            None => None,
+        };
+        Ok(Plan {
+            client,
+            differences: Differences { then, now },
+            reviewed,
+            group: VecDeque::new(),
+        })
+    }
+
+    pub fn revisions(&self) -> Revisions {
+        let now = self.differences.now.revision();
+        Revisions {
+            target: self.differences.then.revision(),
+            now,
+            keep_after: self.reviewed.as_ref().map_or(now, Pairs::revision),
+        }
+    }
+
+    pub async fn next(&mut self) -> Result<Option<Step>, CommandError> {
+        if self.group.is_empty() {
+            self.plan_group().await?;
+        }
+        Ok(self.group.pop_front())
+    }
+
+    async fn plan_group(&mut self) -> Result<(), CommandError> {
+        let mut bytes = 0;
+        while self.group.len() < GROUP_STEPS
+            && bytes < GROUP_BYTES
+            && let Some(difference) = self.differences.next().await?
+        {
+            let pairs = difference.then.iter().chain(&difference.now);
+            bytes += pairs.map(|pair| pair.key.len() + pair.value.len()).sum::<usize>();
+            let action = self.decide(&difference).await?;
+            self.group.push_back(Step { action, difference });
+        }
+        if self.reviewed.is_some() {
+            self.skip_keys_deleted_again().await?;
+        }
+        Ok(())
+    }
+
+    async fn decide(&mut self, difference: &Difference) -> Result<Action, CommandError> {
+        let mut has_changed = false;
+        if let Some(reviewed) = &mut self.reviewed {
+            let before = reviewed
+                .take(&difference.key)
+                .await?
+                .map(|pair| pair.mod_revision);
+            has_changed = before != difference.now.as_ref().map(|pair| pair.mod_revision);
+        }
+        Ok(match (&difference.then, &difference.now) {
+            (_, Some(now)) if now.lease != 0 => Action::Skip(Reason::HasLease),
+            (Some(then), _) if then.lease != 0 => Action::Skip(Reason::HadLease),
+            _ if has_changed => Action::Skip(Reason::Changed),
+            (None, _) => Action::Delete,
+            (_, None) => Action::Create,
+            _ => Action::Update,
+        })
+    }
+
+    /// A key that an interrupted run restored, and that a client then deleted, is absent at both revisions.
+    /// Only the history shows that it changed. On etcd, which has none, the key stays in the plan.
+    async fn skip_keys_deleted_again(&mut self) -> Result<(), CommandError> {
+        let revisions = self.revisions();
+        let mut created = self.group.iter().filter(|step| step.action == Action::Create);
+        let Some(first) = created.next() else {
+            return Ok(());
+        };
+        let mut request = ListHistoryRequest {
+            key: first.difference.key.clone(),
+            range_end: key_after(&created.next_back().unwrap_or(first).difference.key),
+            min_revision: revisions.keep_after + 1,
+            before_revision: revisions.now + 1,
+            keys_only: true,
+            ..ListHistoryRequest::default()
+        };
+        loop {
+            let page = match self.client.history(request.clone()).await {
+                Err(error) if is_unimplemented(&error) => return Ok(()),
+                page => page?,
+            };
+            for pair in page.changes.iter().filter_map(|change| change.kv.as_ref()) {
+                if let Ok(index) = self
+                    .group
+                    .binary_search_by(|step| step.difference.key.cmp(&pair.key))
+                    && self.group[index].action == Action::Create
+                {
+                    self.group[index].action = Action::Skip(Reason::Changed);
+                }
+            }
+            match page.changes.last() {
+                Some(last) if page.more => continue_after(&mut request, last),
+                _ => return Ok(()),
+            }
+        }
+    }
+}

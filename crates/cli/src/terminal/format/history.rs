@@ -1,0 +1,204 @@
+//! The history of keys, and short forms of keys and values that fit on one line.
+
+use pontoon_proto::pb::pontoon::client::stamp::Cause;
+use pontoon_proto::pb::pontoon::client::{Change, ListHistoryResponse, Stamp};
+use prost::Message;
+use serde_json::{Value, json};
+
+use super::kv::{json_kv, kv_fields};
+use super::{Fields, Printable, Style, json_header, json_object_omitempty, quote, table};
+use crate::terminal::shown::{needs_escape, shown};
+use crate::terminal::time::format_time;
+
+const HEAD: [&str; 6] = ["REVISION", "TIME", "USER", "CLIENT", "KEY", "CHANGE"];
+const KEY_COLUMN: usize = 4;
+/// A preview shows at most this many characters of a value.
+const PREVIEW_CHARS: usize = 48;
+
+/// Returns a value as text, unless it is binary: invalid UTF-8, or with unusual control characters.
+pub fn as_text(value: &[u8]) -> Option<&str> {
+    let is_binary = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
+    std::str::from_utf8(value)
+        .ok()
+        .filter(|text| !text.contains(is_binary))
+}
+
+/// Returns a whole key, quoted if it could otherwise be misread or break the line.
+pub fn key_label(key: &[u8], style: Style) -> String {
+    if style.hex {
+        return key.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+    }
+    match std::str::from_utf8(key) {
+        Ok(text) if !text.is_empty() && text.trim() == text && !text.contains(needs_escape) => {
+            text.to_string()
+        }
+        _ => quote(key),
+    }
+}
+
+/// Returns the beginning of a value, with its size if that is not all of it.
+pub fn value_preview(value: &[u8], style: Style) -> String {
+    let end = match as_text(value) {
+        _ if style.hex => value.len().min(PREVIEW_CHARS / 4),
+        Some(text) => text
+            .char_indices()
+            .nth(PREVIEW_CHARS)
+            .map_or(text.len(), |(index, _)| index),
+        None => return format!("(binary, {} bytes)", value.len()),
+    };
+    let start = key_label(&value[..end], style);
+    if end < value.len() {
+        format!("{start}... ({} bytes)", value.len())
+    } else {
+        start
+    }
+}
+
+/// The `simple` format: aligned columns under a heading, or nothing if there are no changes.
+pub fn history_lines(changes: &[Change], with_keys: bool, style: Style) -> String {
+    if changes.is_empty() {
+        return String::new();
+    }
+    let mut rows = vec![HEAD.map(str::to_string)];
+    rows.extend(changes.iter().map(|change| row(change, style)));
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: [usize; HEAD.len()] = std::array::from_fn(|column| width(column).unwrap_or(0));
+    let mut out = String::new();
+    for row in &rows {
+        let [padded @ .., last] = row;
+        for (column, cell) in padded.iter().enumerate() {
+            if with_keys || column != KEY_COLUMN {
+                out += cell;
+                out += &" ".repeat(widths[column] - cell.chars().count() + 2);
+            }
+        }
+        out += last;
+        out.push('\n');
+    }
+    out
+}
+
+fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
+    let kv = change.kv.clone().unwrap_or_default();
+    let stamp = change.stamp.clone().unwrap_or_default();
+    let author = |name: &str| match name {
+        _ if change.author_hidden => "(hidden)".to_string(),
+        "" => "-".to_string(),
+        name => shown(name),
+    };
+    let time = match stamp.time_ms {
+        0 => "-".to_string(),
+        time_ms => format_time(time_ms),
+    };
+    let what = match (change.deleted, stamp.cause()) {
+        (true, Cause::Request) => "delete".to_string(),
+        (true, Cause::LeaseRevoked) => "delete (lease revoked)".to_string(),
+        (true, Cause::LeaseExpired) => "delete (lease expired)".to_string(),
+        (false, _) if kv.lease == 0 => format!("put {}", value_preview(&kv.value, style)),
+        (false, _) => format!(
+            "put {} (lease {:016x})",
+            value_preview(&kv.value, style),
+            kv.lease
+        ),
+    };
+    [
+        kv.mod_revision.to_string(),
+        time,
+        author(&stamp.user),
+        author(&stamp.client),
+        key_label(&kv.key, style),
+        what,
+    ]
+}
+
+fn json_stamp(stamp: &Stamp) -> Value {
+    json_object_omitempty(vec![
+        ("time", json!(format_time(stamp.time_ms))),
+        ("time_ms", json!(stamp.time_ms)),
+        ("user", json!(stamp.user)),
+        ("client", json!(stamp.client)),
+        ("cause", json!(stamp.cause().as_str_name())),
+    ])
+}
+
+fn json_change(change: &Change) -> Value {
+    json_object_omitempty(vec![
+        ("kv", json!(change.kv.as_ref().map(json_kv))),
+        ("deleted", json!(change.deleted)),
+        ("sub_revision", json!(change.sub_revision)),
+        ("stamp", json!(change.stamp.as_ref().map(json_stamp))),
+        ("author_hidden", json!(change.author_hidden)),
+    ])
+}
+
+fn add_change(fields: Fields, change: &Change) -> Fields {
+    let add_stamp = |fields: Fields, stamp: &Stamp| {
+        fields
+            .text("Time", format_time(stamp.time_ms))
+            .text("User", &stamp.user)
+            .text("Client", &stamp.client)
+            .text("Cause", stamp.cause().as_str_name())
+    };
+    fields
+        .each(change.kv.as_slice(), |fields, kv| kv_fields(fields, "", kv))
+        .value("Deleted", change.deleted)
+        .each(change.stamp.as_slice(), add_stamp)
+        .value("AuthorHidden", change.author_hidden)
+        .blank()
+}
+
+impl Printable for ListHistoryResponse {
+    fn json(&self) -> Value {
+        json_object_omitempty(vec![
+            ("header", json_header(self.header.as_ref())),
+            ("changes", self.changes.iter().map(json_change).collect()),
+            ("more", json!(self.more)),
+            ("compact_revision", json!(self.compact_revision)),
+        ])
+    }
+
+    fn fields(&self) -> Option<Fields> {
+        let fields = Fields::with_header(self.header.as_ref()).each(&self.changes, add_change);
+        Some(
+            fields
+                .value("More", self.more)
+                .value("CompactRevision", self.compact_revision),
+        )
+    }
+
+    fn table(&self) -> Option<String> {
+        let rows = self
+            .changes
+            .iter()
+            .map(|change| row(change, Style::default()).to_vec());
+        Some(table(&HEAD, rows.collect()))
+    }
+
+    fn protobuf(&self) -> Option<Vec<u8>> {
+        Some(self.encode_to_vec())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_proto::pb::mvccpb::KeyValue;
+
+    use super::*;
+
+    #[test]
+    fn version_without_a_stamp_shows_dashes() {
+        let change = Change {
+            kv: Some(KeyValue {
+                key: "a".into(),
+                value: "1".into(),
+                mod_revision: 2,
+                ..KeyValue::default()
+            }),
+            ..Change::default()
+        };
+        assert_eq!(
+            history_lines(&[change], false, Style::default()),
+            "REVISION  TIME  USER  CLIENT  CHANGE\n2         -     -     -       put 1\n"
+        );
+    }
+}
