@@ -5,5 +5,7 @@ mod chaos;
 mod commands;
 mod doctor;
 mod events;
+mod history;
 mod local_cluster;
+mod revert;
 mod top;
