@@ -1,8 +1,8 @@
 //! History and undo: `history`, `diff`, `revert`, and the `--at` option of `get`.
 //!
 //! Only two steps need Pontoon's History service: listing versions ([`list`]) and finding the revision at a
-//! time ([`resolve`]). `diff` and `revert` otherwise use ordinary reads and transactions, so with `--rev` they
-//! also work against etcd.
+//! time ([`resolve`]). `diff` and `revert` otherwise use ordinary reads and transactions, so with `--rev`
+//! they also work against etcd.
 
 pub mod diff;
 mod differences;
