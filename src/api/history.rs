@@ -3,11 +3,11 @@
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::history_server::History as Service;
 use pontoon_proto::pb::pontoon::client::{
-    Change, ListHistoryRequest, ListHistoryResponse, RevisionAtRequest, RevisionAtResponse,
+    Change, FollowRequest, ListHistoryRequest, ListHistoryResponse, RevisionAtRequest, RevisionAtResponse,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
-use super::{Api, credentials, read_error, status};
+use super::{Api, credentials, history_follow, read_error, status};
 use crate::server::auth::Credentials;
 use crate::state::auth::{Access, Auth, Principal};
 use crate::state::{ReadError, ReadSize, Reader};
@@ -56,6 +56,17 @@ impl Api {
 
 #[tonic::async_trait]
 impl Service for Api {
+    type FollowStream = history_follow::Responses;
+
+    async fn follow(
+        &self,
+        request: Request<Streaming<FollowRequest>>,
+    ) -> Result<Response<Self::FollowStream>, Status> {
+        let credentials = credentials(&request);
+        let responses = history_follow::start(self.server.clone(), credentials, request.into_inner());
+        Ok(Response::new(responses.await?))
+    }
+
     async fn list(
         &self,
         request: Request<ListHistoryRequest>,

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `kv`, `watch`, `lease`, `cluster`, `maintenance`, `auth` | one etcd service each |
 //! | `concurrency` | the Lock and Election services |
-//! | `auth::user_keys`, `discovery`, `history` | Pontoon's own services |
+//! | `auth::user_keys`, `discovery`, `history`, `history_follow` | Pontoon's own services |
 //! | `policy` | the authorization policy of each method |
 //! | `services` | combines all services into one |
 //! | `learner_filter`, `require_leader` | reject requests that a learner or a leaderless member cannot serve |
@@ -19,6 +19,7 @@ mod cluster;
 mod concurrency;
 mod discovery;
 mod history;
+mod history_follow;
 mod kv;
 mod learner_filter;
 mod lease;

@@ -38,6 +38,7 @@ const fn policy(method: Method) -> Policy {
         | MaintenanceSnapshot
         | MaintenanceMoveLeader
         | MaintenanceDowngrade
+        | HistoryFollow
         // These hash a password before they reach the log, which is expensive.
         | AuthUserAdd
         | AuthUserChangePassword => Policy::Root,

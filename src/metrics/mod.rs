@@ -95,6 +95,8 @@ pub struct Metrics {
     pub versions_reclaimed: Counter,
     /// Bytes that the scrubber has verified.
     pub scrubbed_bytes: Counter,
+    /// The highest revision that an archiver has acknowledged to this member.
+    pub archived_revision: Counter,
     /// The damage that was repaired when this run started, and the source of the repair.
     pub repair: std::sync::OnceLock<String>,
     /// Events that were queued for clients.
@@ -167,6 +169,7 @@ impl Metrics {
             txns: Counter::default(),
             versions_reclaimed: Counter::default(),
             scrubbed_bytes: Counter::default(),
+            archived_revision: Counter::default(),
             repair: std::sync::OnceLock::new(),
             watch_events: Counter::default(),
             leases_granted: Counter::default(),

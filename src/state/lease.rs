@@ -137,6 +137,12 @@ pub fn all(store: &Store) -> storage::Result<Vec<Lease>> {
         .collect()
 }
 
+/// Returns the granted TTL of a lease, if the lease exists.
+pub fn ttl(store: &Store, id: i64) -> storage::Result<Option<i64>> {
+    let record = store.record(&keys::lease(id));
+    record.map(|value| Ok(decode(id, value)?.ttl)).transpose()
+}
+
 fn get(write: &Write<'_>, id: i64) -> storage::Result<Option<Lease>> {
     let record = write.record(&keys::lease(id));
     record.map(|value| decode(id, value.clone())).transpose()

@@ -22,6 +22,7 @@
 //! | `lease`, `alarm`, `cluster`, [`auth`] | leases, alarms, members, users and roles |
 //! | `feature_level` | the command types that all members support |
 //! | `history` | stamps, and queries about them |
+//! | `follow` | a cursor over all changes, for the archiver |
 //! | `counts` | operation counts for metrics |
 //!
 //! The scripts in `testscripts/` show the semantics of the commands by example.
@@ -34,6 +35,7 @@ mod check;
 mod cluster;
 mod counts;
 pub mod feature_level;
+mod follow;
 mod history;
 mod intervals;
 mod lease;
@@ -62,6 +64,7 @@ pub use self::check::{
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
 pub use self::feature_level::{FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL};
+pub use self::follow::ChangeCursor;
 use self::outcome::ApplyError;
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};
 pub use self::range::chunks::{RangeChunks, is_in_key_order};

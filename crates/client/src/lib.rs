@@ -46,6 +46,7 @@ mod calls;
 mod error;
 #[cfg(any(doc, doctest))]
 pub mod examples;
+mod follow;
 mod http;
 mod identity;
 mod options;

@@ -29,6 +29,7 @@ use pontoon_proto::pb::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRevokePermissionRequest, AuthUserAddRequest,
     AuthUserChangePasswordRequest,
 };
+use pontoon_proto::pb::pontoon::client::AuthState;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::{AuthChange, AuthStatus};
 use prost::Message;
@@ -118,6 +119,16 @@ impl Auth {
     /// The auth revision, which every change increments.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// Returns all users and roles, including the password hashes.
+    pub(super) fn export(&self) -> AuthState {
+        AuthState {
+            enabled: self.enabled,
+            revision: self.revision,
+            users: self.users.values().cloned().collect(),
+            roles: self.roles.values().cloned().collect(),
+        }
     }
 
     pub fn users(&self) -> impl Iterator<Item = &String> {

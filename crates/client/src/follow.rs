@@ -1,0 +1,32 @@
+//! The stream of all changes, with their times and authors. Only Pontoon provides it.
+
+use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
+use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse};
+use tokio::sync::watch;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::WatchStream;
+
+use super::{Client, ClientError};
+
+impl Client {
+    /// Streams every change from a revision on, without a timeout or failover. Requires the root role.
+    ///
+    /// Each value of `archived` is reported to the member as the newest revision that the caller has stored.
+    pub async fn follow(
+        &self,
+        request: FollowRequest,
+        archived: watch::Receiver<i64>,
+    ) -> Result<tonic::Streaming<FollowResponse>, ClientError> {
+        let call = |channel, request: tonic::Request<FollowRequest>| {
+            let acknowledgements =
+                WatchStream::new(archived.clone()).map(|archived_revision| FollowRequest {
+                    archived_revision,
+                    ..FollowRequest::default()
+                });
+            let request = request.map(|first| tokio_stream::once(first).chain(acknowledgements));
+            let mut client = HistoryClient::new(channel).max_decoding_message_size(usize::MAX);
+            async move { client.follow(request).await }
+        };
+        self.call_without_timeout(request, call).await
+    }
+}

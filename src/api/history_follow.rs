@@ -1,0 +1,151 @@
+//! The Follow method of the History service: streams all changes to an archiver, as fast as it reads them.
+//!
+//! The member never waits for the archiver. Changes are read from the store, off the thread that serves small
+//! requests, and at most one response is queued. A client that stalls, or that stays behind the compacted
+//! revision, loses its stream and with it the pin that delays garbage collection.
+//!
+//! A partitioned member would look idle. The stream therefore passes the read barrier every second, and ends
+//! if that fails.
+
+use std::pin::Pin;
+use std::time::Duration;
+
+use futures::{Stream, StreamExt};
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::{header, read_error, status};
+use crate::server::Server;
+use crate::server::auth::Credentials;
+use crate::server::runtimes::bulk_throttle::timed;
+use crate::state::ChangeCursor;
+
+/// How long a client may read nothing, or stay behind the compacted revision.
+const MAX_STALL: Duration = Duration::from_secs(60);
+/// The pause after the stream has caught up. Polling batches the changes, and costs writes nothing.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Long enough for an election.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub type Responses = Pin<Box<dyn Stream<Item = Result<FollowResponse, Status>> + Send>>;
+
+/// Validates the first request, and starts the task that sends the changes. The task ends with the stream.
+pub async fn start(
+    server: Server,
+    credentials: Credentials,
+    mut requests: Streaming<FollowRequest>,
+) -> Result<Responses, Status> {
+    let first = timeout(MAX_STALL, requests.message())
+        .await
+        .map_err(|_| stalled())??;
+    let first = first.ok_or_else(|| Status::invalid_argument("pontoon: the stream has no request"))?;
+    pass_barrier(&server).await?;
+    server.permit_root(&credentials).await.map_err(status)?;
+    if ![0, server.cluster_id()].contains(&first.cluster_id) {
+        return Err(Status::failed_precondition(format!(
+            "pontoon: this member belongs to cluster {:x}, not {:x}",
+            server.cluster_id(),
+            first.cluster_id
+        )));
+    }
+    let cursor = ChangeCursor::new(server.reader().clone(), first.from_revision).map_err(status)?;
+    acknowledge(&server, &first);
+
+    let (to, responses) = mpsc::channel(1);
+    // The error has its own channel, as the queue of a stalled client is full.
+    let (end, error) = oneshot::channel();
+    server.long_work().clone().spawn(async move {
+        let result = tokio::select! {
+            result = send_changes(&server, &credentials, cursor, &to) => result,
+            () = receive_acknowledgements(&server, requests) => Ok(()),
+            () = to.closed() => Ok(()),
+            () = server.wait_stopping() => Err(status(Error::Stopped)),
+        };
+        if let Err(error) = result {
+            // The client may have disconnected.
+            let _ = end.send(error);
+        }
+    });
+    let error = futures::stream::once(error).filter_map(|error| std::future::ready(error.ok().map(Err)));
+    Ok(Box::pin(ReceiverStream::new(responses).map(Ok).chain(error)))
+}
+
+async fn send_changes(
+    server: &Server,
+    credentials: &Credentials,
+    mut cursor: ChangeCursor,
+    to: &mpsc::Sender<FollowResponse>,
+) -> Result<(), Status> {
+    let send = |mut response: FollowResponse| async move {
+        // The caller may have lost the root role since the stream started.
+        server.permit_root(credentials).await.map_err(status)?;
+        response.header = Some(header(server, server.reader().revision()));
+        to.send_timeout(response, MAX_STALL).await.map_err(|_| stalled())
+    };
+    let first = FollowResponse {
+        revision: cursor.position(),
+        ..FollowResponse::default()
+    };
+    send(first).await?;
+    let mut barrier_passed = Instant::now();
+    let mut pin_moved = Instant::now();
+    loop {
+        let is_heartbeat = barrier_passed.elapsed() >= HEARTBEAT_INTERVAL;
+        if is_heartbeat {
+            pass_barrier(server).await?;
+            barrier_passed = Instant::now();
+        }
+        let newest = server.reader().revision();
+        let (response, took) = timed(|| cursor.next_response());
+        let response = response.map_err(|error| read_error(server, error))?;
+        if !cursor.is_behind_compaction() {
+            pin_moved = Instant::now();
+        } else if pin_moved.elapsed() > MAX_STALL {
+            return Err(status(Error::Compacted));
+        }
+        if is_heartbeat || !response.changes.is_empty() || response.auth.is_some() {
+            send(response).await?;
+        }
+        if cursor.position() >= newest {
+            sleep(POLL_INTERVAL).await;
+        } else {
+            server.long_work().throttle().pause_task(took).await;
+        }
+    }
+}
+
+/// Returns when the request stream fails. A client that only closes it keeps receiving changes.
+async fn receive_acknowledgements(server: &Server, mut requests: Streaming<FollowRequest>) {
+    loop {
+        match requests.message().await {
+            Ok(Some(request)) => acknowledge(server, &request),
+            Ok(None) => std::future::pending().await,
+            Err(_) => return,
+        }
+    }
+}
+
+fn acknowledge(server: &Server, request: &FollowRequest) {
+    let revision = request.archived_revision.clamp(0, server.reader().revision());
+    server
+        .metrics()
+        .archived_revision
+        .raise_to(revision.unsigned_abs());
+}
+
+async fn pass_barrier(server: &Server) -> Result<(), Status> {
+    let passed = timeout(BARRIER_TIMEOUT, server.barrier().wait_linearizable()).await;
+    passed.unwrap_or(Err(Error::NoLeader)).map(drop).map_err(status)
+}
+
+fn stalled() -> Status {
+    Status::aborted(format!(
+        "pontoon: the client stalled for {} s",
+        MAX_STALL.as_secs()
+    ))
+}

@@ -1,0 +1,144 @@
+//! A cursor over all changes in revision order, for `History.Follow`.
+//!
+//! The cursor pins a view, so a compaction does not take away revisions that it is about to read. It moves
+//! the pin forward whenever the compacted revision is not ahead of it. A pin delays only garbage collection,
+//! and the caller limits for how long ([`ChangeCursor::is_behind_compaction`]).
+
+use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use std::sync::Arc;
+
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::client::FollowResponse;
+
+use super::auth::Auth;
+use super::{ReadError, Reader, lease};
+use crate::mvcc::{Version, Versions, View};
+
+/// A response ends after the revision that makes it this large, or within a revision at twice this size.
+const RESPONSE_BYTES: usize = 256 << 10;
+
+pub struct ChangeCursor {
+    reader: Reader,
+    pin: View,
+    /// The last revision that has been read from the store.
+    read: i64,
+    /// Versions that have been read but not returned yet.
+    unsent: VecDeque<Version>,
+    /// The users and roles that were returned last.
+    sent_auth: Option<Arc<Auth>>,
+    /// Newer users and roles, and the revision at which they were observed. They are held back until the
+    /// cursor reaches that revision, so that an extract of an earlier revision does not contain them.
+    unsent_auth: Option<(i64, Arc<Auth>)>,
+}
+
+impl ChangeCursor {
+    /// Starts at revision `from`, or after the current revision if `from` is 0.
+    pub fn new(reader: Reader, from: i64) -> Result<ChangeCursor, Error> {
+        let pin = reader.view();
+        let from = if from > 0 { from } else { pin.revision() + 1 };
+        if from < pin.compacted() {
+            return Err(Error::Compacted);
+        }
+        if from > pin.revision() + 1 {
+            return Err(Error::FutureRevision);
+        }
+        Ok(ChangeCursor {
+            reader,
+            pin,
+            read: from - 1,
+            unsent: VecDeque::new(),
+            sent_auth: None,
+            unsent_auth: None,
+        })
+    }
+
+    /// The last revision that has been returned completely.
+    pub fn position(&self) -> i64 {
+        self.unsent
+            .front()
+            .map_or(self.read, |next| next.revision.main - 1)
+    }
+
+    /// Whether the cursor depends on its pin to retain revisions that are compacted.
+    pub fn is_behind_compaction(&self) -> bool {
+        self.pin.compacted() < self.reader.compacted()
+    }
+
+    /// Returns the next changes, if there are any. The response has no header.
+    pub fn next_response(&mut self) -> Result<FollowResponse, ReadError> {
+        self.reader.check_corrupt_alarm()?;
+        self.observe_auth();
+        if self.unsent.is_empty() {
+            self.read_more()?;
+        }
+        let mut response = self.take_changes()?;
+        response.revision = self.position();
+        let is_due =
+            |(revision, _): &mut (i64, Arc<Auth>)| *revision <= response.revision && !response.partial;
+        if let Some((_, auth)) = self.unsent_auth.take_if(is_due) {
+            response.auth = Some(auth.export());
+            self.sent_auth = Some(auth);
+        }
+        Ok(response)
+    }
+
+    fn observe_auth(&mut self) {
+        let auth = self.reader.auth();
+        let is_sent = self
+            .sent_auth
+            .as_ref()
+            .is_some_and(|sent| Arc::ptr_eq(sent, &auth));
+        if !is_sent && self.unsent_auth.is_none() {
+            self.unsent_auth = Some((self.reader.revision(), auth));
+        }
+    }
+
+    fn read_more(&mut self) -> Result<(), ReadError> {
+        let from = self.read + 1;
+        let current = self.reader.view();
+        if current.compacted() <= from {
+            self.pin = current;
+        } else {
+            self.pin = self.pin.extended();
+            // A snapshot has replaced the pinned store, which receives no further revisions.
+            if self.pin.revision() < from {
+                return Err(Error::Compacted.into());
+            }
+        }
+        if self.pin.revision() >= from {
+            let (versions, last) = self.pin.versions_from(from, RESPONSE_BYTES)?;
+            self.unsent = versions.into();
+            self.read = last;
+        }
+        Ok(())
+    }
+
+    fn take_changes(&mut self) -> Result<FollowResponse, ReadError> {
+        let store = self.reader.current.load();
+        let mut response = FollowResponse::default();
+        let mut bytes = 0;
+        let mut last = 0;
+        while let Some(mut version) = self.unsent.pop_front() {
+            let continues = version.revision.main == last;
+            if bytes >= RESPONSE_BYTES * (1 + usize::from(continues)) {
+                response.partial = continues;
+                self.unsent.push_front(version);
+                break;
+            }
+            bytes += version.size();
+            last = version.revision.main;
+            if continues {
+                version.stamp = None;
+            }
+            if version.kv.lease != 0
+                && let Entry::Vacant(entry) = response.lease_ttls.entry(version.kv.lease)
+                && let Some(ttl) = lease::ttl(&store, version.kv.lease)?
+            {
+                entry.insert(ttl);
+            }
+            response.changes.push(version.into_change()?);
+        }
+        Ok(response)
+    }
+}
