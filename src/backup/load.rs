@@ -64,7 +64,11 @@ pub struct Backup {
 impl Backup {
     /// Opens a backup file. With `skip_hash_check`, the checksum is not verified and may be missing.
     pub fn open(path: &Path, skip_hash_check: bool) -> Result<Backup, OpenError> {
-        let file = File::open(path)?;
+        Backup::from_file(File::open(path)?, skip_hash_check)
+    }
+
+    /// Like [`open`](Self::open), for a file that is already open.
+    pub fn from_file(file: File, skip_hash_check: bool) -> Result<Backup, OpenError> {
         let size = file.metadata()?.len();
         let has_checksum = size % SECTOR == CHECKSUM as u64;
         let database = if has_checksum {

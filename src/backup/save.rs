@@ -14,7 +14,7 @@ use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS, META, ROLES,
     SCHEDULED, STAMPS, TOMBSTONE, USERS, revision_key, text,
 };
-use crate::mvcc::{Revision, SnapshotSource, Version};
+use crate::mvcc::{EncodedStamp, Revision, SnapshotSource, Version};
 use crate::storage::{self, keys};
 
 /// The etcd version whose format is written.
@@ -34,39 +34,80 @@ type Pair = (Bytes, Bytes);
 /// Writes the database of a backup, without its checksum, and returns its length in bytes. `out` should be
 /// buffered, because each page is only 4 KiB. Only a few pages are in memory at a time.
 pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) -> io::Result<u64> {
-    let mut writer = Writer::new(out)?;
-    let alarms = source
-        .unversioned_records(keys::alarms())
-        .map(|(_, alarm)| (alarm.clone(), Bytes::new()));
-    writer.bucket("alarm", sorted(alarms))?;
-    writer.bucket(AUTH, auth(source)?.into_iter().map(Ok))?;
-    writer.bucket(ROLES, named(source, keys::roles()))?;
-    writer.bucket(USERS, named(source, keys::users()))?;
-    let version = (text("clusterVersion"), text(CLUSTER_VERSION));
-    writer.bucket("cluster", std::iter::once(Ok(version)))?;
-    let versions = source
-        .versions()
-        .map(|version| version.map(pair).map_err(io::Error::other));
-    writer.bucket(KEY, versions)?;
-    writer.bucket(LEASE, source.unversioned_records(keys::leases()).map(lease))?;
-    writer.bucket(MEMBERS, sorted(origin.members.iter().map(member)))?;
-    writer.bucket(
-        "members_removed",
-        sorted(source.unversioned_records(keys::removed_members()).map(removed)),
-    )?;
-    writer.bucket(META, sorted(meta(source, origin).into_iter()))?;
-    let mut stamps = stamps(source.versions()).peekable();
-    if stamps.peek().is_some() {
-        writer.bucket(STAMPS, stamps)?;
+    let spaces = keys::records().into_iter();
+    let records: Vec<Pair> = spaces
+        .flat_map(|space| source.unversioned_records(space))
+        .cloned()
+        .collect();
+    let mut writer = BackupWriter::new(out, &records)?;
+    writer.versions(source.versions().map(|version| version.map_err(io::Error::other)))?;
+    writer.finish(&records, source.compacted(), origin, stamps(source.versions()))
+}
+
+/// Writes the buckets of a backup. They must be written in name order, so the caller supplies the contents in
+/// three steps. Unversioned records have the keys of `storage/keys.rs`.
+pub struct BackupWriter<W>(Writer<W>);
+
+impl<W: Write + Seek> BackupWriter<W> {
+    /// Writes the alarms, users and roles among `records`.
+    pub fn new(out: W, records: &[Pair]) -> io::Result<Self> {
+        let mut writer = Writer::new(out)?;
+        let alarms = within(records, keys::alarms()).map(|(_, alarm)| (alarm.clone(), Bytes::new()));
+        writer.bucket("alarm", sorted(alarms))?;
+        writer.bucket(AUTH, auth(records)?.into_iter().map(Ok))?;
+        writer.bucket(ROLES, named(records, keys::roles()))?;
+        writer.bucket(USERS, named(records, keys::users()))?;
+        let version = (text("clusterVersion"), text(CLUSTER_VERSION));
+        writer.bucket("cluster", std::iter::once(Ok(version)))?;
+        Ok(BackupWriter(writer))
     }
-    writer.finish()
+
+    /// Writes all versions, which must be in revision order.
+    pub fn versions(&mut self, versions: impl Iterator<Item = io::Result<Version>>) -> io::Result<()> {
+        self.0.bucket(KEY, versions.map(|version| version.map(pair)))
+    }
+
+    /// Writes the leases and removed members among `records`, the metadata, and the stamps of ascending main
+    /// revisions. Returns the length of the database in bytes.
+    pub fn finish(
+        self,
+        records: &[Pair],
+        compacted: i64,
+        origin: &Origin,
+        stamps: impl Iterator<Item = io::Result<(i64, EncodedStamp)>>,
+    ) -> io::Result<u64> {
+        let mut writer = self.0;
+        writer.bucket(LEASE, within(records, keys::leases()).map(lease))?;
+        writer.bucket(MEMBERS, sorted(origin.members.iter().map(member)))?;
+        writer.bucket(
+            "members_removed",
+            sorted(within(records, keys::removed_members()).map(removed)),
+        )?;
+        writer.bucket(META, sorted(meta(compacted, origin).into_iter()))?;
+        let mut stamps = stamps.map(|stamp| stamp.map(stamp_pair)).peekable();
+        if stamps.peek().is_some() {
+            writer.bucket(STAMPS, stamps)?;
+        }
+        writer.finish()
+    }
+}
+
+fn within(records: &[Pair], space: Range<Bytes>) -> impl Iterator<Item = &Pair> {
+    records.iter().filter(move |(key, _)| space.contains(key))
+}
+
+fn stamp_pair((main, stamp): (i64, EncodedStamp)) -> Pair {
+    (
+        Bytes::copy_from_slice(&main.to_be_bytes()),
+        Bytes::copy_from_slice(stamp.as_bytes()),
+    )
 }
 
 /// Returns one stamp for each main revision that has one. This reads the versions a second time, so that
 /// memory use does not grow with their number.
 fn stamps(
     versions: impl Iterator<Item = storage::Result<Version>>,
-) -> impl Iterator<Item = io::Result<Pair>> {
+) -> impl Iterator<Item = io::Result<(i64, EncodedStamp)>> {
     let mut last = 0;
     versions.filter_map(move |version| {
         let version = match version {
@@ -77,10 +118,7 @@ fn stamps(
         let stamp = version
             .stamp
             .filter(|_| std::mem::replace(&mut last, main) != main)?;
-        Some(Ok((
-            Bytes::copy_from_slice(&main.to_be_bytes()),
-            Bytes::copy_from_slice(stamp.as_bytes()),
-        )))
+        Some(Ok((main, stamp)))
     })
 }
 
@@ -107,15 +145,13 @@ fn pair(version: Version) -> Pair {
 }
 
 /// Returns the records of a key space whose keys are a prefix and a name, with the prefix removed.
-fn named(source: &SnapshotSource, space: Range<Bytes>) -> impl Iterator<Item = io::Result<Pair>> + '_ {
-    source
-        .unversioned_records(space)
-        .map(|(key, value)| Ok((key.slice(1..), value.clone())))
+fn named(records: &[Pair], space: Range<Bytes>) -> impl Iterator<Item = io::Result<Pair>> + '_ {
+    within(records, space).map(|(key, value)| Ok((key.slice(1..), value.clone())))
 }
 
-fn auth(source: &SnapshotSource) -> io::Result<Vec<Pair>> {
+fn auth(records: &[Pair]) -> io::Result<Vec<Pair>> {
     let key = keys::auth_status();
-    let Some((_, status)) = source.unversioned_records(key.clone()..keys::after(&key)).next() else {
+    let Some((_, status)) = within(records, key.clone()..keys::after(&key)).next() else {
         return Ok(Vec::new());
     };
     let status = AuthStatus::decode(status.clone()).map_err(io::Error::other)?;
@@ -157,7 +193,7 @@ fn removed((key, _): &Pair) -> Pair {
     (format!("{id:x}").into(), text("removed"))
 }
 
-fn meta(source: &SnapshotSource, origin: &Origin) -> Vec<Pair> {
+fn meta(compacted: i64, origin: &Origin) -> Vec<Pair> {
     let number = |number: u64| Bytes::copy_from_slice(&number.to_be_bytes());
     let (learners, voters): (Vec<&Member>, Vec<&Member>) =
         origin.members.iter().partition(|member| member.is_learner);
@@ -171,9 +207,9 @@ fn meta(source: &SnapshotSource, origin: &Origin) -> Vec<Pair> {
         (text(CONSISTENT_INDEX), number(origin.index)),
         (text("term"), number(origin.term)),
     ];
-    if source.compacted() > 0 {
+    if compacted > 0 {
         let compacted = Revision {
-            main: source.compacted(),
+            main: compacted,
             sub: 0,
         };
         let compacted = revision_key(compacted).freeze();
