@@ -65,6 +65,7 @@
 //! | [`mvcc`] | revisions of keys, on top of a storage engine |
 //! | [`state`] | the replicated state machine: deterministic, without clock or network |
 //! | [`backup`] | backups, in the format of `etcdctl snapshot save` |
+//! | [`archive`] | the continuous archive: a client that copies all changes to a directory or a bucket |
 //! | [`raft`] | openraft with our log, state machine and network |
 //! | [`server`] | a running member: proposals, reads, leases, watches, authentication, membership |
 //! | [`api`] | etcd's gRPC services |
@@ -77,6 +78,7 @@
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod api;
+mod archive;
 mod backup;
 pub mod cli;
 mod config;
@@ -105,6 +107,7 @@ extern crate self as pontoon;
 /// Internal API for `benches/` and the integration tests. It may change at any time.
 #[doc(hidden)]
 pub mod internals {
+    pub use crate::backup::Backup;
     pub use crate::raft::entry::new_log_id;
     pub use crate::raft::{CommandBytes, Entry};
     pub use crate::state::{EntryPosition, Options, Persister, State};

@@ -4,9 +4,11 @@
 //! in [`commands`], larger ones in [`pontoon_cli::tools`], and the code they share in
 //! [`pontoon_cli::terminal`].
 
+mod archive;
 mod docs;
 mod faulty_disk;
 mod go_flags;
+mod local_data;
 mod logging;
 mod recover;
 mod reference;
@@ -17,7 +19,7 @@ use std::num::NonZero;
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgMatches, Command, FromArgMatches, Subcommand};
+use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Subcommand};
 use pontoon_cli::commands;
 use pontoon_cli::terminal::context::GlobalOptions;
 use pontoon_cli::terminal::error::exit;
@@ -27,6 +29,7 @@ use pontoon_cli::tools::cluster::playground::{self, Playground};
 use rustix::fs::Mode;
 use tokio::runtime::Runtime;
 
+use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::server::environment::Environment;
 
@@ -40,6 +43,8 @@ type ClientCommand = commands::Command<snapshot::Command>;
 enum PontoonCommand {
     Cluster(cluster::Args),
     Recover(recover::Args),
+    #[command(subcommand)]
+    Archive(archive::Command),
     #[command(flatten)]
     Etcdctl(EtcdctlCommand),
 }
@@ -134,6 +139,11 @@ fn pontoon_command() -> Command {
     let serve = serve.after_help("Exits with 6 if the member was permanently removed from its cluster.");
     root_command::<PontoonCommand>(Command::new("pontoon").subcommand(serve))
         .about("A replicated key-value store that speaks the etcd v3 API")
+        .mut_subcommand("archive", |archive| {
+            let options = GlobalOptions::command();
+            let options = options.get_arguments().cloned();
+            archive.args(options.map(|option| option.display_order(None).global(true)))
+        })
 }
 
 /// Selects the commands by the name that the binary was invoked under.
@@ -163,9 +173,14 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
         Invocation::Subcommand(command, global) => match command {
             PontoonCommand::Cluster(args) => cluster::run(args).await,
             PontoonCommand::Recover(args) => recover::run(args),
+            PontoonCommand::Archive(command) => {
+                // Like `snapshot`, this is a client command that the caller defines.
+                let command = commands::Command::Snapshot(command);
+                return command.run(&global, archive::run, &Files).await;
+            }
             PontoonCommand::Etcdctl(EtcdctlCommand::Docs(command)) => docs::run(command),
             PontoonCommand::Etcdctl(EtcdctlCommand::Client(command)) => {
-                return command.run(&global, snapshot::run).await;
+                return command.run(&global, snapshot::run, &Files).await;
             }
         },
     };

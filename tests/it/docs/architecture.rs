@@ -35,7 +35,7 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 const COMMON: [&str; 2] = ["tasks", "testing"];
 
 /// The modules that each module may import, in addition to `COMMON` and itself.
-const IMPORTS: [(&str, &[&str]); 12] = [
+const IMPORTS: [(&str, &[&str]); 13] = [
     ("journal", &[]),
     ("metrics", &["journal"]),
     ("config", &[]),
@@ -43,6 +43,7 @@ const IMPORTS: [(&str, &[&str]); 12] = [
     ("mvcc", &["storage"]),
     ("state", &["mvcc", "storage"]),
     ("backup", &["mvcc", "storage"]),
+    ("archive", &["backup", "mvcc", "storage"]),
     ("raft", &["backup", "state", "storage", "journal", "metrics"]),
     (
         "server",
