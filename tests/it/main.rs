@@ -8,6 +8,7 @@
 mod support;
 
 mod api;
+mod archive;
 mod auth;
 mod cli;
 mod cluster;

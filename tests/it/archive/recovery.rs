@@ -1,0 +1,230 @@
+//! Running the archiver on a directory, and recovering from its archive.
+
+use pontoon::pb::etcdserverpb::lease_client::LeaseClient;
+use pontoon::pb::etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest, PutRequest};
+
+use super::*;
+use crate::storage::backup::call;
+use crate::support::etcd::Etcd;
+use crate::support::http;
+use crate::support::memory::memory_dir;
+use crate::support::rpc::{Request, channel, enable_auth, put_request};
+
+/// Writes puts, a deletion and a key on lease 7, and returns the last revision.
+async fn write_history(cluster: &Cluster, archive: &Archive) -> i64 {
+    let mut client = cluster.client(0);
+    let mut leases = LeaseClient::new(channel(&cluster.members[0].client_url));
+    leases
+        .lease_grant(LeaseGrantRequest { id: 7, ttl: 5000 })
+        .await
+        .unwrap();
+    let leased = PutRequest {
+        lease: 7,
+        ..put_request(b"lock", b"held")
+    };
+    call(&mut client, Request::Put(leased)).await;
+    for (key, value) in [("app/a", "first"), ("app/b", "kept"), ("app/a", "second")] {
+        client.put(key, value).await.unwrap();
+    }
+    succeeds(archive.pontoon(&["del", "app/", "--prefix"])).await;
+    client.put("app/a", "third").await.unwrap()
+}
+
+#[tokio::test]
+async fn extract_equals_a_read_at_every_revision() {
+    let (mut cluster, archive, _archiver) = archived_member(&[]).await;
+    let last = write_history(&cluster, &archive).await;
+    archive.await_revision(last).await;
+    assert_eq!(archive.status().await["lag_revisions"], 0);
+    wait_for(PATIENCE, "the metric", || async {
+        let metrics = http::get(&cluster.members[0].client_url, "/metrics").await.text();
+        metrics
+            .contains(&format!("\npontoon_archived_revision {last}\n"))
+            .then_some(())
+    })
+    .await;
+    succeeds(archive.command("verify", &[])).await;
+    for revision in 1..=last {
+        let file = archive.extract(&["--rev", &revision.to_string()]).await;
+        assert_eq!(
+            pairs_in(&file),
+            read_at(&cluster, revision).await,
+            "at {revision}"
+        );
+    }
+    let error = archive.extract_fails(&["--rev", "1000"]).await;
+    assert!(error.contains(&format!("ends at revision {last}")), "{error}");
+
+    let expected = read_at(&cluster, last).await;
+    let history = succeeds(archive.pontoon(&["history", "lock"])).await;
+    destroy(&mut cluster);
+    restore(&mut cluster, &archive.extract(&[]).await).await;
+    assert_eq!(read_at(&cluster, last).await, expected);
+    let restored = succeeds(archive.pontoon(&["history", "lock"])).await;
+    assert_eq!(restored.lines().nth(1), history.lines().nth(1));
+    let mut leases = LeaseClient::new(channel(&cluster.members[0].client_url));
+    let lease = leases
+        .lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: false })
+        .await;
+    assert_eq!(lease.unwrap().into_inner().granted_ttl, 5000);
+}
+
+#[tokio::test]
+async fn time_resolves_to_the_revision_that_was_current() {
+    let (cluster, archive, archiver) = archived_member(&[]).await;
+    let before = cluster.client(0).put("k", "before").await.unwrap();
+    let time = jiff::Timestamp::now().to_string();
+    archive.await_revision(before).await;
+    cluster.client(0).put("k", "after").await.unwrap();
+    archiver.terminate().await;
+    assert_eq!(
+        pairs_in(&archive.extract(&["--at", &time]).await)[0].value,
+        "before"
+    );
+    assert_eq!(
+        pairs_in(&archive.extract(&["--at", "now"]).await)[0].value,
+        "after"
+    );
+    let error = archive.extract_fails(&["--at", "1h"]).await;
+    assert!(error.contains("precedes the archive"), "{error}");
+}
+
+#[tokio::test]
+async fn compacted_keys_are_listed_and_reverted_from_the_archive() {
+    let (cluster, archive, archiver) = archived_member(&[]).await;
+    let last = write_history(&cluster, &archive).await;
+    archiver.terminate().await;
+    cluster.client(0).compact(last).await.unwrap();
+    let history = ["history", "app/a", "--archive", &archive.location];
+    let listed = succeeds(archive.pontoon(&history)).await;
+    let positions = ["third", "second", "first"].map(|value| listed.find(value).expect(&listed));
+    assert!(positions.is_sorted(), "{listed}");
+    let limited = succeeds(archive.pontoon(&[&history[..], &["--limit", "1"]].concat())).await;
+    assert!(
+        limited.contains("third") && !limited.contains("second"),
+        "{limited}"
+    );
+
+    let file = archive.extract(&["--rev", &(last - 2).to_string()]).await;
+    succeeds(archive.pontoon(&["revert", "app/", "--prefix", "--from", text(&file), "--yes"])).await;
+    assert_eq!(cluster.client(0).get("app/a").await.unwrap().unwrap(), "second");
+    assert_eq!(cluster.client(0).get("app/b").await.unwrap().unwrap(), "kept");
+}
+
+#[tokio::test]
+async fn standby_takes_over_after_a_shutdown_that_flushes() {
+    let (cluster, archive, active) = archived_member(&["--interval", "1h"]).await;
+    let standby = archive.start(&[]);
+    standby.await_logged("became a standby").await;
+    // Neither archiver has written a revision.
+    assert_eq!(cluster.client(0).put("a", "1").await.unwrap(), 2);
+    signal(&standby.child, "STOP");
+    active.terminate().await;
+    assert_eq!(archive.status().await["lag_revisions"], 0);
+    signal(&standby.child, "CONT");
+    archive
+        .await_revision(cluster.client(0).put("b", "2").await.unwrap())
+        .await;
+    assert_eq!(archive.status().await["bases"], 1);
+    succeeds(archive.command("verify", &[])).await;
+}
+
+#[tokio::test]
+async fn old_files_expire_only_when_a_later_base_exists() {
+    let (cluster, archive, archiver) = archived_member(&["--keep", "50ms"]).await;
+    let mut last = 0;
+    for value in ["1", "2", "3"] {
+        last = cluster.client(0).put("k", value).await.unwrap();
+        archive.await_revision(last).await;
+    }
+    archiver.terminate().await;
+    assert_eq!(archive.status().await["periods"][0]["first_revision"], 1);
+    let archiver = archive.start(&["--keep", "50ms", "--base-interval", "50ms"]);
+    archiver.await_logged("deleted expired files").await;
+    assert_eq!(archive.status().await["periods"][0]["first_revision"], last);
+    assert_eq!(
+        (archive.files("base").len(), archive.files("changes").len()),
+        (2, 1)
+    );
+    succeeds(archive.command("verify", &[])).await;
+    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "3");
+}
+
+#[tokio::test]
+async fn users_are_restored_and_outdated_ones_cause_a_warning() {
+    let (mut cluster, archive, archiver) = archived_member(&[]).await;
+    archiver.terminate().await;
+    cluster.client(0).put("k", "v").await.unwrap();
+    enable_auth(&cluster.members[0].client_url, "secret").await;
+    let error = fails(archive.command("run", &[])).await;
+    assert!(error.contains("user name is empty"), "{error}");
+    let archiver = archive.start(&["--user", "root:secret"]);
+    archive.await_revision(2).await;
+    archiver.terminate().await;
+    let old = archive.dir.join("old.db");
+    let output = succeeds(archive.command("extract", &["--rev", "1", text(&old)])).await;
+    assert!(output.contains("users or roles changed later"), "{output}");
+
+    destroy(&mut cluster);
+    restore(&mut cluster, &archive.extract(&[]).await).await;
+    wait_for(PATIENCE, "root to read the key", || async {
+        let output = run(archive.pontoon(&["get", "k", "--user", "root:secret"])).await;
+        (output.stdout == b"k\nv\n").then_some(())
+    })
+    .await;
+    fails(archive.pontoon(&["get", "k"])).await;
+}
+
+#[tokio::test]
+async fn restored_cluster_gets_its_own_directory() {
+    let (mut cluster, archive, archiver) = archived_member(&[]).await;
+    cluster.client(0).put("k", "old").await.unwrap();
+    archiver.terminate().await;
+    let old = archive.status().await["cluster_id"].as_str().unwrap().to_string();
+    destroy(&mut cluster);
+    restore(&mut cluster, &archive.extract(&["--rev", "1"]).await).await;
+    cluster.await_ready().await;
+    cluster.client(0).put("k", "new").await.unwrap();
+    archive.start(&[]).await_logged("stored a base").await;
+    let error = archive.extract_fails(&["--rev", "2"]).await;
+    assert!(error.contains("--cluster") && error.contains(&old), "{error}");
+    assert_eq!(
+        pairs_in(&archive.extract(&["--rev", "2", "--cluster", &old]).await)[0].value,
+        "old"
+    );
+}
+
+#[tokio::test]
+#[ignore = "needs etcd"]
+async fn etcd_restores_an_extract() {
+    let (cluster, archive, archiver) = archived_member(&[]).await;
+    // This revision is a deletion, so no live key has it.
+    let revision = write_history(&cluster, &archive).await - 1;
+    archiver.terminate().await;
+    let file = archive.extract(&["--rev", &revision.to_string()]).await;
+    let expected = read_at(&cluster, revision).await;
+    let with_tool = |etcd: PathBuf| {
+        let tools = ["etcdutl", "etcdctl"].map(|name| etcd.with_file_name(name));
+        Some((tools.into_iter().find(|tool| tool.is_file())?, etcd))
+    };
+    let releases = Vec::from_iter(Etcd::binaries_by_version().into_values().filter_map(with_tool));
+    assert!(
+        !releases.is_empty(),
+        "this test needs etcdutl or etcdctl in the same directory as etcd"
+    );
+    for (tool, etcd) in releases {
+        println!("{}", tool.display());
+        let dir = memory_dir();
+        let mut command = Command::new(tool);
+        command
+            .env("ETCDCTL_API", "3")
+            .args(["snapshot", "restore", text(&file), "--data-dir"]);
+        command.arg(dir.path().join("data"));
+        succeeds(command).await;
+        let etcd = Etcd::start_in(&etcd, dir).await;
+        assert_eq!(
+            all(&mut etcd.client(), 0).await.unwrap(),
+            (expected.clone(), revision)
+        );
+    }
+}
