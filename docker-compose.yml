@@ -1,5 +1,6 @@
 # Three members. Start: docker compose up. Kill one: docker compose kill node1.
 # With Prometheus and Grafana (http://127.0.0.1:3000): docker compose --profile monitoring up.
+# With a continuous archive in the volume `archive`: docker compose --profile archive up.
 x-node: &node
   image: ${PONTOON_IMAGE:-pontoon:dev}
   init: true
@@ -49,6 +50,18 @@ services:
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node3:2380
     ports: ["32379:2379"]
     volumes: ["node3:/var/lib/pontoon"]
+  archiver:
+    <<: *node
+    profiles: [archive]
+    command: [archive, run, /var/lib/pontoon/archive]
+    environment:
+      PONTOONCTL_ENDPOINTS: node1:2379,node2:2379,node3:2379
+    depends_on: [node1, node2, node3]
+    restart: on-failure
+    stop_grace_period: 30s
+    # The image's health check is for members.
+    healthcheck: {disable: true}
+    volumes: ["archive:/var/lib/pontoon"]
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.53.0}
     profiles: [monitoring]
@@ -72,4 +85,5 @@ volumes:
   node1: {}
   node2: {}
   node3: {}
+  archive: {}
   prometheus: {}

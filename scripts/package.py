@@ -130,6 +130,7 @@ def debian_files(binary: Path, documented: Path, tree: Path) -> None:
     install(systemd / "pontoon-backup.timer", tree / "lib/systemd/system/pontoon-backup.timer")
     install(ROOT / "deploy/debian/pontoon.toml", tree / "etc/pontoon/pontoon.toml")
     install(systemd / "backup.env", tree / "etc/pontoon/backup.env", 0o600)
+    install(systemd / "archive.env", tree / "etc/pontoon/archive.env", 0o600)
     install(documented / "bash/pontoon", tree / "usr/share/bash-completion/completions/pontoon")
     install(documented / "zsh/_pontoon", tree / "usr/share/zsh/vendor-completions/_pontoon")
     install(documented / "fish/pontoon.fish", tree / "usr/share/fish/vendor_completions.d/pontoon.fish")
@@ -150,7 +151,8 @@ def debian_package(binary: Path, documented: Path, version: str, architecture: A
         control = (ROOT / "deploy/debian/control").read_text()
         control = control.format(version=version, architecture=architecture.debian, maintainer=MAINTAINER, size=size)
         install_text(control, tree / "DEBIAN/control")
-        install_text("/etc/pontoon/pontoon.toml\n/etc/pontoon/backup.env\n", tree / "DEBIAN/conffiles")
+        settings = ["pontoon.toml", "backup.env", "archive.env"]
+        install_text("".join(f"/etc/pontoon/{name}\n" for name in settings), tree / "DEBIAN/conffiles")
         for script in ["postinst", "prerm", "postrm"]:
             install(ROOT / "deploy/debian" / script, tree / "DEBIAN" / script, 0o755)
         run("dpkg-deb", "--root-owner-group", "-Zxz", "--build", tree, output)

@@ -161,6 +161,19 @@ groups:
           summary: "Calls are refused as data is corrupt"
           description: "Members differ. `pontoon alarm list` names the one that was found to differ, `pontoon endpoint hashkv` compares them. Stop it, and look at its disk and memory before it may join again."
 
+      # The archiver reports to one member at a time, and a restarted member reports 0, so take the maximum. The
+      # second condition keeps the alert quiet for a cluster that has had no archiver for a week.
+      - alert: PontoonArchiveLag
+        expr: >-
+          max by (job) (pontoon_archived_revision{job=~"pontoon.*"})
+          < max by (job) (etcd_debugging_mvcc_current_revision{job=~"pontoon.*"} offset 1m)
+          and max by (job) (max_over_time(pontoon_archived_revision{job=~"pontoon.*"}[7d])) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive is more than a minute behind the cluster"
+          description: "Newer writes cannot be restored, and a compaction will leave a gap. Check the archiver's log and `pontoon archive status`."
+
       - alert: PontoonWatchersBehind
         expr: etcd_debugging_mvcc_slow_watcher_total{job=~"pontoon.*"} > 0
         for: 15m

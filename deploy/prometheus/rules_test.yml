@@ -116,6 +116,42 @@ tests:
         exp_samples:
           - {labels: '{alertname="PontoonMemberMissing"}', value: 1}
 
+  - name: an archiver that moves to another member is not lagging
+    interval: 15s
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
+      - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '95+10x20 0x60'}
+      - {series: 'pontoon_archived_revision{job="pontoon", instance="n2"}', values: '0x28 385+10x51'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 8m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 19m, exp_samples: []}
+
+  - name: an idle cluster is not lagging
+    interval: 15s
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100x80'}
+      - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '100x80'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 19m, exp_samples: []}
+
+  - name: a cluster without an archiver is not lagging
+    interval: 15s
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
+      - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '0x80'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 19m, exp_samples: []}
+
+  - name: a stopped archiver is lagging, also after the members restart
+    interval: 15s
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
+      - {series: 'pontoon_archived_revision{job="pontoon", instance="n1"}', values: '95+10x20 295x29 0x30'}
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 7m, exp_samples: []}
+      - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 11m, exp_samples: [{labels: '{}', value: 1}]}
+      - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 19m, exp_samples: [{labels: '{}', value: 1}]}
+
   - name: everything that can go wrong inside a member does
     interval: 15s
     input_series:
