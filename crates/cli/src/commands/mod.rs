@@ -8,8 +8,10 @@ mod browse;
 mod check;
 mod endpoint;
 mod explain;
+mod history;
 mod kv;
 mod lease;
+mod local_data;
 mod lock;
 mod maintenance;
 mod member;
@@ -23,6 +25,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Subcommand};
 use pontoon_proto::ETCD_VERSION;
 
+pub use self::local_data::{ArchiveOptions, ArchiveQuery, BackupPairs, KeyRange, LocalData};
 use crate::terminal::context::{Context, GlobalOptions};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -53,6 +56,9 @@ pub enum Command<Snapshot: Subcommand> {
     Ls(browse::LsArgs),
     Tree(browse::TreeArgs),
     Exists(browse::ExistsArgs),
+    History(history::list::Args),
+    Diff(history::diff::Args),
+    Revert(history::revert::Args),
     #[command(subcommand)]
     Lease(lease::Command),
     Lock(lock::LockArgs),
@@ -113,8 +119,10 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
         self,
         global: &GlobalOptions,
         run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+        local_data: &impl LocalData,
     ) -> ExitCode {
-        self.dispatch(global, run_snapshot).await.unwrap_or_else(|error| {
+        let result = self.dispatch(global, run_snapshot, local_data).await;
+        result.unwrap_or_else(|error| {
             if !error.message.is_empty() {
                 output::error_line(format!("Error: {}", error.message));
                 print_explain_hint(&error.message);
@@ -127,6 +135,7 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
         self,
         global: &GlobalOptions,
         run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+        local_data: &impl LocalData,
     ) -> Result<ExitCode, CommandError> {
         let context = || Context::new(global, None);
         let success = |()| ExitCode::SUCCESS;
@@ -140,6 +149,9 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
             Self::Ls(args) => browse::ls(&context().await?, args).await,
             Self::Tree(args) => browse::tree(&context().await?, args).await,
             Self::Exists(args) => browse::exists(&context().await?, args).await,
+            Self::History(args) => history::list::run(&context().await?, args, local_data).await,
+            Self::Diff(args) => history::diff::run(&context().await?, args).await,
+            Self::Revert(args) => history::revert::run(&context().await?, global, args, local_data).await,
             Self::Lease(command) => lease::run(&context().await?, command).await.map(success),
             Self::Lock(args) => lock::lock(&context().await?, args).await,
             Self::Elect(args) => lock::elect(&context().await?, args).await,
