@@ -67,6 +67,10 @@ begin pontoon-image --network none --read-only --cap-drop ALL -v /var/lib/pontoo
 serves pontoon-image
 docker exec pontoon-image etcdctl put hello world >/dev/null
 test "$(docker exec pontoon-image pontoon get hello --print-value-only)" = world
+# The image has S3 support, and CAs for it. Nothing listens on this port.
+refusal=$(docker exec -e AWS_ACCESS_KEY_ID=test -e AWS_SECRET_ACCESS_KEY=test -e AWS_ENDPOINT_URL=https://127.0.0.1:1 \
+    pontoon-image pontoon archive status s3://bucket 2>&1 || true)
+[[ $refusal == *"Connection refused"* ]] || { echo "$refusal" && exit 1; }
 echo "the image serves as nobody: $(docker image inspect -f '{{.Size}}' "pontoon:$version" | awk '{printf "%.1f MB", $1 / 1e6}')"
 
 # As `kubeadm init` makes them, readable by root alone.

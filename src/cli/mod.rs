@@ -174,8 +174,7 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
             PontoonCommand::Cluster(args) => cluster::run(args).await,
             PontoonCommand::Recover(args) => recover::run(args),
             PontoonCommand::Archive(command) => {
-                // Like `snapshot`, this is a client command that the caller defines.
-                let command = commands::Command::Snapshot(command);
+                let command = commands::Command::External(command);
                 return command.run(&global, archive::run, &Files).await;
             }
             PontoonCommand::Etcdctl(EtcdctlCommand::Docs(command)) => docs::run(command),

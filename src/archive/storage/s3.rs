@@ -10,7 +10,8 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey as Setting};
 use object_store::path::Path;
-use object_store::{ClientConfigKey, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+use pontoon_transport::tls::system_certificates;
 
 use super::{ListedFile, Storage};
 
@@ -28,7 +29,7 @@ impl Bucket {
             !bucket.is_empty() && bucket.chars().all(is_valid),
             "the bucket name is invalid: expected s3://BUCKET/PREFIX"
         );
-        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+        let mut builder = builder_from_env().with_bucket_name(bucket);
         let setting = |key| builder.get_config_value(&key).filter(|value| !value.is_empty());
         let has = |keys: [Setting; 2]| keys.into_iter().all(|key| setting(key).is_some());
         ensure!(
@@ -116,6 +117,24 @@ impl Storage for Bucket {
             Err(error) => Err(describe(error)),
         }
     }
+}
+
+/// Like `AmazonS3Builder::from_env`, but trusts the same CAs as the other commands. Its default would fail in
+/// the container image, which has no CA files.
+fn builder_from_env() -> AmazonS3Builder {
+    let certificates = system_certificates();
+    let roots = certificates
+        .iter()
+        .filter(|der| rustls::RootCertStore::empty().add((*der).clone()).is_ok());
+    let roots = roots.filter_map(|der| Certificate::from_der(der).ok());
+    let options = ClientOptions::new().with_no_system_certificates(true);
+    let builder =
+        AmazonS3Builder::new().with_client_options(roots.fold(options, ClientOptions::with_root_certificate));
+    let settings = std::env::vars_os().filter_map(|(name, value)| {
+        let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
+        Some((name.to_ascii_lowercase().parse().ok()?, value.into_string().ok()?))
+    });
+    settings.fold(builder, |builder, (key, value)| builder.with_config(key, value))
 }
 
 /// Converts an error to one line without secrets. An error response can repeat the request with its session

@@ -65,9 +65,6 @@ pub struct ReadArgs {
     location: String,
     #[command(flatten)]
     options: ArchiveOptions,
-    /// S3: get credentials from the metadata service of this instance or container
-    #[arg(long)]
-    instance_credentials: bool,
 }
 
 #[derive(clap::Args)]
@@ -106,13 +103,13 @@ pub fn failure(error: anyhow::Error) -> CommandError {
 }
 
 /// Opens an archive and lists its clusters.
-pub async fn open(
-    location: &str,
-    options: &ArchiveOptions,
-    instance_credentials: bool,
-) -> Result<(Archive, Vec<Catalog>), CommandError> {
-    let archive =
-        Archive::open(location, options.key_file.as_deref(), instance_credentials).map_err(failure)?;
+pub async fn open(location: &str, options: &ArchiveOptions) -> Result<(Archive, Vec<Catalog>), CommandError> {
+    let archive = Archive::open(
+        location,
+        options.key_file.as_deref(),
+        options.instance_credentials,
+    )
+    .map_err(failure)?;
     let catalogs = archive.catalogs(options.cluster).await;
     Ok((
         archive,
@@ -122,7 +119,7 @@ pub async fn open(
 
 impl ReadArgs {
     async fn open(&self) -> Result<(Archive, Vec<Catalog>), CommandError> {
-        open(&self.location, &self.options, self.instance_credentials).await
+        open(&self.location, &self.options).await
     }
 }
 

@@ -71,6 +71,9 @@ pub struct ArchiveOptions {
     /// Cluster ID in hexadecimal; required if the archive holds several clusters
     #[arg(id = "archive_cluster", long = "cluster", value_name = "ID", value_parser = parse_cluster_id)]
     pub cluster: Option<u64>,
+    /// S3: get credentials from the metadata service of this instance or container
+    #[arg(long)]
+    pub instance_credentials: bool,
 }
 
 fn parse_cluster_id(text: &str) -> Result<u64, String> {

@@ -43,10 +43,10 @@ pub fn is_called(name: &str) -> bool {
     called.is_some_and(|called| called == name)
 }
 
-/// The client commands, in the order of the help. The caller defines `snapshot`, which needs the storage
-/// code.
+/// The client commands, in the order of the help. The caller defines those that need the storage code,
+/// such as `snapshot`.
 #[derive(Subcommand)]
-pub enum Command<Snapshot: Subcommand> {
+pub enum Command<External: Subcommand> {
     Get(kv::GetArgs),
     Put(kv::PutArgs),
     Del(kv::DelArgs),
@@ -74,8 +74,8 @@ pub enum Command<Snapshot: Subcommand> {
     #[command(subcommand)]
     Downgrade(maintenance::DowngradeCommand),
     MoveLeader(maintenance::MoveLeaderArgs),
-    #[command(subcommand, arg_required_else_help = false)]
-    Snapshot(Snapshot),
+    #[command(name = "snapshot", subcommand, arg_required_else_help = false)]
+    External(External),
     #[command(subcommand)]
     Auth(auth::AuthCommand),
     #[command(subcommand)]
@@ -98,7 +98,7 @@ pub enum Command<Snapshot: Subcommand> {
     Options,
 }
 
-impl<Snapshot: Subcommand> Command<Snapshot> {
+impl<External: Subcommand> Command<External> {
     /// Adds the global options to `root` and to its client commands. Other subcommands, such as `serve`, do
     /// not accept them.
     pub fn add_global_options(root: clap::Command) -> clap::Command {
@@ -118,10 +118,10 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
     pub async fn run(
         self,
         global: &GlobalOptions,
-        run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+        run_external: impl AsyncFnOnce(&Context, External) -> Result<(), CommandError>,
         local_data: &impl LocalData,
     ) -> ExitCode {
-        let result = self.dispatch(global, run_snapshot, local_data).await;
+        let result = self.dispatch(global, run_external, local_data).await;
         result.unwrap_or_else(|error| {
             if !error.message.is_empty() {
                 output::error_line(format!("Error: {}", error.message));
@@ -134,7 +134,7 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
     async fn dispatch(
         self,
         global: &GlobalOptions,
-        run_snapshot: impl AsyncFnOnce(&Context, Snapshot) -> Result<(), CommandError>,
+        run_external: impl AsyncFnOnce(&Context, External) -> Result<(), CommandError>,
         local_data: &impl LocalData,
     ) -> Result<ExitCode, CommandError> {
         let context = || Context::new(global, None);
@@ -163,7 +163,7 @@ impl<Snapshot: Subcommand> Command<Snapshot> {
             Self::Defrag(args) => maintenance::defrag(&context().await?, args).await,
             Self::Downgrade(command) => maintenance::downgrade(&context().await?, command).await,
             Self::MoveLeader(args) => maintenance::move_leader(&context().await?, args).await,
-            Self::Snapshot(command) => run_snapshot(&context().await?, command).await.map(success),
+            Self::External(command) => run_external(&context().await?, command).await.map(success),
             Self::Auth(command) => auth::run_auth(&context().await?, command).await.map(success),
             Self::User(command) => auth::run_user(&context().await?, command).await.map(success),
             Self::Role(command) => auth::run_role(&context().await?, command).await.map(success),

@@ -45,6 +45,7 @@ pub use self::files::Files;
 use self::files::{Reloading, is_unset};
 pub use self::protocol::Protocol;
 use self::refusal::with_plain_reason;
+pub use self::verifier::system_certificates;
 use self::verifier::{AnyCertificate, Verifier};
 use super::CoalescingWriter;
 use super::address::{Address, Stream};

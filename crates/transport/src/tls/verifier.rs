@@ -19,7 +19,7 @@ use super::revocation::Revoked;
 
 /// The CAs for connections without a CA file: the system's, or Mozilla's if the system has none, as in a
 /// minimal image.
-static SYSTEM_ROOTS: LazyLock<Roots> = LazyLock::new(|| {
+pub fn system_certificates() -> Vec<CertificateDer<'static>> {
     let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     let mut certificates = rustls_native_certs::load_native_certs().certs;
     match (is_set("SSL_CERT_FILE"), is_set("SSL_CERT_DIR")) {
@@ -35,8 +35,12 @@ static SYSTEM_ROOTS: LazyLock<Roots> = LazyLock::new(|| {
         }
         _ => {}
     }
+    certificates
+}
+
+static SYSTEM_ROOTS: LazyLock<Roots> = LazyLock::new(|| {
     let mut roots = Roots::default();
-    for certificate in certificates {
+    for certificate in system_certificates() {
         // One unreadable certificate must not disable the rest.
         let _ = roots.add(certificate);
     }
