@@ -251,17 +251,8 @@ fn pairs_in(file: &Path) -> Vec<KeyValue> {
 /// Starts a member and an archiver, and waits for the first base.
 async fn archived_member(args: &[&str]) -> (Cluster, Archive, Archiver) {
     let cluster = Cluster::start(1).await;
-    await_stamps(&cluster).await;
     let archive = Archive::of(&cluster);
     let archiver = archive.start(args);
     archiver.await_logged("stored a base").await;
     (cluster, archive, archiver)
-}
-
-/// Waits until the cluster has the feature level that records times.
-async fn await_stamps(cluster: &Cluster) {
-    wait_for(PATIENCE, "feature level 4", || async {
-        (cluster.status(0).await?.feature_level >= 4).then_some(())
-    })
-    .await;
 }

@@ -34,7 +34,9 @@ const PACKAGES: [&str; 4] = ["etcdserverpb", "v3lockpb", "v3electionpb", "pontoo
 const VISIBLE: [&str; 4] = ["a", "a1", "b", "b1"];
 const LEASES: [i64; 2] = [101, 102];
 /// Fields that differ between clusters or over time.
-const VARYING: [&str; 13] = [
+const VARYING: [&str; 15] = [
+    "timeMs",
+    "nextTimeMs",
     "cluster_id",
     "clusterId",
     "member_id",

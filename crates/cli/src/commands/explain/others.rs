@@ -99,6 +99,10 @@ pub(super) const OTHERS: &[Other] = &[
             "; supported parameters: ",
             "= must be true or false",
             "= must be a number",
+            "before= must be a revision",
+            "before= requires the parameter history",
+            "at= must be an RFC 3339 time",
+            "cannot be combined; remove one of them",
             "= must be a hexadecimal lease ID",
             "writes support only If-None-Match",
             "If-Match must be an ETag",
@@ -129,13 +133,25 @@ pub(super) const OTHERS: &[Other] = &[
     },
     Other {
         code: "slow-client",
-        texts: &["timed out reading the request body", "the client read no data"],
+        texts: &[
+            "timed out reading the request body",
+            "the client read no data",
+            "the client stalled for",
+        ],
         grpc: "Cancelled",
         meaning: "The client was too slow to send its request or to read the response, so the \
-             member canceled \
-             the request.",
+             member canceled the request.",
         cause: "The client process was paused, or the connection is half-open.",
         next: "Retry the request. Members do not hold resources for stalled clients.",
+    },
+    Other {
+        code: "bad-follow-request",
+        texts: &["this member belongs to cluster", "the stream has no request"],
+        grpc: "FailedPrecondition, InvalidArgument",
+        meaning: "A member rejected a request for its stream of changes, which the archiver reads.",
+        cause: "The endpoints belong to different clusters, the cluster was restored from a backup, or a \
+             custom client sent no request.",
+        next: "Check that --endpoints lists the members of one cluster.",
     },
     Other {
         code: "bad-timeout",
