@@ -15,6 +15,8 @@ if docker compose version >/dev/null 2>&1; then
 else
     compose_command=(docker-compose)
 fi
+# The archiver runs through all faults.
+export COMPOSE_PROFILES=archive
 compose() { "${compose_command[@]}" -p "$project" "$@" </dev/null; }
 
 work=$(mktemp -d)
@@ -171,3 +173,12 @@ for node in $nodes; do
     cmp "$work/node1" "$work/$node"
 done
 echo "all $(acknowledged) acknowledged values are on every member, after $SECONDS s"
+
+archiver() { docker exec "$(container archiver)" pontoon "$@"; }
+archive=/var/lib/pontoon/archive
+is_archived() { [[ $(archiver archive status $archive -w json) == *'"lag_revisions":0'* ]]; }
+within "the archive to catch up" is_archived
+archiver archive verify $archive
+archiver archive extract $archive /var/lib/pontoon/latest.db
+[[ $(archiver revert /live/ --prefix --from /var/lib/pontoon/latest.db) == *"0 to create, 0 to update, 0 to delete"* ]]
+echo "the archive has the same values"
