@@ -228,3 +228,32 @@ async fn etcd_restores_an_extract() {
         );
     }
 }
+
+/// The fixture is encrypted, and has a base at revision 3 followed by a put, a deletion and a leased key.
+#[tokio::test]
+async fn format_1_archive_stays_readable() {
+    let cluster = Cluster::prepare(1, &[]).await;
+    let archive = Archive::of(&cluster).with_key('a');
+    crate::storage::fixtures::unpack("archive-1.tar.gz", Path::new(&archive.location));
+    succeeds(archive.command("verify", &[])).await;
+    for (revision, expected) in [("3", "a=1 b=1"), ("4", "a=2 b=1"), ("6", "a=2 leased=x")] {
+        let pairs = pairs_in(&archive.extract(&["--rev", revision]).await);
+        let format = |kv: &KeyValue| format!("{}={}", kv.key.escape_ascii(), kv.value.escape_ascii());
+        assert_eq!(Vec::from_iter(pairs.iter().map(format)).join(" "), expected);
+    }
+}
+
+/// The alarm forbids lease grants, so the archiver cannot take its lock.
+#[tokio::test]
+async fn archiver_starts_during_a_nospace_alarm() {
+    let cluster = Cluster::start(1).await;
+    cluster.client(0).put("k", "v").await.unwrap();
+    let alarm = r#"{"action":"ACTIVATE","memberID":"1","alarm":"NOSPACE"}"#;
+    let raised = http::post(&cluster.members[0].client_url, "/v3/maintenance/alarm", alarm).await;
+    assert_eq!(raised.status, 200);
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&[]);
+    archiver.await_logged("stored a base").await;
+    succeeds(archive.pontoon(&["del", "k"])).await;
+    archive.await_revision(3).await;
+}
