@@ -1,7 +1,7 @@
 //! Tracks whether this member and its peers have disk space for more log entries.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -34,6 +34,30 @@ pub enum DiskSpace {
     Full,
 }
 
+/// A write goes to the log and to the applied state.
+pub const WRITES_PER_COMMAND: u64 = 2;
+
+/// The free space above the log's floor: the last measurement, minus what has been accepted since. A member
+/// that is catching up can fill a small disk between two measurements.
+pub(super) struct Headroom(AtomicU64);
+
+impl Default for Headroom {
+    fn default() -> Self {
+        Headroom(AtomicU64::new(u64::MAX))
+    }
+}
+
+impl Headroom {
+    /// Subtracts the space that the entries need. Returns false, and subtracts nothing, if they do not fit.
+    fn try_charge(&self, entries: &[Bytes]) -> bool {
+        let cost = WRITES_PER_COMMAND * entries.iter().map(|entry| entry.len() as u64).sum::<u64>();
+        let charge = |room: u64| room.checked_sub(cost);
+        self.0
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, charge)
+            .is_ok()
+    }
+}
+
 impl Replica {
     /// The sizes of files and reserves.
     pub fn disk_budget(&self) -> DiskBudget {
@@ -44,7 +68,9 @@ impl Replica {
     /// rejects entries before that happens and lags until space is available.
     pub(in crate::raft) fn has_room_for(&self, entries: &[Bytes]) -> bool {
         match self.disk_space() {
-            DiskSpace::Enough | DiskSpace::Low => true,
+            DiskSpace::Enough | DiskSpace::Low => {
+                self.inner.headroom.try_charge(entries) || !entries.iter().any(adds_data)
+            }
             DiskSpace::Critical => !entries.iter().any(adds_data),
             DiskSpace::Full => entries.is_empty(),
         }
@@ -60,8 +86,9 @@ impl Replica {
         }
     }
 
-    /// Sets the level and returns the previous one.
-    pub fn set_disk_space(&self, space: DiskSpace) -> DiskSpace {
+    /// Records a measurement, with the free bytes above the log's floor. Returns the previous level.
+    pub fn set_disk_space(&self, space: DiskSpace, headroom: u64) -> DiskSpace {
+        self.inner.headroom.0.store(headroom, Ordering::Relaxed);
         let before = self.disk_space();
         self.inner.disk_space.store(space as u8, Ordering::Relaxed);
         before
@@ -101,4 +128,18 @@ fn adds_data(entry: &Bytes) -> bool {
     };
     let op = Command::decode(command.0).ok().and_then(|command| command.op);
     op.is_some_and(|op| state::quota_cost(&op) > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_between_measurements_is_limited_to_the_headroom() {
+        let headroom = Headroom(AtomicU64::new(1000));
+        let entry = |bytes| [Bytes::from(vec![0; bytes])];
+        assert!(headroom.try_charge(&entry(200)) && headroom.try_charge(&entry(200)));
+        assert!(!headroom.try_charge(&entry(200)));
+        assert!(headroom.try_charge(&entry(100)) && headroom.try_charge(&[]));
+    }
 }

@@ -43,7 +43,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, oneshot, watch};
 
 pub use self::checksum::Checksum;
-pub use self::disk_space::DiskSpace;
+pub use self::disk_space::{DiskSpace, WRITES_PER_COMMAND};
 pub(in crate::raft) use self::health::InboundProbes;
 pub use self::health::{Health, Interrupted};
 pub use self::leadership::LeaderBackoff;
@@ -208,6 +208,7 @@ struct Inner {
     timing: Timing,
     /// A [`DiskSpace`].
     disk_space: AtomicU8,
+    headroom: disk_space::Headroom,
     disk_budget: DiskBudget,
     /// See [`Replica::reclaim_disk_space`].
     reclaim: Notify,
@@ -299,6 +300,7 @@ impl Replica {
             resources: options.resources,
             timing: options.timing,
             disk_space: AtomicU8::default(),
+            headroom: disk_space::Headroom::default(),
             disk_budget: options.engines.budget,
             reclaim: Notify::new(),
             leadership: Leadership::new(),

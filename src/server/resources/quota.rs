@@ -40,7 +40,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::journal::event::TransferReason;
-use crate::raft::replica::{DiskSpace, Replica};
+use crate::raft::replica::{DiskSpace, Replica, WRITES_PER_COMMAND};
 use crate::server::proposals::Proposer;
 use crate::state;
 use crate::storage::fs::Fs;
@@ -50,8 +50,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a write may wait for garbage collection before the alarm is raised.
 const MAX_RECLAIM: Duration = Duration::from_secs(5);
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A write goes to the log and to the applied state.
-const WRITES_PER_COMMAND: u64 = 2;
 
 /// The storage limits.
 #[derive(Clone)]
@@ -252,13 +250,18 @@ impl QuotaGuard {
             .disk_room
             .store(free.saturating_sub(wanted), Ordering::Relaxed);
         let half = inner.limits.reserve / 2;
+        let floor = half.min(inner.replica.disk_budget().log_floor());
         let space = match free.saturating_sub(unsaved) {
-            left if left < half.min(inner.replica.disk_budget().log_floor()) => DiskSpace::Full,
+            left if left < floor => DiskSpace::Full,
             left if left < half && !inner.is_needed.load(Ordering::Relaxed) => DiskSpace::Critical,
             left if left < inner.limits.reserve => DiskSpace::Low,
             _ => DiskSpace::Enough,
         };
-        if inner.replica.set_disk_space(space) != space {
+        if inner
+            .replica
+            .set_disk_space(space, free.saturating_sub(unsaved + floor))
+            != space
+        {
             self.log_disk_space(space, free);
         }
     }
