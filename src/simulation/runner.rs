@@ -17,13 +17,15 @@ use super::world::World;
 use crate::testing::injected_bugs::{InjectedBug, inject};
 
 /// Regression seeds, each with the bug that it found. They run every time.
-const REGRESSION_SEEDS: [u64; 3] = [
+const REGRESSION_SEEDS: [u64; 4] = [
     // After a partition, the leader kept trying to send a member entries that were already purged.
     2_886_188_303,
     // Receiving the same snapshot twice deleted the files of the first copy.
     8115,
     // A member that was shutting down retried a membership change in a busy loop.
     1_335_941_990,
+    // A write that was forwarded to a partitioned leader waited for its timeout after a snapshot install.
+    1031,
 ];
 /// How long to try seeds by default.
 const DEFAULT_SECONDS: u64 = 10;

@@ -26,8 +26,9 @@
 //! socket until it wakes, even if it is the leader again by then, because that is another term.
 //!
 //! **Assumptions.** A command is registered before it is sent, so its entry is applied after that. Installing
-//! a snapshot skips entries, so for commands registered before it, a missing entry proves nothing. A leader
-//! that runs an older version does not compare leader ids, which matters during one rolling upgrade only.
+//! a snapshot skips entries, so for commands registered before it, a missing entry proves nothing, and the
+//! third rule reports their outcome as unknown. A leader that runs an older version does not compare leader
+//! ids, which matters during one rolling upgrade only.
 //!
 //! [`ProposalBatcher::propose`]: super::batcher::ProposalBatcher::propose
 
@@ -144,10 +145,7 @@ impl ForwardedProposals {
             .filter_map(|(id, reply)| table.take(id, |_| true).zip(Some(Ok(reply))))
             .collect();
         if table.applied.replace(upto) != Some(upto) {
-            let lost = table.pending.extract_if(|_, pending| {
-                pending.leader < upto && !pending.entries_skipped && pending.acknowledged.is_none()
-            });
-            resolved.extend(lost.map(|(_, pending)| (pending.outcome_tx, Err(not_proposed()))));
+            resolved.extend(table.take_superseded(upto));
         }
         self.update_count(&table);
         drop(table);
@@ -162,7 +160,10 @@ impl ForwardedProposals {
         for pending in table.pending.values_mut() {
             pending.entries_skipped = true;
         }
-        let resolved = table.take_acknowledged();
+        let mut resolved = table.take_acknowledged();
+        if let Some(upto) = upto {
+            resolved.extend(table.take_superseded(upto));
+        }
         self.update_count(&table);
         drop(table);
         send_outcomes(resolved);
@@ -217,6 +218,22 @@ impl Table {
             Err(ProposeError::Unknown(_)) => None,
             outcome => self.take(id, |_| true).zip(Some(outcome)),
         }
+    }
+
+    /// Removes the unacknowledged commands of leaders before `upto`, whose entries can no longer arrive.
+    fn take_superseded(&mut self, upto: LeaderId) -> Vec<(OutcomeSender, ProposalOutcome)> {
+        let superseded = self
+            .pending
+            .extract_if(|_, pending| pending.leader < upto && pending.acknowledged.is_none());
+        let resolve = |(_, pending): (u64, PendingCommand)| {
+            let error = if pending.entries_skipped {
+                ProposeError::Unknown("the leader changed, and a snapshot skipped its entries".to_string())
+            } else {
+                not_proposed()
+            };
+            (pending.outcome_tx, Err(error))
+        };
+        superseded.map(resolve).collect()
     }
 
     /// Removes the commands that the leader has acknowledged.
@@ -341,16 +358,21 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_leaves_unacknowledged_commands_pending() {
+    fn snapshot_leaves_commands_pending_until_their_leader_is_superseded() {
+        let is_unknown = |outcome: &mut oneshot::Receiver<_>| {
+            matches!(outcome.try_recv(), Ok(Err(ProposeError::Unknown(_))))
+        };
         let proposals = ForwardedProposals::default();
-        let mut before = register(&proposals, 7, leader_id(3, 1));
         let leader = leader_id(4, 2);
+        let mut superseded = register(&proposals, 6, leader_id(3, 1));
+        let [mut applied, mut skipped] = [7, 8].map(|id| register(&proposals, id, leader));
         proposals.snapshot_installed(Some(leader));
-        let after = register(&proposals, 8, leader);
+        assert!(is_unknown(&mut superseded));
+        let after = register(&proposals, 9, leader);
+        proposals.applied(leader, [(7, reply())]);
+        assert!(matches!(applied.try_recv(), Ok(Ok(_))) && skipped.try_recv().is_err());
         proposals.applied(leader_id(5, 1), []);
-        assert!(before.try_recv().is_err() && is_not_proposed(after));
-        proposals.applied(leader_id(5, 1), [(7, reply())]);
-        assert!(matches!(before.try_recv(), Ok(Ok(_))));
+        assert!(is_unknown(&mut skipped) && is_not_proposed(after));
     }
 
     #[test]
