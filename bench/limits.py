@@ -156,7 +156,12 @@ CASES = [
     Case("bytes of a write, 10 times", 1_500_000, lambda to, n: put_values(to, 10, n)),
     Case("operations of a transaction, 200 times", 128, lambda to, n: to.post("kv/txn", [puts(0, n)] * 200)),
     Case("writes at once, 20 times", 490, lambda to, n: to.bench(f"put --preload none --clients {n} --total {20 * n}")),
-    Case("connections, with 4 gets each", 1000, lambda to, n: to.bench(f"get --key-space 10 --clients 8 --connections {n} --total {4 * n}")),
+    Case(
+        "connections, with 4 gets each",
+        1000,
+        # A burst of connections overflows the listen queue, and TCP retries after a second.
+        lambda to, n: to.bench(f"get --key-space 10 --clients 8 --connections {n} --total {4 * n} --dial-timeout 10s"),
+    ),
     Case("watches of a prefix each", 20_000, watch_prefixes),
     Case("leases", 20_000, lambda to, n: to.bench(f"lease-grant --ttl 3600 --clients 128 --total {n}")),
     Case("keys of a lease, which is revoked", 20_000, lease_with_keys),
