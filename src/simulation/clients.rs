@@ -205,6 +205,12 @@ impl Clients {
         locks.check().map(drop)
     }
 
+    /// Stops the changes of roles. As in etcd, a login or write is rejected if any role changes while it is in
+    /// the log, so with slow disks, continuous changes can delay it indefinitely.
+    pub fn freeze_roles(&self) {
+        self.users.freeze();
+    }
+
     /// Checks that permissions were enforced. Returns the numbers of permitted and denied requests.
     pub fn check_users(&self) -> Result<(usize, usize), String> {
         self.users.check()

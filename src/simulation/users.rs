@@ -70,6 +70,7 @@ struct Access {
 pub struct Permissions {
     keys: Vec<Grant>,
     accesses: Vec<Access>,
+    is_frozen: bool,
 }
 
 impl Permissions {
@@ -113,10 +114,18 @@ impl Users {
         change(permitted, self.begin.elapsed());
     }
 
+    /// Stops changing roles after the current key.
+    pub fn freeze(&self) {
+        self.permissions.lock().unwrap().is_frozen = true;
+    }
+
     /// Enables authentication, then grants and revokes permissions.
     pub async fn grant_and_revoke(self, root: Arc<Client>, mut rng: StdRng) {
         enable(&root).await;
         for key in 0.. {
+            if self.permissions.lock().unwrap().is_frozen {
+                return;
+            }
             self.permissions.lock().unwrap().keys.push(Grant::default());
             pause(&mut rng).await;
             if add_role(&root, key).await.is_err() {
