@@ -29,9 +29,9 @@ groups:
 
       - alert: PontoonNoMajority
         expr: >-
-          count by (job) (up{job=~"pontoon.*"} == 1)
+          count by (job) (up{job=~"pontoon.*"} == 1 unless on (job, instance) etcd_server_is_learner == 1)
           <= on (job) max by (job) (pontoon_voters{job=~"pontoon.*"}) / 2
-          or on (job) max by (job) (up{job=~"pontoon.*"}) == 0
+          or on (job) max by (job) (up{job=~"pontoon.*"} unless on (job, instance) etcd_server_is_learner == 1) == 0
         for: 30s
         labels: {severity: critical}
         annotations:

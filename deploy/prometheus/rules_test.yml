@@ -91,6 +91,21 @@ tests:
           - {labels: '{alertname="PontoonPeerUnreachable", severity="warning"}', value: 2}
           - {labels: '{alertname="PontoonNoMajority", severity="critical"}', value: 1}
 
+  - name: read replicas do not count towards the majority
+    interval: 15s
+    input_series:
+      - {series: 'up{job="pontoon", instance="n1"}', values: '1x40'}
+      - {series: 'up{job="pontoon", instance="n2"}', values: '0x40'}
+      - {series: 'up{job="pontoon", instance="n3"}', values: '0x40'}
+      - {series: 'up{job="pontoon", instance="r1"}', values: '1x40'}
+      - {series: 'etcd_server_is_learner{job="pontoon", instance="n1"}', values: '0x40'}
+      - {series: 'etcd_server_is_learner{job="pontoon", instance="r1"}', values: '1x40'}
+      - {series: 'pontoon_voters{job="pontoon", instance="n1"}', values: '3x40'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="PontoonNoMajority", alertstate="firing"})
+        eval_time: 5m
+        exp_samples: [{labels: '{}', value: 1}]
+
   - name: all members are down
     interval: 15s
     input_series:

@@ -1,7 +1,8 @@
 //! Restricts a learner to status requests, serializable reads and backups.
 //!
 //! A learner may lag arbitrarily far behind, as it is not part of any quorum. It rejects all other requests,
-//! and etcd's clients retry them on a voter. `kv/mod.rs` checks whether a read is serializable.
+//! and etcd's clients retry them on a voter. `kv/mod.rs` checks whether a read is serializable. A read replica
+//! is exempt.
 
 use http::{HeaderMap, Response};
 use pontoon_proto::error::Error;
@@ -56,7 +57,7 @@ impl LearnerFilter {
 
     /// The error response, if this member is a learner and does not serve `path`.
     pub fn refusal(&self, path: &str, headers: &HeaderMap) -> Option<Response<Body>> {
-        let is_refused = needs_voter(path) && self.replica.is_learner();
+        let is_refused = needs_voter(path) && !self.replica.serves_whole_api();
         is_refused.then(|| not_supported(headers).into_http())
     }
 }

@@ -52,6 +52,8 @@ impl Values {
             join: self.list("join"),
             strict_reconfig_check: self.boolean("strict-reconfig-check"),
             max_learners: self.number("max-learners")?,
+            read_replica: self.boolean("read-replica"),
+            max_read_replicas: self.number("max-read-replicas")?,
             force_new_cluster: self.boolean("force-new-cluster"),
             heartbeat_interval: self.duration("heartbeat-interval"),
             election_timeout: self.duration("election-timeout"),
@@ -97,6 +99,12 @@ impl Values {
             listen_peer_urls,
             initial_advertise_peer_urls,
         };
+        if config.read_replica && config.join.is_empty() {
+            bail!(
+                "{}: needs --join with the URL of a member",
+                self.label("read-replica")
+            );
+        }
         if config.lease_checkpoint_interval < Duration::from_secs(1) {
             bail!("{}: must be at least 1s", self.label("lease-checkpoint-interval"));
         }

@@ -105,6 +105,10 @@ pub struct Config {
     pub strict_reconfig_check: bool,
     /// `--max-learners`.
     pub max_learners: usize,
+    /// `--read-replica`.
+    pub read_replica: bool,
+    /// `--max-read-replicas`.
+    pub max_read_replicas: usize,
     /// `--force-new-cluster`.
     pub force_new_cluster: bool,
     /// `--heartbeat-interval`.

@@ -188,6 +188,12 @@ pub const SETTINGS: &[Setting] = &[
         "Join a running cluster as a new member: peer or client URLs of any of its members, comma-separated",
     ),
     served(
+        "read-replica",
+        Bool,
+        "false",
+        "Join as a read replica: a non-voting member that serves the whole API and forwards writes",
+    ),
+    served(
         "strict-reconfig-check",
         Bool,
         "true",
@@ -197,7 +203,13 @@ pub const SETTINGS: &[Setting] = &[
         "max-learners",
         COUNT,
         "1",
-        "Maximum number of learners in the cluster",
+        "Maximum number of learners in the cluster, not counting read replicas",
+    ),
+    served(
+        "max-read-replicas",
+        COUNT,
+        "16",
+        "Maximum number of read replicas in the cluster; the leader sends every write to each of them",
     ),
     served(
         "force-new-cluster",

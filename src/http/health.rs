@@ -27,6 +27,8 @@ enum Check {
     SerializableRead,
     LinearizableRead,
     NonLearner,
+    /// Only on a read replica, which cannot report its problems through an alarm.
+    ReadReplica,
 }
 
 const LIVE: &[Check] = &[Check::SerializableRead];
@@ -35,6 +37,7 @@ const READY: &[Check] = &[
     Check::SerializableRead,
     Check::LinearizableRead,
     Check::NonLearner,
+    Check::ReadReplica,
 ];
 
 impl Check {
@@ -44,6 +47,7 @@ impl Check {
             Check::SerializableRead => "serializable_read",
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
+            Check::ReadReplica => "read_replica",
         }
     }
 
@@ -57,8 +61,17 @@ impl Check {
             Check::SerializableRead => local_read(server),
             Check::LinearizableRead => linearizable_read(server).await,
             Check::NonLearner => {
-                let is_learner = server.replica().status().is_learner;
+                let is_learner = !server.replica().serves_whole_api();
                 is_learner.then(|| "this member is a learner".to_string())
+            }
+            Check::ReadReplica => {
+                let lag = || {
+                    server
+                        .replica()
+                        .is_lagging()
+                        .then_some("it lags behind the voters")
+                };
+                server.quota_guard().shortage().or_else(lag).map(str::to_string)
             }
         }
     }
@@ -105,7 +118,8 @@ pub async fn respond(server: &Server, path: &str, query: &Query) -> Response<Bod
     match checks(path) {
         Some((kind, set, one)) => {
             let is_wanted = |check: &Check| one.is_empty() || check.name() == one;
-            let wanted: Vec<Check> = set.iter().copied().filter(is_wanted).collect();
+            let applies = |check: &Check| *check != Check::ReadReplica || server.replica().is_read_replica();
+            let wanted: Vec<Check> = set.iter().copied().filter(is_wanted).filter(applies).collect();
             run(server, kind, &wanted, query).await
         }
         None => health(server, query).await,

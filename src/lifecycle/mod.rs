@@ -286,6 +286,13 @@ async fn enter_cluster(
     bootstrap: &BootstrapConfig,
 ) -> anyhow::Result<()> {
     bootstrap::join_or_bootstrap(server.replica(), bootstrap).await?;
+    if config.read_replica != server.replica().is_read_replica() {
+        tracing::warn!(
+            is_read_replica = server.replica().is_read_replica(),
+            "ignored --read-replica, because a member keeps the role with which it joined; to change it, \
+             remove the member and empty its --data-dir"
+        );
+    }
     data_dir
         .discard_pending_restore()
         .context("cannot remove the restored state, which is no longer needed")?;

@@ -74,6 +74,8 @@ pub enum Role {
     Replacing(u64),
     /// Stays a learner until it is promoted manually.
     Learner,
+    /// A learner that serves the whole API, and is never promoted (`--read-replica`).
+    ReadReplica,
 }
 
 impl fmt::Display for Node {
@@ -326,7 +328,7 @@ fn to_wire_node(id: u64, node: &Node) -> peer::Node {
         Role::Added => (peer::Role::Added, 0),
         Role::Joining => (peer::Role::Joining, 0),
         Role::Replacing(old) => (peer::Role::Replacing, old),
-        Role::Learner => (peer::Role::Learner, 0),
+        Role::Learner | Role::ReadReplica => (peer::Role::Learner, 0),
     };
     peer::Node {
         id,
@@ -334,6 +336,7 @@ fn to_wire_node(id: u64, node: &Node) -> peer::Node {
         peer_urls: node.peer_urls.clone(),
         role: role.into(),
         replaces,
+        is_read_replica: node.role == Role::ReadReplica,
     }
 }
 
@@ -344,6 +347,7 @@ fn from_wire_node(node: peer::Node) -> Node {
             peer::Role::Added => Role::Added,
             peer::Role::Joining => Role::Joining,
             peer::Role::Replacing => Role::Replacing(node.replaces),
+            peer::Role::Learner if node.is_read_replica => Role::ReadReplica,
             peer::Role::Learner => Role::Learner,
         },
         name: node.name,
@@ -409,6 +413,7 @@ mod tests {
             Role::Joining,
             Role::Replacing(9),
             Role::Learner,
+            Role::ReadReplica,
         ];
         let nodes = roles.into_iter().zip(1..).map(|(role, id)| {
             let name = format!("n{id}");

@@ -150,6 +150,15 @@ pub struct MembershipStatus {
     pub since_last_contact: BTreeMap<u64, Duration>,
 }
 
+impl MembershipStatus {
+    /// Whether member `id` is a read replica.
+    pub fn is_read_replica(&self, id: u64) -> bool {
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.role == Role::ReadReplica)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

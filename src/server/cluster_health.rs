@@ -27,6 +27,8 @@ pub struct MemberSnapshot {
     pub urls: Vec<String>,
     /// Whether it is a voter.
     pub voter: bool,
+    /// Whether it is a read replica.
+    pub read_replica: bool,
     /// Whether this is the member that made the snapshot.
     pub here: bool,
     /// Age of its status.
@@ -146,6 +148,7 @@ mod tests {
             name: format!("n{number}"),
             urls: Vec::new(),
             voter: true,
+            read_replica: false,
             here: number == 1,
             age_ms,
             figures: age_ms.map(|_| {

@@ -245,6 +245,7 @@ impl ClusterMonitor {
                 name: record.name,
                 urls: record.client_urls,
                 voter: membership.voters.contains(&record.id),
+                read_replica: membership.is_read_replica(record.id),
                 here,
                 age_ms: age.map(|age| age.as_millis() as u64),
                 figures,

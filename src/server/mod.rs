@@ -272,6 +272,6 @@ impl Server {
 
     /// The member list, by id.
     pub fn members(&self) -> Vec<Member> {
-        members::list(self.reader())
+        members::list(&self.replica)
     }
 }

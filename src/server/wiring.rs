@@ -225,6 +225,7 @@ fn membership_rules(config: &Config, timeout: Duration) -> Rules {
     Rules {
         strict: config.strict_reconfig_check,
         max_learners: config.max_learners,
+        max_read_replicas: config.max_read_replicas,
         timeout,
     }
 }
@@ -335,6 +336,7 @@ pub fn bootstrap_config(
         existing_only,
         founding_wait: config.founding_wait,
         join: config.join.clone(),
+        is_read_replica: config.read_replica,
         restored,
         takeover: data_dir.takeover(),
         status,

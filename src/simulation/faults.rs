@@ -186,8 +186,17 @@ impl World {
         };
         let client = self.clients.client_of_others(number);
         self.is_replaced[number] = true;
-        let command = operator::replace(client, record.id, record.peer_urls[0].clone(), as_learner);
-        let command = self.spawn(command);
+        let command = if number < self.plan.voters {
+            self.spawn(operator::replace(
+                client,
+                record.id,
+                record.peer_urls[0].clone(),
+                as_learner,
+            ))
+        } else {
+            // A read replica adds itself again.
+            self.spawn(operator::remove(client, record.id))
+        };
         self.operators.push(command);
     }
 

@@ -8,6 +8,7 @@ use rand::seq::IndexedRandom;
 
 use super::member::Member;
 use crate::journal::{Event, Record};
+use crate::raft::Role;
 use crate::raft::replica::Replica;
 use crate::storage::fs::Fs;
 
@@ -84,12 +85,20 @@ impl Member {
 /// Checks that a leader still has the entries after a snapshot that it has just sent, unless its log reached
 /// its size limit.
 pub fn check_log_after_snapshot(replica: &Replica, record: &Record) -> Result<(), String> {
-    let Event::SnapshotSent { upto, why: None, .. } = record.event else {
+    let Event::SnapshotSent {
+        to, upto, why: None, ..
+    } = record.event
+    else {
         return Ok(());
     };
     let first = replica.member_status().first;
     let may_have_been_full = replica.log_bytes_written() > replica.disk_budget().max_log_bytes(0);
-    if first > upto + 1 && !may_have_been_full {
+    let is_retained_for = replica
+        .membership_status()
+        .nodes
+        .get(&to.0)
+        .is_some_and(|node| node.role != Role::ReadReplica);
+    if first > upto + 1 && !may_have_been_full && is_retained_for {
         return Err(format!(
             "a snapshot up to entry {upto} arrived, but the sender's log begins at {first}"
         ));

@@ -68,7 +68,13 @@ impl World {
         let target = leader.unwrap_or_else(|| self.rng.random_range(0..members));
         self.record(&format!("injected {fault:?} on m{target}"));
         self.inject(fault, target);
-        let is_healthy = |member: &usize| *member != target || fault == LastingFault::PartialPartition;
+        let is_healthy = |member: &usize| match fault {
+            // Leadership does not move for a read replica that cannot reach the leader.
+            LastingFault::PartialPartition => {
+                *member < self.plan.voters || ![target, (target + 1) % members].contains(member)
+            }
+            _ => *member != target,
+        };
         let healthy: Vec<usize> = (0..members).filter(is_healthy).collect();
         // A write, and each step of an election, waits for a sync in progress and for its own.
         let disk_delay = healthy

@@ -263,7 +263,14 @@ impl Member {
 /// Builds the configuration from `pontoon serve` flags.
 fn settings(number: usize, plan: &Plan) -> Config {
     let url = |member: usize| format!("unix://{}", socket(member, From::Member(number)));
-    let all = (0..plan.members).map(|member| format!("m{member}={}", url(member)));
+    let is_read_replica = number >= plan.voters;
+    let voters = 0..plan.voters;
+    let (flag, cluster): (_, Vec<String>) = if is_read_replica {
+        ("--join", voters.map(url).collect())
+    } else {
+        let entry = |member| format!("m{member}={}", url(member));
+        ("--initial-cluster", voters.map(entry).collect())
+    };
     let ms = |time: Duration| time.as_millis().to_string();
     let clients = format!("unix://{}", socket(number, From::Clients));
     let settings = [
@@ -273,7 +280,8 @@ fn settings(number: usize, plan: &Plan) -> Config {
         ("--advertise-client-urls", clients),
         ("--listen-peer-urls", url(number)),
         ("--initial-advertise-peer-urls", url(number)),
-        ("--initial-cluster", all.collect::<Vec<_>>().join(",")),
+        (flag, cluster.join(",")),
+        ("--read-replica", is_read_replica.to_string()),
         ("--heartbeat-interval", ms(plan.election / 5)),
         ("--election-timeout", ms(plan.election)),
         ("--snapshot-count", plan.snapshot_count.to_string()),

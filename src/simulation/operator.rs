@@ -22,10 +22,14 @@ where
     }
 }
 
-/// Removes a member and adds a voter at the same URL, optionally as a learner first.
-pub async fn replace(client: Arc<Client>, id: u64, peer_url: String, as_learner: bool) {
+pub async fn remove(client: Arc<Client>, id: u64) {
     let remove = || client.member_remove(MemberRemoveRequest { id });
     retry_until_done(&[Error::MemberNotFound], remove).await;
+}
+
+/// Removes a member and adds a voter at the same URL, optionally as a learner first.
+pub async fn replace(client: Arc<Client>, id: u64, peer_url: String, as_learner: bool) {
+    remove(client.clone(), id).await;
     let request = MemberAddRequest {
         peer_ur_ls: vec![peer_url],
         is_learner: as_learner,
@@ -36,7 +40,7 @@ pub async fn replace(client: Arc<Client>, id: u64, peer_url: String, as_learner:
 
 async fn promote_all(client: &Client) -> Result<(), ClientError> {
     for member in client.member_list().await?.members {
-        if member.is_learner {
+        if member.is_learner && !member.is_read_replica {
             client
                 .member_promote(MemberPromoteRequest { id: member.id })
                 .await?;

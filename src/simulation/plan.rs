@@ -9,6 +9,9 @@ use rand::{Rng, SeedableRng};
 
 use super::lasting_fault::LastingFault;
 
+/// The number of read replicas, for consecutive seeds.
+const READ_REPLICAS: [usize; 6] = [1, 0, 0, 0, 2, 0];
+
 /// The parts to omit from a run, to test whether it still fails without them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Omissions {
@@ -223,7 +226,9 @@ impl fmt::Display for Planned {
 #[derive(Debug, Clone)]
 pub struct Plan {
     pub seed: u64,
+    /// The number of members. The read replicas follow the voters.
     pub members: usize,
+    pub voters: usize,
     /// How far each member's clock advances in one step.
     pub tick: Duration,
     pub election: Duration,
@@ -249,7 +254,8 @@ pub struct Plan {
 impl Plan {
     pub fn new(seed: u64, omitted: &Omissions) -> Plan {
         let rng = &mut StdRng::seed_from_u64(seed);
-        let members = if rng.random_ratio(1, 5) { 5 } else { 3 };
+        let voters = if rng.random_ratio(1, 5) { 5 } else { 3 };
+        let members = voters + READ_REPLICAS[seed as usize % READ_REPLICAS.len()];
         let election = Duration::from_millis(rng.random_range(3..=10) * 100);
         let length = Duration::from_secs(rng.random_range(5..=10));
         let count = rng.random_range(2..=7);
@@ -287,6 +293,7 @@ impl Plan {
         let mut plan = Plan {
             seed,
             members,
+            voters,
             tick: Duration::from_millis(rng.random_range(2..=5)),
             election,
             max_delay_ms: rng.random_range(1..=election.as_millis() as u64 / 25),
@@ -308,6 +315,10 @@ impl Plan {
         {
             plan.snapshot_count = 10;
             plan.kept_entries = 5;
+        }
+        if members > voters {
+            // The previous version has no read replicas.
+            plan.outdated.clear();
         }
         plan.without(omitted)
     }

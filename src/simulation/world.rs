@@ -340,19 +340,19 @@ impl World {
         Ok(())
     }
 
-    /// Waits until every member is a voter that has repaired its data and has stable links to the others.
+    /// Waits until every member has its final role, has repaired its data and has stable links to the others.
     fn wait_until_settled(&mut self) -> Result<(), String> {
         let limit = self.now + RECOVERY_LIMIT;
-        let members = self.plan.members;
+        let Plan { members, voters, .. } = self.plan;
         let is_settled = |member: &Member| {
             member.replica().is_some_and(|replica| {
                 let membership = replica.membership_status();
                 let me = replica.identity().member_id();
                 let is_stable =
                     |id: &u64| *id == me || replica.health().link(*id).is_some_and(|link| link.is_stable);
-                membership.voters.len() == members
+                (membership.nodes.len(), membership.voters.len()) == (members, voters)
                     && !membership.is_joint
-                    && membership.voters.iter().all(is_stable)
+                    && membership.nodes.keys().all(is_stable)
             })
         };
         while !(self.pending_actions.is_empty()

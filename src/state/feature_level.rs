@@ -14,7 +14,7 @@
 //! | 1 | the first version, which has no feature levels and skips unknown commands |
 //! | 2 | `SetFeatureLevel` |
 //! | 3 | public keys of users ([`USER_KEYS_LEVEL`]) |
-//! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel` |
+//! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel`; read replicas ([`READ_REPLICA_LEVEL`]) |
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
@@ -32,6 +32,8 @@ pub const FIRST_LEVEL: u32 = 1;
 pub const USER_KEYS_LEVEL: u32 = 3;
 /// The first level at which versions record their time, author and cause.
 pub const HISTORY_LEVEL: u32 = 4;
+/// The first level at which every member keeps the role of a read replica when it changes the membership.
+pub const READ_REPLICA_LEVEL: u32 = 4;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {

@@ -151,6 +151,8 @@ errors! {
     TooManyLearners = FailedPrecondition "etcdserver: too many learner members in cluster",
     /// Only a learner can be promoted.
     MemberNotLearner = FailedPrecondition "etcdserver: can only promote a learner member",
+    /// A read replica never becomes a voter.
+    MemberIsReadReplica = FailedPrecondition "pontoon: a read replica cannot be promoted",
     /// The storage quota is exhausted: compact and defragment, then disarm the alarm.
     NoSpace = ResourceExhausted "etcdserver: mvcc: database space exceeded",
 

@@ -125,7 +125,7 @@ impl Api {
         request: Request<RangeRequest>,
         run: fn(&Reader, &RangeRequest) -> Counted<T>,
     ) -> Result<T, Status> {
-        if !request.get_ref().serializable && self.server.replica().is_learner() {
+        if !request.get_ref().serializable && !self.server.replica().serves_whole_api() {
             return Err(learner_filter::not_supported(request.metadata().as_ref()));
         }
         let creds = credentials(&request);

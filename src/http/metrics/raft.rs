@@ -104,4 +104,9 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     let voters = members.iter().filter(|member| !member.is_learner).count();
     page.gauge("pontoon_members", "Members of the cluster.", members.len());
     page.gauge("pontoon_voters", "Voting members of the cluster.", voters);
+    page.gauge(
+        "pontoon_is_read_replica",
+        "Whether this member is a read replica, which also counts as a learner.",
+        u8::from(server.replica().is_read_replica()),
+    );
 }

@@ -125,7 +125,7 @@ feed.addEventListener("members", ({ detail }) => {
   model.addSample(detail);
   feed.addUrls(detail.members.flatMap((member) => member.urls));
   const here = detail.members.find((member) => member.here);
-  const cannotServe = detail.members.filter((member) => !member.alive || !member.voter);
+  const cannotServe = detail.members.filter((member) => !member.alive || !(member.voter || member.read_replica));
   canary.excluded = new Set(cannotServe.flatMap((member) => member.urls.map(withoutSlash)));
   drawMemberSelect(detail.members, here);
   avoidIsolatedMember(detail, here);

@@ -11,8 +11,15 @@ export function roleText(member) {
   if (!member.figures) return member.downSince ? "no answer" : "not reached yet";
   if (!member.alive) return "no answer";
   const { role } = member.figures;
+  if (member.read_replica) return member.figures.leader ? "read replica" : "read replica without a leader";
   if (role === "follower" && !member.figures.leader) return "without a leader";
   return role;
+}
+
+/** Marks a member that does not vote, unless `roleText` already shows that it is a read replica. */
+function roleSuffix(member) {
+  if (member.read_replica) return member.alive ? "" : ", read replica";
+  return member.voter ? "" : ", non-voting";
 }
 
 export class Members {
@@ -48,7 +55,7 @@ export class Members {
     card.classList.toggle("gone", !member.alive);
     const name = card.querySelector(".role");
     name.classList.toggle("leader", member.alive && figures.role === "leader");
-    setText(name, `${shape} ${roleText(member)}${member.voter ? "" : ", non-voting"}`);
+    setText(name, `${shape} ${roleText(member)}${roleSuffix(member)}`);
     setText(card.querySelector(".chip"), figures?.term ? `term ${figures.term}` : "–");
     if (figures) setTermColour(card, figures.term);
     const values = [figures?.last, figures?.committed, figures?.applied];

@@ -10,7 +10,8 @@
 //!
 //! A member may receive more slowly than clients write, so the second rule is capped at
 //! [`DiskBudget::max_log_bytes`], and such members are [sent a snapshot
-//! instead](crate::raft::network::Peers::send_snapshots_before).
+//! instead](crate::raft::network::Peers::send_snapshots_before). For a read replica, the cap is the size
+//! limit of the first rule ([`retains_for_read_replica`]), so the log needs no more space than without it.
 //!
 //! ```text
 //!   covered by the snapshot                     snapshot
@@ -74,14 +75,24 @@ struct Contents {
     kept_bytes: u64,
 }
 
-/// Decides how far to purge the log, if purging is worthwhile.
-pub fn decide(wal: &Wal, needs: Constraints, limits: Limits, budget: DiskBudget) -> Option<Purge> {
-    let max_kept_bytes = if needs.is_disk_low {
+fn max_kept_bytes(is_disk_low: bool, budget: DiskBudget) -> u64 {
+    if is_disk_low {
         budget.segment_bytes
     } else {
         budget.snapshot_interval()
-    };
-    let (kept_from, kept_bytes) = wal.newest(limits.kept, max_kept_bytes);
+    }
+}
+
+/// Whether the entries after `index` are retained if a read replica needs them.
+pub fn retains_for_read_replica(wal: &Wal, index: u64, is_disk_low: bool, budget: DiskBudget) -> bool {
+    let missing = wal.state().last.unwrap_or(0).saturating_sub(index);
+    let (_, missing_bytes) = wal.newest(missing, u64::MAX);
+    missing_bytes <= max_kept_bytes(is_disk_low, budget)
+}
+
+/// Decides how far to purge the log, if purging is worthwhile.
+pub fn decide(wal: &Wal, needs: Constraints, limits: Limits, budget: DiskBudget) -> Option<Purge> {
+    let (kept_from, kept_bytes) = wal.newest(limits.kept, max_kept_bytes(needs.is_disk_low, budget));
     let contents = Contents {
         first: wal.state().first,
         kept_from,

@@ -87,7 +87,7 @@ impl PeerConnection {
         let chunks = snapshot.snapshot.chunks(Some(self.target()), Some(&vote));
         let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
         let upto = snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index);
-        let transit = self.peers.begin_transit(upto);
+        let transit = self.peers.begin_transit(self.target, upto);
         if !self.peers.health.responds_to_heartbeats(self.target) {
             tracing::info!(to = %self.node.name, "delayed a snapshot for an unreachable member");
             self.peers.health.wait_for_heartbeat(self.target).await;
@@ -185,7 +185,11 @@ impl NetStreamAppend<Types> for PeerConnection {
             let id = self.target;
             let replies = replies.inspect_ok(move |reply| peers.record_position(id, reply.position));
             let replies = Box::pin(end_when_silent(replies, in_flight, idle));
-            let replies = Box::pin(end_when_behind(replies, has_upto, self.peers.oldest_sent()));
+            let replies = Box::pin(end_when_behind(
+                replies,
+                has_upto,
+                self.peers.oldest_sent(&self.node),
+            ));
             // The session ends when openraft drops the replies.
             let replies = replies.map(move |reply| {
                 let _session = &session;

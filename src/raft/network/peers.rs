@@ -30,8 +30,9 @@ use super::wire_vote;
 use crate::metrics::Metrics;
 use crate::raft::entry::{from_wire_log_id, to_wire_log_id, to_wire_vote};
 use crate::raft::identity::Identity;
+use crate::raft::log::purge::Purge;
 use crate::raft::rollback::PeerPositions;
-use crate::raft::{Node, Timing, Types};
+use crate::raft::{Node, Role, Timing, Types};
 
 /// The largest message between members: one read of the log (1 MiB) or an entry with the largest request fits
 /// easily.
@@ -66,8 +67,9 @@ pub struct Peers {
     dial_overrides: BTreeMap<String, String>,
     /// See [`Peers::send_snapshots_before`].
     oldest_sent: watch::Sender<u64>,
+    oldest_sent_to_read_replicas: watch::Sender<u64>,
     /// See [`Peers::begin_transit`].
-    in_transit: Mutex<Vec<Weak<u64>>>,
+    in_transit: Mutex<Vec<Weak<(u64, u64)>>>,
     /// Drives the connections.
     runtime: Handle,
     channels: Mutex<BTreeMap<(String, ChannelKind), PeerChannel>>,
@@ -101,6 +103,7 @@ impl Peers {
             tls,
             dial_overrides: BTreeMap::new(),
             oldest_sent: watch::channel(0).0,
+            oldest_sent_to_read_replicas: watch::channel(0).0,
             in_transit: Mutex::default(),
             runtime: Handle::current(),
             channels: Mutex::default(),
@@ -139,30 +142,40 @@ impl Peers {
             .record_response(&self.metrics.journal, id, sent_at, max_silence, response);
     }
 
-    /// Members that do not have entry `index` yet get a snapshot instead of the entries before it.
-    pub fn send_snapshots_before(&self, index: u64) {
-        self.oldest_sent
-            .send_if_modified(|oldest| std::mem::replace(oldest, index) != index);
+    /// Members that lack the last entry of a purge get a snapshot instead of the entries, because openraft
+    /// postpones the purge while it sends them. Unless the purge is forced, this applies only to read replicas.
+    pub fn send_snapshots_before(&self, purge: &Purge) {
+        let update = |oldest: &mut u64| std::mem::replace(oldest, purge.upto) != purge.upto;
+        self.oldest_sent_to_read_replicas.send_if_modified(update);
+        if purge.is_forced {
+            self.oldest_sent.send_if_modified(update);
+        }
     }
 
-    /// The index set by [`Peers::send_snapshots_before`].
-    pub(super) fn oldest_sent(&self) -> watch::Receiver<u64> {
-        self.oldest_sent.subscribe()
+    /// The index set by [`Peers::send_snapshots_before`] for this member.
+    pub(super) fn oldest_sent(&self, node: &Node) -> watch::Receiver<u64> {
+        match node.role {
+            Role::ReadReplica => self.oldest_sent_to_read_replicas.subscribe(),
+            _ => self.oldest_sent.subscribe(),
+        }
     }
 
-    /// Counts a snapshot up to this entry as in transit until the returned value is dropped.
-    pub(super) fn begin_transit(&self, index: u64) -> Arc<u64> {
-        let transit = Arc::new(index);
+    /// Counts a snapshot up to this entry as in transit to member `id` until the returned value is dropped.
+    pub(super) fn begin_transit(&self, id: u64, index: u64) -> Arc<(u64, u64)> {
+        let transit = Arc::new((id, index));
         let mut all = self.in_transit.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&transit));
         transit
     }
 
-    /// The last entry of each snapshot that is in transit.
-    pub fn snapshots_in_transit(&self) -> Vec<u64> {
+    /// The recipient and the last entry of each snapshot that is in transit.
+    pub fn snapshots_in_transit(&self) -> Vec<(u64, u64)> {
         let all = self.in_transit.lock().unwrap_or_else(PoisonError::into_inner);
-        all.iter().filter_map(Weak::upgrade).map(|index| *index).collect()
+        all.iter()
+            .filter_map(Weak::upgrade)
+            .map(|transit| *transit)
+            .collect()
     }
 
     /// Whether the member `id` responded to the last heartbeat.

@@ -99,7 +99,9 @@ impl Replica {
         let me = self.identity().member_id();
         let metrics = self.raft().server_metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
-        let others = membership.nodes().filter(|(id, _)| **id != me);
+        // Only voters are queried, so that a stalled learner does not delay the result.
+        let is_other_voter = |id: u64| id != me && membership.voter_ids().any(|voter| voter == id);
+        let others = membership.nodes().filter(|(id, _)| is_other_voter(**id));
         let requests = others.map(|(id, node)| async { (*id, self.has_disk_space(*id, node).await) });
         let responses = join_all(requests).await;
         let with_room: BTreeSet<u64> = responses

@@ -45,14 +45,12 @@ pub(super) async fn run(
         let needs = Constraints {
             covered: covered.index,
             state_bytes: seen.size,
-            needed_after: replica.log_needed_after(),
+            needed_after: replica.log_needed_after(is_disk_low),
             is_disk_low,
         };
         if let Some(purge) = purge::decide(&replica.inner.wal, needs, limits, replica.disk_budget()) {
             replica.raft().trigger().purge_log(purge.upto).await?;
-            if purge.is_forced {
-                replica.peers().send_snapshots_before(purge.upto);
-            }
+            replica.peers().send_snapshots_before(&purge);
         }
     }
 }
@@ -105,14 +103,18 @@ impl Replica {
     }
 
     /// The lowest index after which a member that is catching up needs this member's log.
-    fn log_needed_after(&self) -> Option<u64> {
-        let first = self.inner.wal.state().first;
-        let matched = self.membership_status().matched.into_iter();
+    fn log_needed_after(&self, is_disk_low: bool) -> Option<u64> {
+        let wal = &self.inner.wal;
+        let membership = self.membership_status();
+        // Any other member gets a snapshot.
+        let is_retained_for = |(id, index): &(u64, u64)| {
+            index + 1 >= wal.state().first
+                && (!membership.is_read_replica(*id)
+                    || purge::retains_for_read_replica(wal, *index, is_disk_low, self.disk_budget()))
+        };
+        let matched = membership.matched.iter().map(|(id, index)| (*id, *index));
         let responding = matched.filter(|(id, _)| self.peers().responds_to_heartbeats(*id));
-        let positions = responding
-            .map(|(_, index)| index)
-            .chain(self.peers().snapshots_in_transit());
-        // A member that needs a purged entry gets a snapshot anyway.
-        positions.filter(|index| index + 1 >= first).min()
+        let positions = responding.chain(self.peers().snapshots_in_transit());
+        positions.filter(is_retained_for).map(|(_, index)| index).min()
     }
 }

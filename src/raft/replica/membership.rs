@@ -9,7 +9,8 @@ use openraft::{EntryPayload, Instant as _};
 use tokio::time::{Instant, sleep};
 
 use super::{ProposeError, Replica};
-use crate::raft::membership::{Change, MembershipStatus, apply_change};
+use crate::raft::Role;
+use crate::raft::membership::{Change, Membership, MembershipStatus, apply_change};
 
 /// Delay between attempts while the previous change is being committed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -37,6 +38,25 @@ impl Replica {
                 .filter_map(|(id, at)| Some((id, at?.elapsed())))
                 .collect(),
         }
+    }
+
+    /// Whether this member is a voter or a read replica. Called for every request, so it copies nothing.
+    pub fn serves_whole_api(&self) -> bool {
+        let me = self.identity().member_id();
+        let metrics = self.raft().server_metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        membership.get_joint_config().iter().any(|set| set.contains(&me)) || is_read_replica(membership, me)
+    }
+
+    /// Whether this member is a read replica.
+    pub fn is_read_replica(&self) -> bool {
+        let metrics = self.raft().server_metrics();
+        let metrics = metrics.borrow_watched();
+        is_read_replica(
+            metrics.membership_config.membership(),
+            self.identity().member_id(),
+        )
     }
 
     /// Makes one change, waits until it is applied locally, and returns the index of its entry. Fails on a
@@ -104,6 +124,12 @@ impl Replica {
             Err(error) => Err(AttemptError::Fatal(ProposeError::Unknown(error.to_string()))),
         }
     }
+}
+
+fn is_read_replica(membership: &Membership, id: u64) -> bool {
+    membership
+        .get_node(&id)
+        .is_some_and(|node| node.role == Role::ReadReplica)
 }
 
 /// The failure of one attempt, which may or may not have changed the membership.

@@ -506,16 +506,6 @@ impl Replica {
         }
     }
 
-    /// Whether this member is a learner. Called for every request, so it copies nothing.
-    pub fn is_learner(&self) -> bool {
-        let metrics = self.inner.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        let sets = metrics.membership_config.membership().get_joint_config();
-        !sets
-            .iter()
-            .any(|set| set.contains(&self.inner.identity.member_id()))
-    }
-
     /// Bootstraps a cluster of these members. Fails unless the log is empty.
     pub async fn initialize_cluster(&self, members: BTreeMap<u64, Node>) -> Result<(), String> {
         self.inner

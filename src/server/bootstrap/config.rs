@@ -27,6 +27,8 @@ pub struct BootstrapConfig {
     pub founding_wait: Duration,
     /// `--join`: peer or client URLs of members.
     pub join: Vec<String>,
+    /// `--read-replica`.
+    pub is_read_replica: bool,
     /// The state that this member was restored from, kept until the cluster has it.
     pub restored: Option<PathBuf>,
     /// The etcd member whose data this member took over.

@@ -71,7 +71,8 @@ pub(super) fn join_request(config: &BootstrapConfig, member_id: u64, opened: boo
         member_id,
         name,
         peer_urls: config.peer_urls.clone(),
-        add: !config.join.is_empty(),
+        add: !config.join.is_empty() && !config.is_read_replica,
+        read_replica: config.is_read_replica,
         opened,
     }
 }

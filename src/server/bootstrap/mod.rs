@@ -42,7 +42,7 @@
 //! Members that took over etcd's data ignore these settings, and bootstrap a cluster from etcd's member list
 //! ([`takeover`]).
 //!
-//! A member serves clients only once it is a voter or a permanent learner.
+//! A member serves clients only once it is a voter, a permanent learner or a read replica.
 //!
 //! [`discover`] queries the members at the configured addresses, [`new_cluster`] has the preconditions for
 //! bootstrapping a cluster, and [`status`] reports what a member is waiting for.

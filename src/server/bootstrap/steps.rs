@@ -99,11 +99,11 @@ impl QuietPeriod {
     }
 }
 
-/// Whether this member has its final role in the Raft membership: voter or permanent learner.
+/// Whether this member has its final role in the Raft membership: voter, permanent learner or read replica.
 fn has_final_role(replica: &Replica) -> bool {
     let me = replica.identity().member_id();
     let membership = replica.membership_status();
-    let is_learner = |node: &Node| node.role == Role::Learner;
+    let is_learner = |node: &Node| matches!(node.role, Role::Learner | Role::ReadReplica);
     membership.voters.contains(&me) || membership.nodes.get(&me).is_some_and(is_learner)
 }
 

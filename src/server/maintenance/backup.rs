@@ -84,7 +84,7 @@ impl Backups {
         let origin = Origin {
             term: applied.map_or(0, |log_id| log_id.leader_id.term),
             index: applied.map_or(0, |log_id| log_id.index),
-            members: members::list(self.replica.reader()),
+            members: members::list(&self.replica),
         };
         let revision = source.revision();
         let dir = self.dir.clone();

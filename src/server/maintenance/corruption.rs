@@ -7,10 +7,13 @@
 //! CORRUPT alarm, which stops reads and writes until an operator intervenes. Without a majority, the corrupt
 //! member can't be identified, and the alarm has member id 0.
 //!
+//! Only voters count towards the majority. A read replica must not stop the cluster, so the leader does not
+//! check it. Instead, it compares itself with the voters, and exits if it differs.
+//!
 //! With `--initial-corrupt-check` a member compares itself with the others before it serves, and refuses to
 //! serve if it differs from a majority.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -36,12 +39,12 @@ enum Verdict {
 }
 
 /// Compares the members' checksums. Only those with the same revision and compacted revision as `own` can be
-/// compared. A majority is counted out of all `members`, including those that did not respond.
+/// compared. A majority is counted out of all `voters`, including those that did not respond.
 fn compare_checksums(
     own: &Checksum,
     others: &BTreeMap<u64, Checksum>,
     own_id: u64,
-    members: usize,
+    voters: &BTreeSet<u64>,
 ) -> Verdict {
     let comparable = others
         .iter()
@@ -53,8 +56,11 @@ fn compare_checksums(
     if all.iter().all(|(_, hash)| *hash == own.hash) {
         return Verdict::Consistent;
     }
-    let votes = |wanted: u32| all.iter().filter(|(_, hash)| *hash == wanted).count();
-    match all.iter().find(|(_, hash)| votes(*hash) > members / 2) {
+    let votes = |wanted: u32| {
+        let agrees = |(id, hash): &&(u64, u32)| *hash == wanted && voters.contains(id);
+        all.iter().filter(agrees).count()
+    };
+    match all.iter().find(|(_, hash)| votes(*hash) > voters.len() / 2) {
         Some((_, right)) => {
             let wrong = all.iter().filter(|(_, hash)| hash != right);
             Verdict::Corrupt(wrong.map(|(id, _)| *id).collect())
@@ -63,19 +69,43 @@ fn compare_checksums(
     }
 }
 
-/// This member's checksum, those of the others at the same revision, and the number of members.
-async fn collect_checksums(server: &Server) -> anyhow::Result<(Checksum, BTreeMap<u64, Checksum>, usize)> {
+/// The result of a check.
+struct Comparison {
+    verdict: Verdict,
+    revision: i64,
+    /// The number of other members that responded.
+    responses: usize,
+}
+
+impl Comparison {
+    /// Describes the problem if this member is the corrupt one. Without a majority, there is no evidence of
+    /// that.
+    fn own_mismatch(&self, server: &Server) -> Option<String> {
+        let is_corrupt =
+            matches!(&self.verdict, Verdict::Corrupt(wrong) if wrong.contains(&server.member_id()));
+        is_corrupt.then(|| {
+            format!(
+                "this member's data at revision {} differs from that of the majority and must not be served: \
+                 remove --data-dir, and the member rejoins with a copy of the majority's data",
+                self.revision
+            )
+        })
+    }
+}
+
+/// Compares this member's checksum with those of the others, except read replicas, at the same revision.
+async fn compare(server: &Server) -> anyhow::Result<Comparison> {
     let own = server.replica().checksum(0).await.map_err(anyhow::Error::msg)?;
-    let nodes = server.replica().membership_status().nodes;
-    let members = nodes.len();
-    let others = nodes.into_iter().filter(|(id, _)| *id != server.member_id());
+    let membership = server.replica().membership_status();
+    let is_compared = |id: u64| id != server.member_id() && !membership.is_read_replica(id);
+    let others = membership.nodes.iter().filter(|(id, _)| is_compared(**id));
     let requests = others.map(|(id, node)| async move {
         let response = server
             .replica()
-            .request_checksum(id, &node, own.revision, CHECKSUM_TIMEOUT)
+            .request_checksum(*id, node, own.revision, CHECKSUM_TIMEOUT)
             .await;
         match response {
-            Ok(checksum) => Some((id, checksum)),
+            Ok(checksum) => Some((*id, checksum)),
             Err(error) => {
                 // The member is lagging, has compacted further, or is down. It is compared next time.
                 tracing::debug!(member = %node, %error, "no checksum to compare with");
@@ -84,24 +114,37 @@ async fn collect_checksums(server: &Server) -> anyhow::Result<(Checksum, BTreeMa
         }
     });
     let responses = futures::future::join_all(requests).await;
-    Ok((own, responses.into_iter().flatten().collect(), members))
+    let others: BTreeMap<u64, Checksum> = responses.into_iter().flatten().collect();
+    Ok(Comparison {
+        verdict: compare_checksums(&own, &others, server.member_id(), &membership.voters),
+        revision: own.revision,
+        responses: others.len(),
+    })
 }
 
-/// Compares checksums periodically while this member is the leader. Runs until it is aborted.
+/// Compares checksums periodically while this member is the leader or a read replica. Runs until it is aborted.
 pub async fn run_periodic_check(server: Server, every: Duration) {
     loop {
         tokio::time::sleep(every).await;
-        if !server.replica().is_leader() || server.reader().has_alarm(AlarmType::Corrupt) {
+        let is_read_replica = server.replica().is_read_replica();
+        if !(is_read_replica || server.replica().is_leader()) || server.reader().has_alarm(AlarmType::Corrupt)
+        {
             continue;
         }
-        let verdict = match collect_checksums(&server).await {
-            Ok((own, others, members)) => compare_checksums(&own, &others, server.member_id(), members),
+        let comparison = match compare(&server).await {
+            Ok(comparison) => comparison,
             Err(error) => {
                 tracing::warn!(%error, "cannot compare data with other members");
                 continue;
             }
         };
-        match verdict {
+        if is_read_replica {
+            if let Some(mismatch) = comparison.own_mismatch(&server) {
+                return server.fail(format!("--corrupt-check-time: {mismatch}"));
+            }
+            continue;
+        }
+        match comparison.verdict {
             Verdict::Consistent => tracing::debug!("found no data mismatch between members"),
             Verdict::Corrupt(wrong) => raise_alarm(&server, wrong).await,
             Verdict::NoMajority => raise_alarm(&server, vec![0]).await,
@@ -133,25 +176,16 @@ async fn raise_alarm(server: &Server, wrong: Vec<u64>) {
 
 /// Compares this member with the others before it serves. Fails if it differs from the majority.
 pub async fn check_own(server: &Server) -> anyhow::Result<()> {
-    let (own, others, members) = collect_checksums(server).await?;
-    let me = server.member_id();
-    match compare_checksums(&own, &others, me, members) {
-        Verdict::Corrupt(wrong) if wrong.contains(&me) => bail!(
-            "--initial-corrupt-check: this member's data at revision {} differs from that of the majority \
-             and must not be served: remove --data-dir, and the member rejoins with a copy of the \
-             majority's data",
-            own.revision
-        ),
-        // Without a majority, there is no evidence that this member is the corrupt one.
-        verdict => {
-            tracing::info!(
-                ?verdict,
-                compared_with = others.len(),
-                "compared the data with that of other members"
-            );
-            Ok(())
-        }
+    let comparison = compare(server).await?;
+    if let Some(mismatch) = comparison.own_mismatch(server) {
+        bail!("--initial-corrupt-check: {mismatch}");
     }
+    tracing::info!(
+        verdict = ?comparison.verdict,
+        compared_with = comparison.responses,
+        "compared the data with that of other members"
+    );
+    Ok(())
 }
 
 #[cfg(test)]
@@ -169,12 +203,16 @@ mod tests {
     /// Returns the verdict on these (hash, compacted revision) pairs, for member ids starting at 1. Member 1
     /// runs the comparison, and `None` is a member that did not respond.
     fn verdict(checksums: &[Option<(u32, i64)>]) -> Verdict {
+        verdict_with_voters(checksums, &(1..=checksums.len() as u64).collect())
+    }
+
+    fn verdict_with_voters(checksums: &[Option<(u32, i64)>], voters: &BTreeSet<u64>) -> Verdict {
         let known = |(at, found): (usize, &Option<(u32, i64)>)| {
             found.map(|(hash, compacted)| (at as u64 + 1, checksum(hash, compacted)))
         };
         let mut others: BTreeMap<u64, Checksum> = checksums.iter().enumerate().filter_map(known).collect();
         let own = others.remove(&1).unwrap();
-        compare_checksums(&own, &others, 1, checksums.len())
+        compare_checksums(&own, &others, 1, voters)
     }
 
     #[test]
@@ -199,6 +237,21 @@ mod tests {
         // One member is down, so neither checksum has a majority of the three.
         assert_eq!(verdict(&[a, b, None]), Verdict::NoMajority);
         assert_eq!(verdict(&[a, a, b, None, None]), Verdict::NoMajority);
+    }
+
+    #[test]
+    fn non_voters_neither_outvote_the_voters_nor_block_a_verdict() {
+        let a = Some((1, -1));
+        let b = Some((2, -1));
+        let voters = BTreeSet::from([2, 3, 4]);
+        assert_eq!(
+            verdict_with_voters(&[b, a, a, b, b], &voters),
+            Verdict::Corrupt(vec![4, 5, 1])
+        );
+        assert_eq!(
+            verdict_with_voters(&[a, a, a, b, None, None], &voters),
+            Verdict::Corrupt(vec![4])
+        );
     }
 
     #[test]

@@ -36,7 +36,9 @@ impl CatchUpTracker {
         }
         self.0.retain(|id, _| status.nodes.contains_key(id));
         for (id, node) in &status.nodes {
-            if status.voters.contains(id) || matches!(node.role, Role::Initial | Role::Learner) {
+            if status.voters.contains(id)
+                || matches!(node.role, Role::Initial | Role::Learner | Role::ReadReplica)
+            {
                 continue;
             }
             let last_contact = status.since_last_contact.get(id).filter(|ago| **ago < limit);

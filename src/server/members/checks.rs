@@ -7,12 +7,14 @@ use pontoon_proto::pb::pontoon::peer;
 
 use super::Rules;
 use crate::raft::membership::MembershipStatus;
+use crate::state::feature_level::READ_REPLICA_LEVEL;
 
 /// The information about a member that the checks need.
 pub(super) struct MemberEntry {
     pub(super) record: MemberRecord,
     /// Whether the member can vote. A member that was added as a voter cannot until it has caught up.
     pub(super) is_voter: bool,
+    pub(super) is_read_replica: bool,
     /// Whether the member has responded recently.
     pub(super) is_active: bool,
 }
@@ -72,13 +74,41 @@ impl MemberTable {
                 return Err(Error::Unhealthy);
             }
         }
-        let used = |members: &MemberEntry| overlaps(&members.record.peer_urls, peer_urls);
-        if self.members.iter().any(used) {
-            return Err(Error::PeerUrlsExist);
-        }
-        let learners = self.members.iter().filter(|members| members.record.is_learner);
-        if is_learner && learners.count() >= self.rules.max_learners {
+        self.check_unused(peer_urls)?;
+        let is_plain_learner = |member: &&MemberEntry| member.record.is_learner && !member.is_read_replica;
+        if is_learner && self.members.iter().filter(is_plain_learner).count() >= self.rules.max_learners {
             return Err(Error::TooManyLearners);
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_add_read_replica(
+        &self,
+        peer_urls: &[String],
+        feature_level: u32,
+    ) -> Result<(), String> {
+        if feature_level < READ_REPLICA_LEVEL {
+            return Err(Error::UpgradeUnfinished.to_string());
+        }
+        self.check_unused(peer_urls).map_err(|error| error.to_string())?;
+        let count = self
+            .members
+            .iter()
+            .filter(|member| member.is_read_replica)
+            .count();
+        if count >= self.rules.max_read_replicas {
+            return Err(format!(
+                "the cluster has reached its limit of read replicas ({count}): remove one, or raise \
+                 --max-read-replicas on the voters"
+            ));
+        }
+        Ok(())
+    }
+
+    fn check_unused(&self, peer_urls: &[String]) -> Result<(), Error> {
+        let is_used = |member: &MemberEntry| overlaps(&member.record.peer_urls, peer_urls);
+        if self.members.iter().any(is_used) {
+            return Err(Error::PeerUrlsExist);
         }
         Ok(())
     }
@@ -117,6 +147,9 @@ impl MemberTable {
         if !target.record.is_learner {
             return Err(Error::MemberNotLearner);
         }
+        if target.is_read_replica {
+            return Err(Error::MemberIsReadReplica);
+        }
         let matched = status.matched.get(&id).copied().unwrap_or(0);
         // The learner needs 90% of the leader's log, as in etcd. Promoting a learner that is down could lose
         // quorum.
@@ -149,7 +182,12 @@ impl MemberTable {
         let has_same_urls = |members: &&MemberEntry| overlaps(&members.record.peer_urls, &request.peer_urls);
         let at_urls = self.members.iter().find(has_same_urls);
         if let Some(added) = at_urls.filter(|members| members.record.claimant == 0) {
-            return if !request.opened {
+            return if request.read_replica {
+                Err(format!(
+                    "a member was added for {}, but a read replica adds itself: remove that member",
+                    request.peer_urls.join(",")
+                ))
+            } else if !request.opened {
                 Ok(JoinDecision::ClaimAdded(added.record.id))
             } else {
                 Err(format!(
@@ -165,9 +203,18 @@ impl MemberTable {
         // If an earlier replacement has the same name, prefer the voter.
         let same_name = self.members.iter().filter(has_same_name);
         if let Some(old) = same_name.max_by_key(|members| members.is_voter).or(nameless) {
+            // A replacement inherits the role.
+            if old.is_read_replica != request.read_replica {
+                return Err(format!(
+                    "the member named {:?} is {} read replica: change --read-replica, choose another --name, \
+                     or remove that member",
+                    request.name,
+                    if old.is_read_replica { "a" } else { "not a" }
+                ));
+            }
             return Ok(JoinDecision::ReplaceLost(old.record.id));
         }
-        if request.add {
+        if request.add || request.read_replica {
             Ok(JoinDecision::AddNew)
         } else {
             Err(format!(
@@ -200,7 +247,7 @@ mod tests {
 
     use super::*;
 
-    /// Builds a member from keywords: `voter`, `learner` or `added` (a voter that cannot vote yet),
+    /// Builds a member from keywords: `voter`, `learner`, `replica` or `added` (a voter that cannot vote yet),
     /// optionally with `down` or `unstarted`.
     fn member(id: u64, what: &str) -> MemberEntry {
         let has = |word| what.split(' ').any(|w| w == word);
@@ -213,11 +260,12 @@ mod tests {
                     format!("n{id}")
                 },
                 peer_urls: vec![format!("http://p{id}")],
-                is_learner: has("learner"),
+                is_learner: has("learner") || has("replica"),
                 claimant: if has("unstarted") { 0 } else { id },
                 ..MemberRecord::default()
             },
             is_voter: has("voter"),
+            is_read_replica: has("replica"),
             is_active: !has("down") && !has("unstarted"),
         }
     }
@@ -228,6 +276,7 @@ mod tests {
             rules: Rules {
                 strict: true,
                 max_learners: 1,
+                max_read_replicas: 2,
                 timeout: Duration::ZERO,
             },
         }
@@ -262,6 +311,36 @@ mod tests {
         let mut lax = member_table(DOWN);
         lax.rules.strict = false;
         assert_eq!(lax.check_add(&urls(9), false), Ok(()));
+    }
+
+    #[test]
+    fn read_replicas_have_their_own_limit_and_keep_their_role() {
+        let one = member_table(&["voter", "learner", "replica down"]);
+        assert_eq!(one.check_add_read_replica(&urls(9), READ_REPLICA_LEVEL), Ok(()));
+        assert!(
+            one.check_add_read_replica(&urls(9), READ_REPLICA_LEVEL - 1)
+                .is_err()
+        );
+        assert!(one.check_add_read_replica(&urls(2), READ_REPLICA_LEVEL).is_err());
+        let two = member_table(&["voter", "replica", "replica"]);
+        let refused = two.check_add_read_replica(&urls(9), READ_REPLICA_LEVEL);
+        assert!(refused.is_err_and(|why| why.contains("--max-read-replicas")));
+        assert_eq!(two.check_add(&urls(9), true), Ok(()));
+
+        let join = |name: &str, read_replica: bool| {
+            one.decide_join(&peer::JoinRequest {
+                member_id: 50,
+                name: name.to_string(),
+                peer_urls: urls(9),
+                add: !read_replica,
+                read_replica,
+                ..Default::default()
+            })
+        };
+        assert_eq!(join("new", true), Ok(JoinDecision::AddNew));
+        assert_eq!(join("n3", true), Ok(JoinDecision::ReplaceLost(3)));
+        assert!(join("n3", false).is_err_and(|why| why.contains("is a read replica")));
+        assert!(join("n1", true).is_err_and(|why| why.contains("is not a read replica")));
     }
 
     #[test]

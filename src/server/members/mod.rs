@@ -45,7 +45,6 @@ use tokio::time::{Instant, timeout_at};
 use crate::journal::event::TransferReason;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::{ProposeError, Replica};
-use crate::state::Reader;
 
 /// The maximum number of requests queued for the manager. Senders wait while the queue is full.
 const QUEUE_CAPACITY: usize = 64;
@@ -55,15 +54,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(20);
 
 /// The member list for clients, ordered by id.
-pub fn list(reader: &Reader) -> Vec<Member> {
+pub fn list(replica: &Replica) -> Vec<Member> {
+    let membership = replica.membership_status();
     let member = |record: MemberRecord| Member {
         id: record.id,
         name: record.name,
         peer_ur_ls: record.peer_urls,
         client_ur_ls: record.client_urls,
         is_learner: record.is_learner,
+        is_read_replica: membership.is_read_replica(record.id),
     };
-    reader.members().into_iter().map(member).collect()
+    replica.reader().members().into_iter().map(member).collect()
 }
 
 /// Limits on membership changes.
@@ -73,6 +74,8 @@ pub struct Rules {
     pub strict: bool,
     /// `--max-learners`.
     pub max_learners: usize,
+    /// `--max-read-replicas`.
+    pub max_read_replicas: usize,
     /// The total time limit for a change.
     pub timeout: Duration,
 }

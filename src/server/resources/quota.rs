@@ -20,6 +20,9 @@
 //!   down to a hard floor ([`DiskBudget`](crate::storage::DiskBudget)), because a put that is already in the
 //!   log must not block the deletes after it.
 //!
+//! **A read replica** never raises the alarm. While it is short of space it reports itself as not ready, and
+//! while it exceeds its quota it rejects writes that add data.
+//!
 //! Before either limit raises the alarm, space is reclaimed as fast as possible from compacted versions, the
 //! log, and value files that only the snapshot links.
 //!
@@ -119,6 +122,17 @@ impl QuotaGuard {
         self.inner.limits.quota.unwrap_or(0)
     }
 
+    /// Describes the limit that this member has reached, if any.
+    pub fn shortage(&self) -> Option<&'static str> {
+        if !self.quota_fits(0) {
+            Some("its data exceeds --quota-backend-bytes")
+        } else if self.inner.replica.disk_space() != DiskSpace::Enough {
+            Some("its disk is nearly full")
+        } else {
+            None
+        }
+    }
+
     /// Whether the disk has space for a file of this size in addition to the reserve. Returns true if the
     /// free space is unknown.
     pub fn has_disk_space_for(&self, bytes: u64) -> bool {
@@ -201,7 +215,8 @@ impl QuotaGuard {
             tokio::time::sleep(REFRESH_INTERVAL).await;
             self.refresh();
             let is_low = inner.replica.disk_space() != DiskSpace::Enough;
-            let is_needed = is_low && !inner.replica.others_have_disk_space().await;
+            let is_needed =
+                is_low && !inner.replica.is_read_replica() && !inner.replica.others_have_disk_space().await;
             inner.is_needed.store(is_needed, Ordering::Relaxed);
             if is_low {
                 self.request_space(0);
@@ -289,6 +304,9 @@ impl QuotaGuard {
     async fn raise_alarm(&self, cost: u64) -> bool {
         let _one_at_a_time = self.inner.raising.lock().await;
         let replica = &self.inner.replica;
+        if replica.is_read_replica() {
+            return !self.quota_fits(cost);
+        }
         if self.quota_fits(cost) && replica.others_have_disk_space().await {
             replica.step_down(TransferReason::LowDisk).await;
             return false;

@@ -85,6 +85,11 @@ impl ClusterHealth {
         self.has_quorum(id, |_| true)
     }
 
+    /// Whether `id` is in any voter set.
+    pub fn is_voter(&self, id: u64) -> bool {
+        self.voters.iter().any(|set| set.contains(&id))
+    }
+
     /// Whether this lag is far above that of a majority.
     pub fn is_outlier(&self, lag: u64) -> bool {
         let voters = self
@@ -216,7 +221,8 @@ impl ClusterHealth {
         self.lags(id, self.slow_limit())
     }
 
-    fn lags(&self, id: u64, limit: Duration) -> bool {
+    /// Whether `id` lags by at least `limit`, and far more than a majority does.
+    pub fn lags(&self, id: u64, limit: Duration) -> bool {
         let lag = self.reports.get(&id).map_or(0, lag_ms);
         Duration::from_millis(lag) >= limit && self.is_outlier(lag)
     }
@@ -238,8 +244,8 @@ impl ClusterHealth {
     /// The voters among `id` and the peers of those of its links that match.
     fn reach(&self, id: u64, matches: impl Fn(&LinkReport) -> bool) -> BTreeSet<u64> {
         let peers = self.links(id).iter().filter(|link| matches(link));
-        let is_voter = |id: &u64| self.voters.iter().any(|set| set.contains(id));
-        peers.map(|link| link.peer).chain([id]).filter(is_voter).collect()
+        let reached = peers.map(|link| link.peer).chain([id]);
+        reached.filter(|id| self.is_voter(*id)).collect()
     }
 
     fn has_quorum(&self, id: u64, matches: impl Fn(&LinkReport) -> bool) -> bool {

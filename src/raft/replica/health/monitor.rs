@@ -176,7 +176,7 @@ impl Monitor {
         let others_have_leader = cluster
             .reports
             .iter()
-            .any(|(id, report)| *id != me && report.has_leader);
+            .any(|(id, report)| *id != me && cluster.is_voter(*id) && report.has_leader);
         // A connected majority without a leader is holding an election.
         let is_electing = cluster.is_connected(me) && !others_have_leader;
         if is_connected || is_electing {
@@ -216,6 +216,12 @@ fn record_silence(replica: &Replica, peer: u64, since: Instant) {
 }
 
 impl Replica {
+    /// Whether this member is more than an election timeout behind, while a majority of the voters is not.
+    pub fn is_lagging(&self) -> bool {
+        self.cluster_health()
+            .lags(self.identity().member_id(), self.timing().election)
+    }
+
     /// The current reports of this member and of the others.
     pub(in crate::raft::replica) fn cluster_health(&self) -> ClusterHealth {
         let now = Instant::now();

@@ -41,6 +41,11 @@ impl MembershipManager {
                 }
                 (role, instead_of)
             }
+            _ if request.read_replica => {
+                let level = self.replica.reader().feature_level();
+                members.check_add_read_replica(&request.peer_urls, level)?;
+                (Role::ReadReplica, None)
+            }
             _ => {
                 let checked = self.check_add(&request.peer_urls, true).await;
                 checked.map_err(Refusal::into_text)?;

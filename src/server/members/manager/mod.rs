@@ -246,6 +246,7 @@ impl MembershipManager {
             .into_iter()
             .map(|record| MemberEntry {
                 is_voter: status.voters.contains(&record.id),
+                is_read_replica: status.is_read_replica(record.id),
                 is_active: record.id == me
                     || status
                         .since_last_contact

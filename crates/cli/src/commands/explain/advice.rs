@@ -192,6 +192,11 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "The member is already a voter.",
             "No action is needed. Run pontoon member list to confirm.",
         ),
+        Error::MemberIsReadReplica => (
+            "The member joined with --read-replica, and keeps that role.",
+            "Remove the member, empty its data directory, and start it with --join but without \
+             --read-replica.",
+        ),
         Error::NoSpace => (
             "The database has reached --quota-backend-bytes, or the disk is nearly full, because the store \
              was not compacted or not defragmented.",

@@ -21,14 +21,17 @@ fn member_rows(response: &MemberListResponse) -> Vec<Vec<String>> {
         } else {
             "started"
         };
-        vec![
+        let mut row = vec![
             format!("{:x}", member.id),
             status.to_string(),
             member.name.clone(),
             member.peer_ur_ls.join(","),
             member.client_ur_ls.join(","),
             member.is_learner.to_string(),
-        ]
+        ];
+        // The first six columns are etcdctl's, which scripts parse.
+        row.extend(member.is_read_replica.then(|| "read replica".to_string()));
+        row
     };
     response.members.iter().map(row).collect()
 }
@@ -40,6 +43,7 @@ fn json_member(member: &Member) -> Value {
         ("peerURLs", json!(member.peer_ur_ls)),
         ("clientURLs", json!(member.client_ur_ls)),
         ("isLearner", json!(member.is_learner)),
+        ("isReadReplica", json!(member.is_read_replica)),
     ])
 }
 
@@ -54,19 +58,29 @@ impl Printable for MemberListResponse {
     fn fields(&self) -> Option<Fields> {
         let fields = Fields::with_header(self.header.as_ref());
         Some(fields.each(&self.members, |fields, member| {
-            fields
+            let fields = fields
                 .value("ID", member.id)
                 .text("Name", &member.name)
                 .each(&member.peer_ur_ls, |fields, url| fields.text("PeerURL", url))
                 .each(&member.client_ur_ls, |fields, url| fields.text("ClientURL", url))
-                .value("IsLearner", member.is_learner)
-                .blank()
+                .value("IsLearner", member.is_learner);
+            if member.is_read_replica {
+                fields.value("IsReadReplica", true).blank()
+            } else {
+                fields.blank()
+            }
         }))
     }
 
     fn table(&self) -> Option<String> {
-        let head = ["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
-        Some(table(&head, member_rows(self)))
+        let mut head = vec!["ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"];
+        let mut rows = member_rows(self);
+        if self.members.iter().any(|member| member.is_read_replica) {
+            head.push("Role");
+            rows.iter_mut()
+                .for_each(|row| row.resize(head.len(), String::new()));
+        }
+        Some(table(&head, rows))
     }
 
     fn protobuf(&self) -> Option<Vec<u8>> {

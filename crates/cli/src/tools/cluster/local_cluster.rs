@@ -71,15 +71,27 @@ impl LocalCluster {
 
     /// Sets each member's arguments, and the proxies through which it dials the others.
     pub fn configure_members(&mut self) {
-        let all: Vec<String> = self
-            .members
-            .iter()
-            .map(|member| format!("{}={}", member.name, member.peer_url()))
-            .collect();
+        let voters = self.members.iter().filter(|member| !member.is_read_replica);
+        let (initial_cluster, voter_urls): (Vec<String>, Vec<String>) = voters
+            .map(|member| {
+                (
+                    format!("{}={}", member.name, member.peer_url()),
+                    member.peer_url(),
+                )
+            })
+            .unzip();
         let urls: Vec<String> = self.members.iter().map(Member::peer_url).collect();
         let control = format!("http://{}", self.control);
         for (from, member) in self.members.iter_mut().enumerate() {
-            member.args = arguments(member, &all.join(","));
+            member.args = arguments(member);
+            member.args.extend(if member.is_read_replica {
+                [
+                    "--read-replica".to_string(),
+                    format!("--join={}", voter_urls.join(",")),
+                ]
+            } else {
+                ["--initial-cluster".to_string(), initial_cluster.join(",")]
+            });
             let proxy = |(to, url): (usize, &String)| {
                 let address = self.links.address(from, to)?;
                 Some((url.clone(), format!("http://{address}")))
@@ -94,17 +106,16 @@ impl LocalCluster {
     }
 }
 
-fn arguments(member: &Member, all: &str) -> Vec<String> {
+fn arguments(member: &Member) -> Vec<String> {
     let client_url = member.client_url();
     let peer_url = member.peer_url();
     let data_dir = member.data_dir.to_string_lossy();
-    let pairs: [(&str, &str); 10] = [
+    let pairs: [(&str, &str); 9] = [
         ("--name", &member.name),
         ("--listen-client-urls", &client_url),
         ("--advertise-client-urls", &client_url),
         ("--listen-peer-urls", &peer_url),
         ("--initial-advertise-peer-urls", &peer_url),
-        ("--initial-cluster", all),
         ("--initial-cluster-token", "pontoon-cluster"),
         // There is nothing to wait for: all members are started here, on ports that were checked.
         ("--founding-wait", "0"),

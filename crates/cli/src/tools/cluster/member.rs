@@ -41,6 +41,7 @@ pub enum ProcessState {
 
 pub struct Member {
     pub name: String,
+    pub is_read_replica: bool,
     pub client_port: u16,
     pub peer_port: u16,
     pub log: PathBuf,
@@ -88,8 +89,9 @@ struct ProcessInfo {
 }
 
 impl Member {
-    /// The member with this number, counted from 0. `base` is the client port of the first one.
-    pub fn new(number: u16, base: u16, dir: &Path) -> anyhow::Result<Member> {
+    /// The member with this number, counted from 0. The read replicas follow the `voters`. `base` is the client
+    /// port of the first member.
+    pub fn new(number: u16, voters: u16, base: u16, dir: &Path) -> anyhow::Result<Member> {
         // 2379, 22379, 32379 as in docker-compose.yml; above 10000 there is no room for that, and ports are
         // 10 apart.
         let spread: [u16; 3] = [0, 20_000, 30_000];
@@ -102,8 +104,12 @@ impl Member {
             .checked_add(offset)
             .filter(|port| *port < u16::MAX)
             .context("--base-port is too high")?;
-        let name = format!("node{}", number + 1);
+        let name = match number.checked_sub(voters) {
+            None => format!("node{}", number + 1),
+            Some(replica) => format!("replica{}", replica + 1),
+        };
         Ok(Member {
+            is_read_replica: number >= voters,
             client_port: port,
             peer_port: port + 1,
             log: dir.join(format!("{name}.log")),

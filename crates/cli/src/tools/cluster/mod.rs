@@ -39,9 +39,12 @@ const LOG_TAIL_LINES: usize = 10;
 #[command(about = "Run a local cluster for evaluation and fault injection")]
 #[group(skip)]
 pub struct Args {
-    /// Number of members, 1 to 7
+    /// Number of voters, 1 to 7
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..=7))]
     nodes: u16,
+    /// Number of read replicas, 0 to 8
+    #[arg(long, value_name = "N", default_value_t = 0, value_parser = value_parser!(u16).range(0..=8))]
+    replicas: u16,
     /// Directory for the members' data
     #[arg(long, value_name = "DIR", default_value = DATA_DIR)]
     data_dir: String,
@@ -54,8 +57,8 @@ pub struct Args {
 /// Starts the members and supervises them until a signal arrives. Then stops them.
 pub async fn run(args: Args) -> anyhow::Result<()> {
     let dir = PathBuf::from(args.data_dir);
-    let members: Vec<Member> = (0..args.nodes)
-        .map(|index| Member::new(index, args.base_port, &dir))
+    let members: Vec<Member> = (0..args.nodes + args.replicas)
+        .map(|index| Member::new(index, args.nodes, args.base_port, &dir))
         .collect::<anyhow::Result<_>>()?;
     check_ports(&members)?;
     std::fs::create_dir_all(&dir).with_context(|| format!("cannot create --data-dir {}", dir.display()))?;
@@ -194,10 +197,11 @@ async fn is_serving(endpoint: &str) -> bool {
 fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
     let members = &cluster.members;
     let count = members.len();
+    let width = members.iter().map(|member| member.name.len()).max().unwrap_or(0);
     let line = |member: &Member| {
         let process = member.state().1.unwrap_or(0);
         format!(
-            "  {}  clients 127.0.0.1:{:<5}  process {process}\n",
+            "  {:width$}  clients 127.0.0.1:{:<5}  process {process}\n",
             member.name, member.client_port
         )
     };

@@ -20,7 +20,13 @@ const MAX_LAG_ENTRIES: u64 = 5000;
 const MAX_OPEN_FILES_PERCENT: u64 = 80;
 
 pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
-    let availability = [reachability, leader, health::last_election, health::serving];
+    let availability = [
+        reachability,
+        leader,
+        health::last_election,
+        health::serving,
+        health::read_replicas,
+    ];
     let others = [lag, alarms, repairs, resources, versions, clocks, disks, files];
     let mut findings = vec![quorum(cluster)];
     findings.extend(availability.iter().filter_map(|check| check(cluster)));
@@ -129,7 +135,9 @@ fn reachability(cluster: &ClusterView) -> Option<Finding> {
 }
 
 fn leader(cluster: &ClusterView) -> Option<Finding> {
-    let leaders: BTreeSet<u64> = reachable(cluster).map(|(_, status)| status.leader).collect();
+    // Another check reports read replicas without a leader.
+    let relevant = || reachable(cluster).filter(|(member, _)| !member.is_read_replica);
+    let leaders: BTreeSet<u64> = relevant().map(|(_, status)| status.leader).collect();
     let name = |id: u64| {
         if id == 0 {
             return "none".to_string();
@@ -143,8 +151,7 @@ fn leader(cluster: &ClusterView) -> Option<Finding> {
         let found = reachable(cluster).find(|(_, status)| is_leader(status));
         found.map_or(format!("{id:x}"), |(member, _)| member.name.clone())
     };
-    let leaders_seen =
-        || per_member(reachable(cluster).map(|(member, status)| (member, name(status.leader))));
+    let leaders_seen = || per_member(relevant().map(|(member, status)| (member, name(status.leader))));
     match leaders.first() {
         Some(0) => Some(Finding::fail(
             "leader",
@@ -372,6 +379,7 @@ mod tests {
         MemberView {
             name: name.to_string(),
             is_voter: true,
+            is_read_replica: false,
             urls: vec![format!("http://{name}:2379")],
             status: Ok(StatusResponse {
                 header: Some(ResponseHeader {
@@ -503,6 +511,20 @@ mod tests {
             problems(&cluster),
             [("serving", Verdict::Fail, expected.to_string())]
         );
+    }
+
+    #[test]
+    fn partitioned_read_replica_is_only_a_warning() {
+        let mut cluster = healthy_cluster();
+        cluster.members.push(MemberView {
+            is_voter: false,
+            is_read_replica: true,
+            read: Some(Err("no leader".to_string())),
+            ..member("r", 4)
+        });
+        status(&mut cluster, 3).leader = 0;
+        let expected = "read replica r cannot serve: no leader".to_string();
+        assert_eq!(problems(&cluster), [("replicas", Verdict::Warn, expected)]);
     }
 
     #[test]

@@ -37,12 +37,13 @@ pub struct MemberView {
     /// The name; the id before the first start; the endpoint if there is no member list.
     pub name: String,
     pub is_voter: bool,
+    pub is_read_replica: bool,
     /// Advertised client URLs; empty before the first start.
     pub urls: Vec<String>,
     /// The status, or the error of the request.
     pub status: Result<StatusResponse, String>,
     pub metrics: MemberMetrics,
-    /// The outcome of a linearizable read. None for learners and unreachable members.
+    /// The outcome of a linearizable read. None for plain learners and unreachable members.
     pub read: Option<Result<(), String>>,
     /// Its `/ui/state`.
     pub state: Option<Value>,
@@ -151,7 +152,10 @@ fn from_list(member: Member) -> MemberView {
     } else {
         member.name
     };
-    unprobed(name, !member.is_learner, member.client_ur_ls)
+    MemberView {
+        is_read_replica: member.is_read_replica,
+        ..unprobed(name, !member.is_learner, member.client_ur_ls)
+    }
 }
 
 fn from_endpoint(endpoint: &str) -> MemberView {
@@ -162,6 +166,7 @@ fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
     MemberView {
         name,
         is_voter,
+        is_read_replica: false,
         urls,
         status: Err("it has not started yet".to_string()),
         metrics: MemberMetrics::default(),
@@ -186,7 +191,7 @@ async fn probe(context: &Context, mut member: MemberView) -> MemberView {
                 continue;
             }
         };
-        if member.is_voter && !status.is_learner {
+        if member.is_read_replica || (member.is_voter && !status.is_learner) {
             member.read = Some(check_read(&client).await);
             // The read waits for an election that is under way, which leaves the first status out of date.
             status = client.status().await.unwrap_or(status);

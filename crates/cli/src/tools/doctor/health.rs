@@ -34,18 +34,21 @@ pub fn reported_problems<'a>(statuses: impl Iterator<Item = &'a Value>) -> Vec<P
     problems.into_values().collect()
 }
 
-/// Fails if a running voter cannot serve writes. Learners never do.
+/// Why a running member cannot serve. None for plain learners, which never do.
+fn cannot_serve(member: &MemberView) -> Option<String> {
+    let read = member.read.as_ref()?;
+    // etcd and older members report no reason, but their reads fail too.
+    let reported = member
+        .figures()
+        .and_then(|figures| figures["unavailable"].as_str());
+    let reason = reported.or(read.as_ref().err().map(String::as_str))?;
+    Some(format!("{} cannot serve: {reason}", member.name))
+}
+
+/// Fails if a running voter cannot serve writes.
 pub fn serving(cluster: &ClusterView) -> Option<Finding> {
-    let reason = |member: &MemberView| {
-        let read = member.read.as_ref()?;
-        // etcd and older members report no reason, but their reads fail too.
-        let reported = member
-            .figures()
-            .and_then(|figures| figures["unavailable"].as_str());
-        let reason = reported.or(read.as_ref().err().map(String::as_str))?;
-        Some(format!("{} cannot serve: {reason}", member.name))
-    };
-    let mut reasons: Vec<String> = cluster.members.iter().filter_map(reason).collect();
+    let voters = cluster.members.iter().filter(|member| member.is_voter);
+    let mut reasons: Vec<String> = voters.filter_map(cannot_serve).collect();
     reasons.extend(cluster.starting().into_iter().map(str::to_string));
     Some(if reasons.is_empty() {
         Finding::ok("serving", "every reachable voter can serve reads and writes")
@@ -55,6 +58,31 @@ pub fn serving(cluster: &ClusterView) -> Option<Finding> {
             reasons.join("; "),
             "send clients to the other members (/readyz fails on these), and fix the cause that the other \
              checks report",
+        )
+    })
+}
+
+/// Lists the read replicas, or warns of those that do not serve. None if there are none.
+pub fn read_replicas(cluster: &ClusterView) -> Option<Finding> {
+    let replicas = || cluster.members.iter().filter(|member| member.is_read_replica);
+    replicas().next()?;
+    let problem = |member: &MemberView| match member.status {
+        Ok(_) => cannot_serve(member),
+        Err(_) => Some(format!("{} is unreachable", member.name)),
+    };
+    let problems: Vec<String> = replicas().filter_map(problem).collect();
+    Some(if problems.is_empty() {
+        let names: Vec<&str> = replicas().map(|member| member.name.as_str()).collect();
+        Finding::ok(
+            "replicas",
+            format!("read replicas are serving: {}", names.join(", ")),
+        )
+    } else {
+        Finding::warn(
+            "replicas",
+            format!("read replica {}", problems.join("; read replica ")),
+            "the voters are not affected; restart the replica or remove it with pontoon member remove, because \
+             the feature level does not rise after an upgrade while any member is down",
         )
     })
 }

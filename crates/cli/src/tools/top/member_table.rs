@@ -205,6 +205,7 @@ impl Row {
                 (false, _) => UNREACHABLE.to_string(),
                 (true, "leader") => "★ leader".to_string(),
                 (true, "candidate") => "? candidate".to_string(),
+                (true, _) if member["read_replica"] == true => "◇ replica".to_string(),
                 (true, "learner") => "◇ learner".to_string(),
                 (true, _) if figures["leader"].is_null() => "● no leader".to_string(),
                 (true, role) => format!("● {role}"),
