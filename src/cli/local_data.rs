@@ -24,7 +24,7 @@ impl LocalData for Files {
 
     async fn archived_changes(&self, query: &ArchiveQuery<'_>) -> Result<Vec<Change>, CommandError> {
         let (source, catalogs) = archive::open(query.location, query.options).await?;
-        let catalog = select_cluster(&catalogs, Target::Latest).map_err(archive::failure)?;
+        let catalog = select_cluster(&catalogs, Target::Latest, "--cluster").map_err(archive::failure)?;
         let query = Query {
             range: mvcc::KeyRange::new(&query.range.key, &query.range.range_end),
             limit: query.limit,

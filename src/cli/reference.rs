@@ -133,8 +133,10 @@ JSON, as in etcd, it means nanoseconds for `corrupt-check-time`, `grpc-keepalive
 `AES_256_GCM_SHA384` or `CHACHA20_POLY1305_SHA256` |";
 
 /// The sections of the settings page, each with its first setting.
-const SECTIONS: [(&str, &str); 8] = [
+const SECTIONS: [(&str, &str); 10] = [
     ("name", "Member and cluster"),
+    ("statefulset", "Kubernetes"),
+    ("restore-from", "Restore from an archive"),
     ("heartbeat-interval", "Raft"),
     ("max-request-bytes", "Requests and connections"),
     ("auth-token", "Authentication"),

@@ -7,10 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pontoon_cli::terminal::time::Time;
 use pontoon_transport::dns::parse_servers;
 use pontoon_transport::tls::protocol::is_weak;
 
-use super::server_config::{Config, Connections, Discovery, HttpOptions, Retention};
+use super::server_config::{ArchiveSource, Config, Connections, Discovery, HttpOptions, Retention};
 use super::settings::{SETTINGS, Support};
 use super::sources::Values;
 use super::{feature_gates, kind, tls};
@@ -36,7 +37,7 @@ impl Values {
         let initial_advertise_peer_urls = self.urls_or("initial-advertise-peer-urls", &listen_peer_urls);
         let config = Config {
             data_dir: self.data_dir(&name),
-            wal_dir: Some(PathBuf::from(self.get("wal-dir"))).filter(|dir| !dir.as_os_str().is_empty()),
+            wal_dir: self.optional("wal-dir"),
             advertise_client_urls,
             initial_cluster: self.initial_cluster(&name, &initial_advertise_peer_urls)?,
             is_default_cluster: self.get("initial-cluster").is_empty()
@@ -54,6 +55,8 @@ impl Values {
             max_learners: self.number("max-learners")?,
             read_replica: self.boolean("read-replica"),
             max_read_replicas: self.number("max-read-replicas")?,
+            stateful_sets: self.stateful_sets(&initial_advertise_peer_urls)?,
+            restore_from: self.archive_source()?,
             force_new_cluster: self.boolean("force-new-cluster"),
             heartbeat_interval: self.duration("heartbeat-interval"),
             election_timeout: self.duration("election-timeout"),
@@ -66,6 +69,7 @@ impl Values {
             connections: self.connections()?,
             auth_token: self.auth_token().with_context(|| self.label("auth-token"))?,
             auth_token_ttl: self.duration("auth-token-ttl"),
+            root_password_file: self.optional("root-password-file"),
             bcrypt_cost: self.bcrypt_cost().unwrap_or(DEFAULT_BCRYPT_COST),
             client_cert_auth: self.boolean("client-cert-auth"),
             lease_checkpoint_interval: self.duration("lease-checkpoint-interval"),
@@ -99,7 +103,7 @@ impl Values {
             listen_peer_urls,
             initial_advertise_peer_urls,
         };
-        if config.read_replica && config.join.is_empty() {
+        if config.read_replica && config.join.is_empty() && config.stateful_sets.is_none() {
             bail!(
                 "{}: needs --join with the URL of a member",
                 self.label("read-replica")
@@ -165,6 +169,51 @@ impl Values {
         let label = self.label("initial-cluster");
         (!members.contains_key(name))
             .then(|| format!("{label}: does not include this member (--name {name:?})"))
+    }
+
+    /// The value of a text setting, unless it is empty.
+    pub(super) fn optional<T: From<String>>(&self, name: &str) -> Option<T> {
+        let value = self.get(name);
+        (!value.is_empty()).then(|| value.to_string().into())
+    }
+
+    /// Fails if any of the `dependents` of the unset setting `needed` is set.
+    pub(super) fn reject_without(&self, needed: &str, dependents: &[&str]) -> anyhow::Result<()> {
+        match dependents.iter().find(|name| !self.get(name).is_empty()) {
+            Some(name) => bail!("{}: needs --{needed}", self.label(name)),
+            None => Ok(()),
+        }
+    }
+
+    fn archive_source(&self) -> anyhow::Result<Option<ArchiveSource>> {
+        let Some(location) = self.optional("restore-from") else {
+            self.reject_without(
+                "restore-from",
+                &["restore-at", "restore-key-file", "restore-cluster"],
+            )?;
+            return Ok(None);
+        };
+        let at = self
+            .optional("restore-at")
+            .map(|text: String| text.parse::<Time>());
+        let at = at.transpose().map_err(anyhow::Error::msg);
+        let cluster = self
+            .optional("restore-cluster")
+            .map(|id: String| u64::from_str_radix(&id, 16));
+        Ok(Some(ArchiveSource {
+            location,
+            at_ms: at
+                .with_context(|| self.label("restore-at"))?
+                .map(|time| time.millis),
+            key_file: self.optional("restore-key-file"),
+            cluster: cluster.transpose().with_context(|| {
+                format!(
+                    "{}: expected a hexadecimal cluster ID",
+                    self.label("restore-cluster")
+                )
+            })?,
+            instance_credentials: self.boolean("restore-instance-credentials"),
+        }))
     }
 
     fn data_dir(&self, name: &str) -> PathBuf {
@@ -293,13 +342,8 @@ impl Values {
     fn discovery(&self) -> anyhow::Result<Option<Discovery>> {
         let domain = self.get("discovery-srv");
         if domain.is_empty() {
-            return match ["discovery-srv-name", "discovery-nameserver"]
-                .iter()
-                .find(|name| !self.get(name).is_empty())
-            {
-                Some(name) => bail!("{}: needs --discovery-srv", self.label(name)),
-                None => Ok(None),
-            };
+            self.reject_without("discovery-srv", &["discovery-srv-name", "discovery-nameserver"])?;
+            return Ok(None);
         }
         let servers = parse_servers(self.get("discovery-nameserver"));
         Ok(Some(Discovery {

@@ -13,13 +13,14 @@
 //! `--print-config` and for error messages.
 //!
 //! [`settings`] holds the table, [`file`](mod@file) reads the configuration file, [`sources`] collects the
-//! values, and [`kind`] parses them by type. [`checks`], [`tls`] and [`logging`] validate them, and
+//! values, and [`kind`] parses them by type. [`checks`], [`tls`], [`kubernetes`] and [`logging`] validate them, and
 //! [`server_config`] holds the result.
 
 mod checks;
 mod feature_gates;
 mod file;
 mod kind;
+mod kubernetes;
 mod logging;
 mod server_config;
 mod settings;
@@ -29,7 +30,8 @@ mod tests;
 mod tls;
 
 pub use self::checks::{initial_cluster_text, parse_initial_cluster, parse_initial_cluster_text};
+pub use self::kubernetes::{StatefulSets, pod_ordinal};
 pub use self::logging::{LogFormat, LogOutput, Logging, Rotation};
-pub use self::server_config::{Config, Connections, Discovery, HttpOptions, Retention, Tls};
+pub use self::server_config::{ArchiveSource, Config, Connections, Discovery, HttpOptions, Retention, Tls};
 pub use self::settings::{SETTINGS, Setting, Support, arguments, spellings};
 pub use self::sources::{Values, unknown_variables};

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use pontoon_transport::tls::{Options, Protocol};
 
+use super::StatefulSets;
+
 /// The history that automatic compaction retains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
@@ -47,6 +49,21 @@ pub struct Discovery {
     pub name: String,
     /// `--discovery-nameserver`; empty for the system's resolvers.
     pub servers: Vec<SocketAddr>,
+}
+
+/// The archive from which a new cluster gets its data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ArchiveSource {
+    /// `--restore-from`.
+    pub location: String,
+    /// `--restore-at`, in milliseconds since the Unix epoch; `None` selects the newest revision.
+    pub at_ms: Option<i64>,
+    /// `--restore-key-file`.
+    pub key_file: Option<PathBuf>,
+    /// `--restore-cluster`.
+    pub cluster: Option<u64>,
+    /// `--restore-instance-credentials`.
+    pub instance_credentials: bool,
 }
 
 /// Limits and timeouts of client connections.
@@ -109,6 +126,10 @@ pub struct Config {
     pub read_replica: bool,
     /// `--max-read-replicas`.
     pub max_read_replicas: usize,
+    /// `--statefulset`.
+    pub stateful_sets: Option<StatefulSets>,
+    /// `--restore-from`.
+    pub restore_from: Option<ArchiveSource>,
     /// `--force-new-cluster`.
     pub force_new_cluster: bool,
     /// `--heartbeat-interval`.
@@ -133,6 +154,8 @@ pub struct Config {
     pub auth_token: String,
     /// `--auth-token-ttl`.
     pub auth_token_ttl: Duration,
+    /// `--root-password-file`.
+    pub root_password_file: Option<PathBuf>,
     /// `--bcrypt-cost`.
     pub bcrypt_cost: u32,
     /// `--client-cert-auth`.

@@ -219,6 +219,56 @@ pub const SETTINGS: &[Setting] = &[
          Works once per data directory; after that, use pontoon recover",
     ),
     served(
+        "statefulset",
+        Text,
+        "",
+        "Kubernetes StatefulSet whose pods are the voters. The membership follows its replica count; replaces \
+         --initial-cluster and --join",
+    ),
+    served(
+        "read-replica-statefulset",
+        Text,
+        "",
+        "Kubernetes StatefulSet whose pods are the read replicas",
+    ),
+    served(
+        "service-account-dir",
+        Text,
+        "/var/run/secrets/kubernetes.io/serviceaccount",
+        "Directory with the token, ca.crt and namespace files for the Kubernetes API",
+    ),
+    served(
+        "restore-from",
+        Text,
+        "",
+        "Archive from which a new cluster gets its data: a directory, or s3://BUCKET/PREFIX. Ignored once the \
+         cluster exists",
+    ),
+    served(
+        "restore-at",
+        Text,
+        "",
+        "The time to restore, such as 2026-12-20T09:14:00Z [default: the newest revision]",
+    ),
+    served(
+        "restore-key-file",
+        Text,
+        "",
+        "File with the archive's encryption key",
+    ),
+    served(
+        "restore-cluster",
+        Text,
+        "",
+        "Cluster ID in hexadecimal; required if the archive holds several clusters",
+    ),
+    served(
+        "restore-instance-credentials",
+        Bool,
+        "false",
+        "Get the S3 credentials from the metadata service of this instance or container",
+    ),
+    served(
         "heartbeat-interval",
         Millis,
         "100ms",
@@ -311,6 +361,13 @@ pub const SETTINGS: &[Setting] = &[
         "How long an unused simple token stays valid (a bare number means seconds)",
     )
     .zero_is_default(),
+    served(
+        "root-password-file",
+        Text,
+        "",
+        "Enable authentication at startup, before serving clients. If the user root does not exist, create it \
+         with the password in this file",
+    ),
     served(
         "bcrypt-cost",
         COUNT,

@@ -101,6 +101,31 @@ fn errors_name_the_flag_its_value_and_the_allowed_values() {
 }
 
 #[test]
+fn settings_that_depend_on_each_other_are_checked() {
+    const POD: &str = "--statefulset=db --initial-advertise-peer-urls=http://db-0.peers:2380";
+    for (given, expected) in [
+        ("--read-replica".to_string(), "needs --join"),
+        ("--read-replica-statefulset=r".to_string(), "needs --statefulset"),
+        ("--restore-at=15m".to_string(), "needs --restore-from"),
+        ("--restore-from=a --restore-at=soon".to_string(), "RFC 3339"),
+        ("--restore-from=a --restore-cluster=x".to_string(), "hexadecimal"),
+        (format!("{POD} --name=db"), "such as db-0"),
+        (format!("{POD} --name=db-1"), "must contain the pod's name"),
+        (
+            format!("{POD} --name=db-0 --join=http://a:1"),
+            "cannot be combined",
+        ),
+        (
+            format!("{POD} --name=db-0 --read-replica"),
+            "needs --read-replica-statefulset",
+        ),
+    ] {
+        let error = refusal(&Vec::from_iter(given.split(' ')));
+        assert!(error.contains(expected), "{given}: {error}");
+    }
+}
+
+#[test]
 fn compaction_retention_is_parsed_like_etcd() {
     let hour = Duration::from_secs(3600);
     for (mode, text, expected) in [

@@ -28,9 +28,11 @@ use crate::raft::network::peer_metrics::MeteredService;
 use crate::raft::peer_service::PeerService;
 use crate::raft::replica::Replica;
 use crate::server::auth::jwt::Jwt;
+use crate::server::auth::root_password::RootPassword;
 use crate::server::bootstrap::{self, BootstrapConfig, StartupStatus, TakeoverService, dns_discovery};
 use crate::server::data_dir::{DataDir, etcd_takeover, force_new_cluster};
 use crate::server::environment::Environment;
+use crate::server::kubernetes::Pod;
 use crate::server::listen::bind::{BoundListener, Socket, bind};
 use crate::server::listen::certificates::Certificates;
 use crate::server::maintenance::{corruption, feature_level};
@@ -49,6 +51,8 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     let Opened {
         data_dir,
         jwt,
+        root_password,
+        pod,
         certificates,
         ports,
         peers,
@@ -57,7 +61,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     } = open(&config, &environment).await?;
 
     let bootstrap = tokio::select! {
-        bootstrap = find_cluster(&mut config, &data_dir, environment.feature_level, status, certificates.to_peers.clone()) => bootstrap?,
+        bootstrap = find_cluster(&mut config, &data_dir, environment.feature_level, status, pod, certificates.to_peers.clone()) => bootstrap?,
         () = signals.wait() => return Ok(()),
     };
 
@@ -86,10 +90,11 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         signals: signals.clone(),
         removed: track_removal(replica.clone(), &bootstrap),
         replica: replica.clone(),
+        pod: bootstrap.pod.clone(),
     };
 
     let outcome = tokio::select! {
-        outcome = serve(&config, &data_dir, server, &bootstrap, ports, shutdown) => outcome,
+        outcome = serve(&config, &data_dir, server, &bootstrap, root_password, ports, shutdown) => outcome,
         reason = replica.failure().wait() => {
             replica.metrics().journal.record(Event::Failed { why: reason.clone() });
             data_dir.invalidate_state();
@@ -136,6 +141,8 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
 struct Opened {
     data_dir: DataDir,
     jwt: Option<Arc<Jwt>>,
+    root_password: Option<RootPassword>,
+    pod: Option<Arc<Pod>>,
     certificates: Certificates,
     ports: Ports,
     peers: Vec<Socket>,
@@ -151,10 +158,13 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     let metrics = bind(&config.listen_metrics_urls, "--listen-metrics-urls").await?;
     let peers = bind(&config.listen_peer_urls, "--listen-peer-urls").await?;
     let jwt = wiring::jwt(config)?;
-    let data_dir = DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref())?;
-    if data_dir.is_removed() {
-        return Err(removed(config, data_dir.member_id()?).into());
-    }
+    let root_password = config
+        .root_password_file
+        .as_deref()
+        .map(RootPassword::read)
+        .transpose()?;
+    let pod = Pod::new(config)?.map(Arc::new);
+    let data_dir = open_data_dir(config)?;
     force_new_cluster::run_at_start(&data_dir, config.force_new_cluster)?;
     if data_dir.is_rolled_back() {
         return Err(rolled_back(config));
@@ -166,6 +176,8 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     Ok(Opened {
         data_dir,
         jwt,
+        root_password,
+        pod,
         ports,
         peers: BoundListener::encrypt(peers, certificates.peers.as_ref())?,
         certificates,
@@ -177,13 +189,31 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     })
 }
 
-/// Looks up the members in DNS and joins an existing cluster, if configured. A new cluster is created later,
-/// by the replica.
+/// Refuses the directory of a removed member. A pod empties it instead, because a StatefulSet that grows again
+/// reuses its volumes.
+fn open_data_dir(config: &Config) -> anyhow::Result<DataDir> {
+    let open = || DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref());
+    let data_dir = open()?;
+    if !data_dir.is_removed() {
+        return Ok(data_dir);
+    }
+    let id = data_dir.member_id()?;
+    if config.stateful_sets.is_none() {
+        return Err(removed(config, id).into());
+    }
+    data_dir.discard()?;
+    tracing::info!(id = format!("{id:x}"), "deleted the data of a removed member");
+    open()
+}
+
+/// Looks up the members in DNS, and joins an existing cluster or restores an archive, if configured. A new
+/// cluster is created later, by the replica.
 async fn find_cluster(
     config: &mut Config,
     data_dir: &DataDir,
     feature_level: u32,
     status: StartupStatus,
+    pod: Option<Arc<Pod>>,
     tls: Option<Arc<ClientTls>>,
 ) -> anyhow::Result<BootstrapConfig> {
     etcd_takeover::override_settings(config, data_dir)?;
@@ -192,8 +222,14 @@ async fn find_cluster(
         config.initial_cluster = dns_discovery::members(discovery, is_member, &status).await;
     }
     wiring::take_restored_cluster(config, data_dir)?;
-    let bootstrap = wiring::bootstrap_config(config, data_dir, feature_level, status)?;
-    bootstrap::join_existing(data_dir, &bootstrap, wiring::timing(config), tls).await?;
+    let peers = wiring::bootstrap_peers(config, data_dir, tls)?;
+    let bootstrap_config =
+        || wiring::bootstrap_config(config, data_dir, feature_level, status.clone(), pod.clone());
+    if let Some(source) = &config.restore_from {
+        bootstrap::restore_if_new(source, data_dir, &bootstrap_config()?, &peers).await?;
+    }
+    let bootstrap = bootstrap_config()?;
+    bootstrap::join_existing(data_dir, &bootstrap, &peers).await?;
     Ok(bootstrap)
 }
 
@@ -245,16 +281,17 @@ async fn serve(
     data_dir: &DataDir,
     server: Server,
     bootstrap: &BootstrapConfig,
+    root_password: Option<RootPassword>,
     ports: Ports,
     mut shutdown: ShutdownSignal,
 ) -> anyhow::Result<ShutdownReason> {
     tokio::select! {
-        ready = enter_cluster(config, data_dir, &server, bootstrap) => ready?,
+        ready = enter_cluster(config, data_dir, &server, bootstrap, root_password) => ready?,
         // A member that is catching up must not fill its disk.
         () = server.quota_guard().clone().measure() => unreachable!("the task runs until it is aborted"),
         reason = shutdown.wait() => return Ok(reason),
     }
-    let mut background = background::start(config, &server, &bootstrap.peer_info);
+    let mut background = background::start(config, &server, bootstrap);
     ports.serve(&server, config)?;
     server.metrics().journal.record(Event::Serving {});
     background.extend(service_manager::ready());
@@ -284,6 +321,7 @@ async fn enter_cluster(
     data_dir: &DataDir,
     server: &Server,
     bootstrap: &BootstrapConfig,
+    root_password: Option<RootPassword>,
 ) -> anyhow::Result<()> {
     bootstrap::join_or_bootstrap(server.replica(), bootstrap).await?;
     if config.read_replica != server.replica().is_read_replica() {
@@ -303,6 +341,9 @@ async fn enter_cluster(
         // member list.
         background::publish(server.clone(), own).await;
         feature_level::raise_at_first_start(server, &bootstrap.peer_info).await;
+    }
+    if let Some(password) = root_password {
+        password.enable_authentication(server).await;
     }
     if config.initial_corrupt_check {
         corruption::check_own(server).await?;
@@ -348,6 +389,8 @@ async fn close(
     tracing::info!("stopped");
     match reason {
         ShutdownReason::Signal | ShutdownReason::Damaged(_) => Ok(()),
+        // This is the normal end of a pod after a scale-down.
+        ShutdownReason::Removed if config.stateful_sets.is_some() => Ok(()),
         ShutdownReason::Removed => Err(removed(config, replica.identity().member_id()).into()),
     }
 }

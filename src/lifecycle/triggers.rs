@@ -2,11 +2,13 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::raft::replica::{Damage, Replica};
+use crate::server::kubernetes::{Pod, scale_down};
 
 /// The cluster removed this member.
 #[derive(Debug)]
@@ -46,12 +48,19 @@ pub(super) struct ShutdownSignal {
     pub signals: Signals,
     pub removed: watch::Receiver<bool>,
     pub replica: Replica,
+    pub pod: Option<Arc<Pod>>,
 }
 
 impl ShutdownSignal {
     pub async fn wait(&mut self) -> ShutdownReason {
+        let requested = async {
+            self.signals.wait().await;
+            if let Some(pod) = &self.pod {
+                scale_down::delay_shutdown(pod, &self.replica).await;
+            }
+        };
         tokio::select! {
-            () = self.signals.wait() => ShutdownReason::Signal,
+            () = requested => ShutdownReason::Signal,
             // The sender lives as long as the process.
             _ = self.removed.wait_for(|removed| *removed) => ShutdownReason::Removed,
             damage = self.replica.wait_damage() => ShutdownReason::Damaged(damage),

@@ -6,10 +6,11 @@ use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{MemberRecord, SetMember};
 use tokio::task::JoinHandle;
 
+use super::bootstrap::BootstrapConfig;
+use super::kubernetes::scale_down;
 use super::maintenance::{compactor, corruption, feature_level};
 use super::{Server, wiring};
 use crate::config::Config;
-use crate::raft::peer_service::PeerInfo;
 
 /// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -17,14 +18,14 @@ const PUBLISH_RETRY: Duration = Duration::from_millis(200);
 const LEADER_CHECK: Duration = Duration::from_secs(1);
 
 /// Starts the background tasks, which run until they are aborted.
-pub fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> Vec<JoinHandle<()>> {
+pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> Vec<JoinHandle<()>> {
     let own = wiring::member_record(config, server.member_id());
     let mut tasks = vec![
         tokio::spawn(publish(server.clone(), own)),
         tokio::spawn(server.quota_guard().clone().measure()),
         tokio::spawn(server.quota_guard().clone().watch()),
         tokio::spawn(count_leader_changes(server.clone())),
-        tokio::spawn(feature_level::raise(server.clone(), peer_info.clone())),
+        tokio::spawn(feature_level::raise(server.clone(), bootstrap.peer_info.clone())),
     ];
     tasks.extend(
         config
@@ -36,6 +37,9 @@ pub fn start(config: &Config, server: &Server, peer_info: &PeerInfo) -> Vec<Join
             .corrupt_check_time
             .map(|interval| tokio::spawn(corruption::run_periodic_check(server.clone(), interval))),
     );
+    if let Some(pod) = &bootstrap.pod {
+        tasks.push(tokio::spawn(scale_down::reconcile(pod.clone(), server.clone())));
+    }
     if config.scrub_bytes_per_second > 0 {
         tasks.push(tokio::spawn(
             server.replica.clone().scrub(config.scrub_bytes_per_second),

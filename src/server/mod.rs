@@ -10,6 +10,7 @@
 //! * [`runtimes`]: isolates votes and heartbeats from client requests, and short requests from long ones
 //! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
+//! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
 //! * [`listen`]: sockets, their certificates, and connections
 //! * [`auth`]: resolves a token, password or certificate to a user
 //! * [`proposals`]: writes through the log, forwarded to the leader, and retried where that is safe
@@ -28,6 +29,7 @@ pub mod cluster_health;
 pub mod cluster_monitor;
 pub mod data_dir;
 pub mod environment;
+pub mod kubernetes;
 pub mod lessor;
 pub mod listen;
 pub mod maintenance;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pontoon_proto::pb::pontoon::command::SetMember;
+use pontoon_transport::tls::ClientTls;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -14,6 +15,7 @@ use super::bootstrap::{BootstrapConfig, StartupStatus};
 use super::cluster_monitor::ClusterMonitor;
 use super::data_dir::{DataDir, RestoreOrigin};
 use super::environment::Environment;
+use super::kubernetes::Pod;
 use super::lessor::Lessor;
 use super::lessor::primary::{LeaseClockHandle, PrimaryLessor};
 use super::listen::certificates::Certificates;
@@ -32,6 +34,7 @@ use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
+use crate::raft::network::Peers;
 use crate::raft::peer_service::{MembershipRequest, PeerInfo};
 use crate::raft::replica::member_status::{ResourceReport, Resources};
 use crate::raft::replica::{Options, Replica};
@@ -214,7 +217,22 @@ fn resource_report(
     })
 }
 
-pub fn timing(config: &Config) -> Timing {
+/// Connections to other members, for a member that has not opened Raft yet.
+pub fn bootstrap_peers(
+    config: &Config,
+    data_dir: &DataDir,
+    tls: Option<Arc<ClientTls>>,
+) -> anyhow::Result<Peers> {
+    let identity = Identity::new(data_dir.member_id()?, 0, Box::new(|_| Ok(())));
+    Ok(Peers::new(
+        Arc::new(identity),
+        timing(config),
+        tls,
+        Arc::default(),
+    ))
+}
+
+fn timing(config: &Config) -> Timing {
     Timing {
         heartbeat: config.heartbeat_interval,
         election: config.election_timeout,
@@ -309,11 +327,17 @@ pub fn bootstrap_config(
     data_dir: &DataDir,
     feature_level: u32,
     status: StartupStatus,
+    pod: Option<Arc<Pod>>,
 ) -> anyhow::Result<BootstrapConfig> {
+    // A StatefulSet may be scaled while its pods start. Only its first pod is certain to be a member.
+    let members = match &pod {
+        Some(pod) => pod.voter_pods(1),
+        None => config.initial_cluster.clone(),
+    };
     let peer_info = PeerInfo {
         name: config.name.clone(),
         token: config.initial_cluster_token.clone(),
-        initial_cluster: config::initial_cluster_text(&config.initial_cluster),
+        initial_cluster: config::initial_cluster_text(&members),
         restored: data_dir
             .restore_origin()
             .map(|origin| origin.hash)
@@ -330,7 +354,8 @@ pub fn bootstrap_config(
     }
     Ok(BootstrapConfig {
         peer_info,
-        members: config.initial_cluster.clone(),
+        members,
+        pod,
         is_discovered: config.discovery.is_some(),
         peer_urls: config.initial_advertise_peer_urls.clone(),
         existing_only,

@@ -21,7 +21,7 @@ use flate2::bufread::GzDecoder;
 use tokio::runtime::Handle;
 
 pub use self::history::Query;
-pub use self::target::{Target, select_cluster};
+pub use self::target::{Target, revision_bump, select_cluster};
 use super::Archive;
 use super::base::{Manifest, TrailingChecksum};
 use super::catalog::Catalog;

@@ -10,6 +10,8 @@ use crate::archive::{format_time, now_ms};
 
 /// A stamp that is this far ahead of the local clock was written by a leader whose clock was wrong.
 const MAX_CLOCK_SKEW_MS: i64 = 60_000;
+/// An upper bound for the writes that clients saw but that were never archived.
+const UNARCHIVED_REVISIONS: i64 = 1_000_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Target {
@@ -20,8 +22,14 @@ pub enum Target {
     Time(i64),
 }
 
-/// Returns the only cluster, or the only one that covers the target.
-pub fn select_cluster(catalogs: &[Catalog], target: Target) -> Result<&Catalog> {
+/// How far a restore of `revision` must advance the revision, so that none is reused that a client has seen.
+pub fn revision_bump(catalogs: &[Catalog], revision: i64) -> i64 {
+    let newest = catalogs.iter().map(Catalog::newest_revision).max();
+    newest.unwrap_or(revision) - revision + UNARCHIVED_REVISIONS
+}
+
+/// Returns the only cluster, or the only one that covers the target. `flag` is the option that selects one.
+pub fn select_cluster<'a>(catalogs: &'a [Catalog], target: Target, flag: &str) -> Result<&'a Catalog> {
     let covers = |catalog: &&Catalog| match target {
         _ if catalogs.len() == 1 => true,
         // Each cluster has its own revisions and its own end.
@@ -51,7 +59,7 @@ pub fn select_cluster(catalogs: &[Catalog], target: Target) -> Result<&Catalog> 
         }
     };
     let clusters: String = catalogs.iter().map(describe).collect();
-    bail!("the archive holds several clusters; select one with --cluster:{clusters}")
+    bail!("the archive holds several clusters; select one with {flag}:{clusters}")
 }
 
 impl Reader<'_> {

@@ -16,13 +16,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::archive::Archive;
 use crate::archive::catalog::Catalog;
-use crate::archive::read::{Reader, Target, select_cluster};
+use crate::archive::read::{Reader, Target, revision_bump, select_cluster};
 use crate::archive::run::{Archiver, Settings};
 use crate::tasks::threads;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// Added to the suggested `--bump-revision`, for writes that clients saw but that were never archived.
-const UNARCHIVED_REVISIONS: i64 = 1_000_000_000;
 
 /// Archive all changes continuously, and recover any point in time
 #[derive(clap::Subcommand)]
@@ -209,7 +207,7 @@ async fn extract(args: ExtractArgs) -> Result<(), CommandError> {
     let at = args.at.map(|time| Target::Time(time.millis));
     let target = at.or(args.rev.map(Target::Revision)).unwrap_or(Target::Latest);
     let (archive, catalogs) = args.source.open().await?;
-    let catalog = select_cluster(&catalogs, target).map_err(failure)?;
+    let catalog = select_cluster(&catalogs, target, "--cluster").map_err(failure)?;
     let extracted = read(&archive, catalog, |reader| reader.extract(target, &args.file))?;
 
     let revision = extracted.revision;
@@ -234,12 +232,7 @@ async fn extract(args: ExtractArgs) -> Result<(), CommandError> {
              and permissions",
         );
     }
-    let newest = catalogs
-        .iter()
-        .map(Catalog::newest_revision)
-        .max()
-        .unwrap_or(revision);
-    let bump = newest - revision + UNARCHIVED_REVISIONS;
+    let bump = revision_bump(&catalogs, revision);
     let file = args.file.display();
     output::line(format!(
         "Snapshot saved at {file}\nrestore it with: pontoon snapshot restore {file} --bump-revision {bump} \

@@ -1,17 +1,21 @@
 //! The settings of a member that is not in a cluster yet.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::status::StartupStatus;
 use crate::raft::peer_service::PeerInfo;
 use crate::server::data_dir::etcd_takeover::Takeover;
+use crate::server::kubernetes::Pod;
 
 /// How long a response from another member may take.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The settings that decide which cluster a member joins or creates.
+#[derive(Clone)]
 pub struct BootstrapConfig {
     /// The identity that this member presents to its peers.
     pub peer_info: PeerInfo,
@@ -27,6 +31,8 @@ pub struct BootstrapConfig {
     pub founding_wait: Duration,
     /// `--join`: peer or client URLs of members.
     pub join: Vec<String>,
+    /// `--statefulset`. The members then change, and only [`BootstrapConfig::current`] lists them all.
+    pub pod: Option<Arc<Pod>>,
     /// `--read-replica`.
     pub is_read_replica: bool,
     /// The state that this member was restored from, kept until the cluster has it.
@@ -38,6 +44,22 @@ pub struct BootstrapConfig {
 }
 
 impl BootstrapConfig {
+    /// These settings with the current list of members. An error describes what the member is waiting for.
+    pub(super) async fn current(&self) -> Result<Cow<'_, BootstrapConfig>, String> {
+        let Some(pod) = &self.pod else {
+            return Ok(Cow::Borrowed(self));
+        };
+        Ok(Cow::Owned(BootstrapConfig {
+            members: pod.initial_members().await?,
+            ..self.clone()
+        }))
+    }
+
+    /// Whether this member never bootstraps a cluster.
+    pub fn only_joins(&self) -> bool {
+        self.existing_only || !self.join.is_empty() || self.is_read_replica
+    }
+
     /// URLs of other members from the settings.
     pub fn known_peer_urls(&self) -> Vec<String> {
         let is_mine = |url: &&String| self.peer_urls.contains(url);

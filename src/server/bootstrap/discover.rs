@@ -7,7 +7,7 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
-use crate::raft::network::{ChannelKind, with_timeout};
+use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::replica::Replica;
 
 /// A URL, and the identity of the member that responded there.
@@ -32,7 +32,7 @@ pub(super) async fn discover_peers(
     let mut peers = DiscoveredPeers::default();
     for (name, urls) in &config.members {
         for url in urls {
-            let reply = match identify(replica, config, url).await {
+            let reply = match identify(replica.peers(), config, url).await {
                 Ok(reply) => reply,
                 // A member always discovers itself. Its URL may be reachable only from other hosts, or only
                 // once it is serving.
@@ -72,7 +72,7 @@ pub(super) async fn discover_peers(
 }
 
 pub(super) async fn identify(
-    replica: &Replica,
+    peers: &Peers,
     config: &BootstrapConfig,
     url: &str,
 ) -> Result<peer::IdentifyReply, tonic::Status> {
@@ -81,6 +81,6 @@ pub(super) async fn identify(
         name: config.peer_info.name.clone(),
         ..Default::default()
     };
-    let mut client = replica.peers().client_at(url, ChannelKind::Control)?;
+    let mut client = peers.client_at(url, ChannelKind::Control)?;
     with_timeout(RESPONSE_TIMEOUT, client.identify(request)).await
 }

@@ -1,7 +1,6 @@
 //! Joins an existing cluster: a member with an empty data directory requests admission from the current
 //! members.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use pontoon_proto::pb::etcdserverpb::MemberListRequest;
@@ -10,13 +9,10 @@ use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
-use pontoon_transport::tls::ClientTls;
 use tonic::Code;
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::status::StartupReporter;
-use crate::raft::Timing;
-use crate::raft::identity::Identity;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::server::data_dir::DataDir;
 
@@ -30,19 +26,15 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn join_existing(
     data_dir: &DataDir,
     config: &BootstrapConfig,
-    timing: Timing,
-    tls: Option<Arc<ClientTls>>,
+    peers: &Peers,
 ) -> anyhow::Result<()> {
-    let is_joining = config.existing_only || !config.join.is_empty();
-    if data_dir.cluster_id()? != 0 || !is_joining {
+    if data_dir.cluster_id()? != 0 || !config.only_joins() {
         return Ok(());
     }
-    let identity = Identity::new(data_dir.member_id()?, 0, Box::new(|_| Ok(())));
-    let peers = Peers::new(Arc::new(identity), timing, tls, Arc::default());
     let request = join_request(config, data_dir.member_id()?, false);
     let mut reporter = StartupReporter::new(&config.status);
     loop {
-        match request_membership(&peers, config, &request).await {
+        match request_membership(peers, config, &request).await {
             Ok(joined) => {
                 tracing::info!(
                     id = format!("{:x}", joined.member_id),
@@ -71,7 +63,7 @@ pub(super) fn join_request(config: &BootstrapConfig, member_id: u64, opened: boo
         member_id,
         name,
         peer_urls: config.peer_urls.clone(),
-        add: !config.join.is_empty() && !config.is_read_replica,
+        add: (!config.join.is_empty() || config.pod.is_some()) && !config.is_read_replica,
         read_replica: config.is_read_replica,
         opened,
     }
@@ -83,7 +75,7 @@ async fn request_membership(
     request: &peer::JoinRequest,
 ) -> Result<peer::JoinReply, String> {
     let mut problem = "no member address was given".to_string();
-    for url in config.known_peer_urls() {
+    for url in config.current().await?.known_peer_urls() {
         match join(peers, &url, request).await {
             Ok(joined) => return Ok(joined),
             Err(why) => problem = why,

@@ -39,6 +39,9 @@
 //!
 //! The members' URLs may come from DNS ([`dns_discovery`]), in which case each member reports its own name.
 //!
+//! With `--statefulset`, they are those of the voters' pods (`server::kubernetes`). With `--restore-from`, the
+//! bootstrapping member first restores an archive ([`from_archive`]).
+//!
 //! Members that took over etcd's data ignore these settings, and bootstrap a cluster from etcd's member list
 //! ([`takeover`]).
 //!
@@ -50,6 +53,7 @@
 mod config;
 mod discover;
 pub mod dns_discovery;
+mod from_archive;
 mod join;
 mod new_cluster;
 mod status;
@@ -59,6 +63,7 @@ mod takeover;
 mod tests;
 
 pub use self::config::BootstrapConfig;
+pub use self::from_archive::restore_if_new;
 pub use self::join::join_existing;
 pub use self::status::StartupStatus;
 pub use self::steps::join_or_bootstrap;

@@ -16,6 +16,8 @@ use crate::raft::{Node, Role};
 
 /// The interval between rounds of discovery.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(100);
+/// The additional delay if each round queries the Kubernetes API.
+const KUBERNETES_INTERVAL: Duration = Duration::from_millis(400);
 
 /// Returns once this member belongs to a cluster and, unless it is a permanent learner, is a voter.
 pub async fn join_or_bootstrap(replica: &Replica, config: &BootstrapConfig) -> anyhow::Result<()> {
@@ -29,9 +31,18 @@ pub async fn join_or_bootstrap(replica: &Replica, config: &BootstrapConfig) -> a
                 reporter.report(&problem);
             }
         } else {
-            let peers = discover_peers(replica, config).await?;
-            if let Err(problem) = bootstrap_step(replica, config, &peers, &mut quiet_period).await {
+            let step = match config.current().await {
+                Ok(config) => {
+                    let peers = discover_peers(replica, &config).await?;
+                    bootstrap_step(replica, &config, &peers, &mut quiet_period).await
+                }
+                Err(problem) => Err(problem),
+            };
+            if let Err(problem) = step {
                 reporter.report(&problem);
+                if config.pod.is_some() {
+                    tokio::time::sleep(KUBERNETES_INTERVAL).await;
+                }
             }
         }
         tokio::time::sleep(DISCOVERY_INTERVAL).await;

@@ -169,7 +169,7 @@ async fn poll_url(
         Err(status) if status.code() == Code::NotFound => {}
         reply => return reply,
     }
-    let reply = identify(replica, config, url).await?;
+    let reply = identify(replica.peers(), config, url).await?;
     if !reply.restored.is_empty() {
         return Err(Status::failed_precondition(
             "the member was restored from a backup",

@@ -43,6 +43,7 @@ fn config() -> BootstrapConfig {
         existing_only: false,
         founding_wait: Duration::from_secs(2),
         join: Vec::new(),
+        pod: None,
         is_read_replica: false,
         restored: None,
         takeover: None,

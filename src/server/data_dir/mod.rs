@@ -40,7 +40,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, bail};
 
-use self::durable_fs::{DirLock, cannot_write, create_dir_durably, make_private, remove_dir, sync_dir};
+use self::durable_fs::{
+    DirLock, cannot_write, create_dir_durably, create_private_dir, make_private, remove_dir, sync_dir,
+};
 use self::etcd_fence::EtcdFence;
 use self::etcd_takeover::Takeover;
 use self::member_file::{MemberFile, parse_id};
@@ -230,6 +232,19 @@ impl DataDir {
         let mut member = self.member();
         member.removed = true;
         member.write(&self.path)
+    }
+
+    /// Deletes the files of a removed member, so that the next [`DataDir::open`] creates a new one.
+    pub fn discard(self) -> anyhow::Result<()> {
+        layout::discard(&self.path).with_context(|| cannot_write(&self.root))
+    }
+
+    /// Returns the directory for temporary files, after emptying it.
+    pub fn empty_spool(&self) -> anyhow::Result<PathBuf> {
+        let spool = self.join("spool");
+        let emptied = remove_dir(&spool).and_then(|()| create_private_dir(&spool));
+        emptied.with_context(|| cannot_write(&self.root))?;
+        Ok(spool)
     }
 
     /// Whether this directory was found to be an older copy.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::durable_fs::{DirLock, create_dir_durably, sync_dir};
 use super::etcd_fence::EtcdFence;
 use super::member_file::{MemberFile, RestoreOrigin};
-use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, layout, top_level, wal_dir};
+use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, top_level, wal_dir};
 use crate::backup::Backup;
 use crate::backup::etcd_wal::{self, EtcdWal};
 use crate::raft::bootstrap_from_backup;
@@ -68,12 +68,8 @@ impl Restore {
         if let Some(wal) = etcd_wal::directory_for(&self.file) {
             EtcdWal::read(&wal, backup.consistent_index().with_context(file)?)?.check_applied()?;
         }
-        let mut summary = RestoreSummary::of(&backup).with_context(file)?;
-        summary.revision = (summary.revision.checked_add(self.bump_revision))
-            .context("--bump-revision: the revision would be too large")?;
-        if self.mark_compacted {
-            summary.compacted = summary.revision;
-        }
+        let summary = RestoreSummary::of(&backup).with_context(file)?;
+        let summary = summary.advanced(self.bump_revision, self.mark_compacted)?;
 
         let root = &self.data_dir;
         create_dir_durably(root).with_context(|| format!("cannot use --data-dir {}", root.display()))?;
@@ -122,7 +118,35 @@ impl Restore {
     }
 }
 
+impl DataDir {
+    /// Restores a backup into the directory of a member that has no cluster and has not opened Raft. Its
+    /// history is compacted, and its revision advances by `bump_revision`. The restore takes effect when
+    /// `member.toml` is replaced.
+    pub fn restore(&self, file: &Path, bump_revision: i64) -> anyhow::Result<()> {
+        let backup = Backup::open(file, false)?;
+        let summary = RestoreSummary::of(&backup)?.advanced(bump_revision, true)?;
+        let origin = RestoreOrigin {
+            hash: write_state(&backup, summary, &self.path)?,
+            initial_cluster: String::new(),
+            token: String::new(),
+        };
+        let mut member = self.member();
+        member.restored = Some(origin);
+        member.write(&self.path)?;
+        Ok(top_level::update(&self.root, &self.path, &member)?)
+    }
+}
+
 impl RestoreSummary {
+    fn advanced(mut self, bump_revision: i64, mark_compacted: bool) -> anyhow::Result<RestoreSummary> {
+        let revision = self.revision.checked_add(bump_revision);
+        self.revision = revision.context("--bump-revision: the revision would be too large")?;
+        if mark_compacted {
+            self.compacted = self.revision;
+        }
+        Ok(self)
+    }
+
     /// Reads all versions in the backup, which also verifies them.
     pub(super) fn of(backup: &Backup) -> io::Result<RestoreSummary> {
         let (revision, versions) = backup.revision()?;

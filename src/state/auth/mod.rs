@@ -41,7 +41,7 @@ pub use crate::storage::keys::MAX_NAME_BYTES;
 use crate::storage::{self, keys};
 
 /// The name of the superuser, and of the role that has all permissions.
-const ROOT: &str = "root";
+pub const ROOT: &str = "root";
 /// The auth revision of a new cluster, as in etcd.
 const INITIAL_REVISION: u64 = 1;
 

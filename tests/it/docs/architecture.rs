@@ -48,7 +48,7 @@ const IMPORTS: [(&str, &[&str]); 13] = [
     (
         "server",
         &[
-            "raft", "backup", "state", "mvcc", "storage", "journal", "metrics", "config",
+            "raft", "archive", "backup", "state", "mvcc", "storage", "journal", "metrics", "config",
         ],
     ),
     ("api", &["server", "raft", "state", "metrics"]),

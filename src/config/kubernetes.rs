@@ -1,0 +1,86 @@
+//! The settings of a member that runs in a Kubernetes StatefulSet.
+
+use std::path::PathBuf;
+
+use anyhow::bail;
+
+use super::sources::Values;
+
+/// The StatefulSets whose pods are the members of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StatefulSets {
+    /// `--statefulset`.
+    pub voters: String,
+    /// `--read-replica-statefulset`.
+    pub read_replicas: Option<String>,
+    /// `--service-account-dir`.
+    pub service_account_dir: PathBuf,
+}
+
+/// The ordinal of a pod, if it belongs to the StatefulSet `set`.
+pub fn pod_ordinal(pod: &str, set: &str) -> Option<u32> {
+    let digits = pod.strip_prefix(set)?.strip_prefix('-')?;
+    digits
+        .parse()
+        .ok()
+        .filter(|ordinal: &u32| ordinal.to_string() == digits)
+}
+
+impl Values {
+    /// Validates `--statefulset` and the settings that depend on it.
+    pub(super) fn stateful_sets(&self, peer_urls: &[String]) -> anyhow::Result<Option<StatefulSets>> {
+        if self.get("statefulset").is_empty() {
+            self.reject_without("statefulset", &["read-replica-statefulset"])?;
+            return Ok(None);
+        }
+        for other in ["initial-cluster", "discovery-srv", "join"] {
+            if !self.get(other).is_empty() {
+                bail!(
+                    "{}: cannot be combined with --statefulset; set only one of them",
+                    self.label(other)
+                );
+            }
+        }
+        let own_set = if self.boolean("read-replica") {
+            "read-replica-statefulset"
+        } else {
+            "statefulset"
+        };
+        if self.get(own_set).is_empty() {
+            bail!("{}: needs --read-replica-statefulset", self.label("read-replica"));
+        }
+        let name = self.get("name");
+        if pod_ordinal(name, self.get(own_set)).is_none() {
+            bail!(
+                "{}: must be the name of a pod of --{own_set}, such as {}-0",
+                self.label("name"),
+                self.get(own_set)
+            );
+        }
+        if !peer_urls.iter().all(|url| url.contains(name)) {
+            bail!(
+                "{}: must contain the pod's name, as in http://{name}.SERVICE:2380, because the URLs of the \
+                 other pods are derived from it",
+                self.label("initial-advertise-peer-urls")
+            );
+        }
+        Ok(Some(StatefulSets {
+            voters: self.get("statefulset").to_string(),
+            read_replicas: self.optional("read-replica-statefulset"),
+            service_account_dir: self.get("service-account-dir").into(),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pods_of_the_set_have_an_ordinal() {
+        assert_eq!(pod_ordinal("db-12", "db"), Some(12));
+        for other in ["db-replica-0", "db2-0", "db-", "db", "db-01", "db-+1"] {
+            assert_eq!(pod_ordinal(other, "db"), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! `--root-password-file`: enables authentication before a member serves its first client.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use pontoon_cli::terminal::text_file::decode;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
+use pontoon_proto::pb::pontoon::command::AuthChange;
+use pontoon_proto::pb::pontoon::command::auth_change::Change;
+use pontoon_proto::pb::pontoon::command::command::Op;
+
+use crate::server::Server;
+use crate::state::auth::ROOT;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// bcrypt's limit, which includes a terminating zero byte.
+const MAX_PASSWORD_BYTES: usize = 71;
+
+/// The password for the user `root`. It does not implement `Debug`, so that it cannot be logged.
+pub struct RootPassword(String);
+
+impl RootPassword {
+    /// Reads the password, without the line ending that editors add.
+    pub fn read(file: &Path) -> anyhow::Result<RootPassword> {
+        let read = || {
+            let text = decode(&std::fs::read(file).context("cannot read the file")?)?;
+            let password = text.trim_end_matches(['\r', '\n']);
+            ensure!(
+                (1..=MAX_PASSWORD_BYTES).contains(&password.len()) && !password.contains('\n'),
+                "expected a single line of 1 to {MAX_PASSWORD_BYTES} bytes"
+            );
+            Ok(RootPassword(password.to_string()))
+        };
+        read().with_context(|| format!("--root-password-file {}", file.display()))
+    }
+
+    /// Returns once authentication is enabled. An existing root user keeps its password.
+    pub async fn enable_authentication(&self, server: &Server) {
+        while !server.reader().auth().enabled() {
+            // Several members may do this at once, so a step can fail because it is already done.
+            if let Err(error) = self.take_next_step(server).await {
+                tracing::debug!(%error, "cannot enable authentication yet");
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn take_next_step(&self, server: &Server) -> Result<(), Error> {
+        server.barrier().wait_linearizable().await?;
+        let auth = server.reader().auth();
+        let change = match auth.user(ROOT) {
+            _ if auth.enabled() => return Ok(()),
+            Err(_) => Change::UserAdd(AuthUserAddRequest {
+                name: ROOT.to_string(),
+                hashed_password: server.authenticator().hash_password(self.0.clone()).await?,
+                ..Default::default()
+            }),
+            Ok(roles) if !roles.iter().any(|role| role == ROOT) => {
+                Change::UserGrantRole(AuthUserGrantRoleRequest {
+                    user: ROOT.to_string(),
+                    role: ROOT.to_string(),
+                })
+            }
+            Ok(_) => Change::Enable(AuthEnableRequest {}),
+        };
+        let is_last = matches!(change, Change::Enable(_));
+        server
+            .propose(Op::Auth(AuthChange { change: Some(change) }))
+            .await?;
+        if is_last {
+            tracing::info!("enabled authentication, because --root-password-file is set");
+        }
+        Ok(())
+    }
+}
