@@ -77,6 +77,8 @@ impl Member {
 /// A running cluster.
 pub struct Cluster {
     pub members: Vec<Member>,
+    /// Environment variables of every member, from its next start on.
+    pub env: Vec<(&'static str, String)>,
     token: String,
     flags: Vec<String>,
     dir: TempDir,
@@ -110,6 +112,7 @@ impl Cluster {
         let mut cluster = Cluster {
             token: format!("test-{}-{}", std::process::id(), free_port()),
             members,
+            env: Vec::new(),
             flags: flags.iter().map(ToString::to_string).collect(),
             dir,
             _machine: machine,
@@ -133,6 +136,15 @@ impl Cluster {
         let member = Member::prepare(self.members.len() + 1, self.dir.path()).await;
         self.members.push(member);
         self.members.len() - 1
+    }
+
+    /// Starts a read replica with these extra flags, and waits until it serves. Returns its index.
+    pub async fn add_read_replica(&mut self, flags: &[&str]) -> usize {
+        let replica = self.one_more().await;
+        let url = self.members[0].client_url.clone();
+        self.set_finds(replica, &[&["--read-replica", "--join", &url], flags].concat());
+        self.restart(replica).await;
+        replica
     }
 
     /// Sets the flags with which a member finds its cluster, from its next start on.
@@ -177,7 +189,7 @@ impl Cluster {
         command.args(["--initial-advertise-peer-urls", &member.peer_url]);
         command.args(&member.bootstrap_flags);
         command.args(["--initial-cluster-token", &self.token]);
-        command.args(&self.flags);
+        command.args(&self.flags).envs(self.env.clone());
         if !self.flags.iter().any(|flag| flag == "--founding-wait") {
             command.args(["--founding-wait", "0"]);
         }
@@ -203,6 +215,12 @@ impl Cluster {
         if let Some(mut child) = self.members[member].child.take() {
             kill_and_reap(&mut child);
         }
+    }
+
+    /// Sends SIGTERM, without waiting for the member to exit.
+    pub fn request_stop(&self, member: usize) {
+        let child = self.members[member].child.as_ref();
+        signal(child.expect("the member is not running"), "TERM");
     }
 
     /// Sends SIGTERM and returns the exit status.
@@ -269,6 +287,16 @@ impl Cluster {
     /// A client of one member.
     pub fn client(&self, member: usize) -> Client {
         Client::new(&self.members[member].client_url)
+    }
+
+    /// Runs a subcommand against one member, and returns stdout followed by stderr.
+    pub async fn pontoon(&self, member: usize, args: &[&str]) -> String {
+        let mut command = tokio::process::Command::new(BINARY);
+        command.args(["--endpoints", &self.members[member].client_url]);
+        let output = command.args(args).env_clear().kill_on_drop(true).output();
+        let output = tokio::time::timeout(PATIENCE, output).await;
+        let output = output.expect("the command did not exit").unwrap();
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
     /// Returns a member's status, if it responds promptly.

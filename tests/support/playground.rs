@@ -25,6 +25,11 @@ pub struct Playground {
 impl Playground {
     /// Starts the cluster and waits until it is ready.
     pub fn start() -> Playground {
+        Playground::start_with(&[])
+    }
+
+    /// Like `start`, with extra arguments. There are ports for three members.
+    pub fn start_with(args: &[&str]) -> Playground {
         let dir = memory_dir();
         let base = Playground::free_base();
         let out = std::fs::File::create(dir.path().join("banner")).unwrap();
@@ -32,6 +37,7 @@ impl Playground {
         command
             .args(["cluster", "--base-port", &base.to_string(), "--data-dir"])
             .arg(dir.path().join("data"))
+            .args(args)
             .stdin(Stdio::null())
             .stderr(out.try_clone().unwrap())
             .stdout(out);

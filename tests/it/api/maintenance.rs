@@ -535,3 +535,27 @@ async fn diverged_member_raises_corrupt_alarm_and_blocks_requests() {
         Some("precious")
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diverged_read_replica_exits_without_raising_an_alarm() {
+    let mut cluster = Cluster::start_with(1, &["--corrupt-check-time", "300ms"]).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    cluster.client(replica).put("k", "precious").await.unwrap();
+    assert!(cluster.terminate(replica).await.success());
+    corrupt(&cluster, replica, b"precious", b"pernicio");
+    cluster.spawn(replica);
+    assert!(!cluster.ends(replica).await.success());
+    assert!(
+        cluster.members[replica]
+            .log()
+            .contains("differs from that of the majority")
+    );
+    assert_eq!(alarms(&cluster, 0).await, []);
+
+    // The next start rebuilds the state from the log.
+    cluster.restart(replica).await;
+    assert_eq!(
+        cluster.client(replica).get("k").await.unwrap().unwrap(),
+        "precious"
+    );
+}

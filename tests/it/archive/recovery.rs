@@ -257,3 +257,42 @@ async fn archiver_starts_during_a_nospace_alarm() {
     succeeds(archive.pontoon(&["del", "k"])).await;
     archive.await_revision(3).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_from_applies_only_to_a_new_cluster() {
+    let mut cluster = Cluster::start(3).await;
+    let archive = Archive::of(&cluster).with_key('a');
+    let archiver = archive.start(&[]);
+    let revision = cluster.client(0).put("key", "archived").await.unwrap();
+    archive.await_revision(revision).await;
+    archiver.terminate().await;
+    destroy(&mut cluster);
+
+    // Without the key, no empty cluster starts in its place.
+    cluster.set_flags(&["--restore-from", &archive.location]);
+    (0..3).for_each(|member| cluster.spawn(member));
+    assert!(!cluster.ends(0).await.success());
+    assert!(cluster.members[0].log().contains("--restore-from"));
+
+    cluster.set_flags(&[
+        "--restore-from",
+        &archive.location,
+        "--restore-key-file",
+        &archive.flags[1],
+    ]);
+    cluster.spawn(0);
+    cluster.await_ready().await;
+    assert_eq!(cluster.client(2).get("key").await.unwrap().unwrap(), "archived");
+    assert!(cluster.client(2).put("key", "later").await.unwrap() > revision + 1_000_000);
+
+    // Neither a restart nor a lost disk needs the archive.
+    std::fs::remove_dir_all(&archive.location).unwrap();
+    for loses_disk in [false, true] {
+        cluster.kill(0);
+        if loses_disk {
+            cluster.wipe(0);
+        }
+        cluster.restart(0).await;
+        assert_eq!(cluster.client(0).get("key").await.unwrap().unwrap(), "later");
+    }
+}

@@ -4,4 +4,5 @@ mod jwt;
 mod noninterference;
 mod permissions;
 mod rbac;
+mod root_password;
 mod user_keys;

@@ -157,3 +157,20 @@ async fn unwritable_stdout_stops_the_cluster_with_an_error() {
         .collect();
     assert!(left.is_empty(), "{left:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_replicas_start_with_the_cluster() {
+    let _machine = machine().await;
+    let args = ["--nodes", "1", "--replicas", "2"];
+    let playground = tokio::task::block_in_place(|| Playground::start_with(&args));
+    let members = tokio::task::block_in_place(|| playground.pontoon(&["member", "list"]));
+    let is_replica = |name: &str| {
+        let line = members.lines().find(|line| line.contains(name));
+        line.expect(&members).ends_with(", true, read replica")
+    };
+    assert_eq!(
+        ["node1", "replica1", "replica2"].map(is_replica),
+        [false, true, true]
+    );
+    assert_eq!(get(&playground.url(3), "/readyz").await.status, 200);
+}

@@ -131,3 +131,14 @@ fn missing_terminal_error_suggests_events_follow() {
     assert_eq!(output.status.code(), Some(128));
     assert!(String::from_utf8_lossy(&output.stderr).contains("pontoon events --follow"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs script(1)"]
+async fn read_replica_is_shown_as_such() {
+    let _machine = machine().await;
+    let playground = Playground::start_with(&["--nodes", "1", "--replicas", "1"]);
+    let dir = tempfile::tempdir().unwrap();
+    let command = format!("{BINARY} top --endpoints {}", playground.url(2));
+    let terminal = Terminal::start(&command, dir.path().join("transcript"));
+    terminal.await_output(0, "◇ replica").await;
+}

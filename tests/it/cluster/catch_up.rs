@@ -100,3 +100,27 @@ async fn interrupted_install_leaves_one_state_directory() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_read_replica_does_not_hold_back_the_log() {
+    let mut cluster = Cluster::start_with(1, &FLAGS).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    // It still responds to heartbeats in time, so the log would be retained for a voter.
+    cluster.set_link(replica, Link::Late(Duration::from_millis(800)));
+    write_90_mib(&cluster, 0).await;
+    write_90_mib(&cluster, 0).await;
+    wait_for(
+        PATIENCE,
+        "entries to be purged that the replica lacks",
+        || async {
+            let first = figure(&cluster, 0, "first").await?;
+            let has_upto = cluster.status(replica).await?.raft_index;
+            (first > has_upto + 10).then_some(())
+        },
+    )
+    .await;
+
+    cluster.set_link(replica, Link::Up);
+    cluster.await_serving(replica).await;
+    assert!(cluster.members[replica].log().contains("received a snapshot"));
+}

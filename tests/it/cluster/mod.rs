@@ -5,5 +5,7 @@ mod discovery;
 mod isolation;
 mod learner;
 mod membership;
+mod read_replica;
 mod recovery;
+mod stateful_set;
 mod upgrade;

@@ -287,6 +287,23 @@ async fn page_shows_a_failover_and_survives_the_loss_of_its_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs Chromium"]
+async fn read_replica_is_labelled_while_it_runs_and_after_it_is_killed() {
+    let _machine = machine().await;
+    let browser = Browser::open(1300, 900).await;
+    let playground = Playground::start_with(&["--nodes", "1", "--replicas", "2"]);
+    browser.go(playground.page()).await;
+    browser
+        .wait("the role", &is_shown_as("replica1", "◇ read replica"))
+        .await;
+    browser.click(&button("replica1", "kill")).await;
+    browser
+        .wait("the failure", &is_shown_as("replica1", "no answer, read replica"))
+        .await;
+    assert_eq!(browser.complaints().await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs Chromium"]
 async fn faults_injected_on_the_page_are_diagnosed_and_healed() {
     let _machine = machine().await;
     let browser = Browser::open(1300, 1240).await;
