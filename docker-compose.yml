@@ -1,6 +1,7 @@
 # Three members. Start: docker compose up. Kill one: docker compose kill node1.
 # With Prometheus and Grafana (http://127.0.0.1:3000): docker compose --profile monitoring up.
 # With a continuous archive in the volume `archive`: docker compose --profile archive up.
+# With two read replicas (127.0.0.1:32389 and 127.0.0.1:32399): docker compose --profile replicas up.
 x-node: &node
   image: ${PONTOON_IMAGE:-pontoon:dev}
   init: true
@@ -11,8 +12,16 @@ x-env: &env
   PONTOON_DATA_DIR: /var/lib/pontoon
   PONTOON_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   PONTOON_LISTEN_PEER_URLS: http://0.0.0.0:2380
-  PONTOON_INITIAL_CLUSTER: node1=http://node1:2380,node2=http://node2:2380,node3=http://node3:2380
   PONTOON_INITIAL_CLUSTER_TOKEN: pontoon-compose
+
+x-voter-env: &voter-env
+  <<: *env
+  PONTOON_INITIAL_CLUSTER: node1=http://node1:2380,node2=http://node2:2380,node3=http://node3:2380
+
+x-replica-env: &replica-env
+  <<: *env
+  PONTOON_JOIN: http://node1:2380,http://node2:2380,http://node3:2380
+  PONTOON_READ_REPLICA: "true"
 
 services:
   node1:
@@ -24,7 +33,7 @@ services:
         PGO: ${PONTOON_PGO:-0}
     hostname: node1
     environment:
-      <<: *env
+      <<: *voter-env
       PONTOON_NAME: node1
       PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:2379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node1:2380
@@ -34,7 +43,7 @@ services:
     <<: *node
     hostname: node2
     environment:
-      <<: *env
+      <<: *voter-env
       PONTOON_NAME: node2
       PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:22379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node2:2380
@@ -44,12 +53,36 @@ services:
     <<: *node
     hostname: node3
     environment:
-      <<: *env
+      <<: *voter-env
       PONTOON_NAME: node3
       PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:32379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node3:2380
     ports: ["32379:2379"]
     volumes: ["node3:/var/lib/pontoon"]
+  replica1:
+    <<: *node
+    profiles: [replicas]
+    hostname: replica1
+    environment:
+      <<: *replica-env
+      PONTOON_NAME: replica1
+      PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:32389
+      PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://replica1:2380
+    depends_on: [node1, node2, node3]
+    ports: ["127.0.0.1:32389:2379"]
+    volumes: ["replica1:/var/lib/pontoon"]
+  replica2:
+    <<: *node
+    profiles: [replicas]
+    hostname: replica2
+    environment:
+      <<: *replica-env
+      PONTOON_NAME: replica2
+      PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:32399
+      PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://replica2:2380
+    depends_on: [node1, node2, node3]
+    ports: ["127.0.0.1:32399:2379"]
+    volumes: ["replica2:/var/lib/pontoon"]
   archiver:
     <<: *node
     profiles: [archive]
@@ -85,5 +118,7 @@ volumes:
   node1: {}
   node2: {}
   node3: {}
+  replica1: {}
+  replica2: {}
   archive: {}
   prometheus: {}

@@ -15,8 +15,8 @@ if docker compose version >/dev/null 2>&1; then
 else
     compose_command=(docker-compose)
 fi
-# The archiver runs through all faults.
-export COMPOSE_PROFILES=archive
+# The archiver and the read replicas run through all faults.
+export COMPOSE_PROFILES=archive,replicas
 compose() { "${compose_command[@]}" -p "$project" "$@" </dev/null; }
 
 work=$(mktemp -d)
@@ -60,7 +60,13 @@ compose up -d
 echo "the image is built and three containers run, after $SECONDS s"
 
 nodes="node1 node2 node3"
-port() { case $1 in node1) echo 2379 ;; node2) echo 22379 ;; node3) echo 32379 ;; esac; }
+replicas="replica1 replica2"
+port() {
+    case $1 in
+        node1) echo 2379 ;; node2) echo 22379 ;; node3) echo 32379 ;;
+        replica1) echo 32389 ;; replica2) echo 32399 ;;
+    esac
+}
 pontoon() { local node=$1; shift; "$client" --endpoints "127.0.0.1:$(port "$node")" --command-timeout 5s "$@"; }
 within() {
     local what=$1 limit=$((SECONDS + 90)); shift
@@ -121,6 +127,12 @@ pontoon node1 put /first "by node1" >/dev/null
 [ "$(pontoon node3 get --print-value-only /first)" = "by node1" ]
 echo "three healthy members: put on one, got on another"
 
+for replica in $replicas; do within "$replica to be healthy" healthy "$replica"; done
+pontoon replica1 put /forwarded "by replica1" >/dev/null
+[ "$(pontoon replica2 get --consistency l --print-value-only /forwarded)" = "by replica1" ]
+[ "$(pontoon node1 member list -w json | grep -o '"isReadReplica":true' | wc -l)" -eq 2 ]
+echo "two healthy read replicas: put through one, linearizable get from the other"
+
 : >"$work/acknowledged"
 write_on &
 writer=$!
@@ -165,7 +177,7 @@ echo "all were killed and started again: writes go on"
 
 touch "$work/stop"
 wait "$writer"
-for node in $nodes; do
+for node in $nodes $replicas; do
     within "$node to be healthy" healthy "$node"
     pontoon "$node" get --prefix /live/ | paste -d ' ' - - | sort >"$work/$node"
     lost=$(sort "$work/acknowledged" | comm -23 - "$work/$node")
