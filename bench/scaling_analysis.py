@@ -9,10 +9,11 @@ from typing import Any
 
 # A run with a fixed rate is invalid if a larger share of its operations never started.
 MAX_NOT_STARTED = 0.05
-# A throughput counts as limited by the CPU share only within these three bounds.
+# On a saturated machine, members wait for cores and batch more, which distorts latency and CPU time.
+MIN_IDLE = 0.1
+# A throughput counts as limited by the CPU share only within these two bounds.
 MIN_SHARE_USED = 0.9
 MAX_GENERATOR_CORES = 0.8
-MIN_IDLE = 0.1
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,9 @@ class Run:
         return sum(report["operations"] for report in watches), expected
 
     def problems(self) -> Iterator[str]:
-        """The reasons why this run did not apply the intended load."""
+        """The reasons why this run did not measure what it should."""
+        if self.idle < MIN_IDLE:
+            yield f"the machine was only {self.idle:.0%} idle"
         for report in self.reports:
             for code, count in report["errors"].items():
                 yield f"{count:,} requests failed with {code}"
@@ -98,9 +101,6 @@ def other_bottlenecks(runs: Sequence[Run], share: float, store_size: int) -> Ite
     generator = median(max(run.generator_cores) for run in runs)
     if generator > MAX_GENERATOR_CORES:
         yield f"a single-threaded load generator used {generator:.0%} of a core"
-    idle = median(run.idle for run in runs)
-    if idle < MIN_IDLE:
-        yield f"the machine was only {idle:.0%} idle"
 
 
 def spread(values: Iterable[float], digits: int) -> str:

@@ -37,6 +37,9 @@ class Runs(unittest.TestCase):
         self.assertEqual(problems(**watch, not_started=10), ["only 10 of 20 scheduled puts were sent"])
         self.assertEqual(problems(not_started=1), [])
 
+    def test_saturated_machine_is_a_problem(self):
+        self.assertEqual(list(Run([], 0.02, []).problems()), ["the machine was only 2% idle"])
+
     def test_errors_and_missing_keys_are_problems(self):
         found = problems(errors={"Unavailable": 2}, missed=3)
         self.assertEqual(found, ["2 requests failed with Unavailable", "3 reads found no key"])
@@ -49,14 +52,13 @@ class Bottlenecks(unittest.TestCase):
         self.assertAlmostEqual(share_used(run, 0.5, store_size=1), 0.2)
 
     def test_each_other_bottleneck_is_reported(self):
-        def found(cores=0.5, idle=0.3, generator_us=10):
-            run = Run([cores], idle, [report(), report(client_cpu_us_per_op=generator_us)])
+        def found(cores=0.5, generator_us=10):
+            run = Run([cores], 1, [report(), report(client_cpu_us_per_op=generator_us)])
             return list(other_bottlenecks([run], 0.5, 1))
 
         self.assertEqual(found(), [])
         self.assertEqual(found(cores=0.4), ["the busiest node of a store used only 80% of its CPU share"])
         self.assertEqual(found(generator_us=900), ["a single-threaded load generator used 90% of a core"])
-        self.assertEqual(found(idle=0.02), ["the machine was only 2% idle"])
 
 
 class Markdown(unittest.TestCase):
