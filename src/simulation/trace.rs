@@ -35,6 +35,7 @@ impl Trace {
         let Plan {
             seed,
             members,
+            voters,
             election,
             clients,
             disk_delay,
@@ -47,7 +48,7 @@ impl Trace {
         // End the line that the test harness has started.
         println!();
         self.print(&format!(
-            "seed {seed}: {members} members, election timeout {election:?}, disk delay {disk_delay:?}, a \
+            "seed {seed}: {members} members, {voters} of them voters, election timeout {election:?}, disk delay {disk_delay:?}, a \
              snapshot every {snapshot_count} entries, {kept_entries} entries kept, segments of \
              {segment_bytes} bytes, clients {clients:?}, members on the previous version {outdated:?}"
         ));

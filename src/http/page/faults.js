@@ -62,7 +62,7 @@ export class Faults {
     const process = this.state?.members.find((one) => one.name === member.name);
     const isLeader = member.alive && member.figures.role === "leader";
     const acts = !process ? [] : process.state === "running"
-      ? [["kill", "Kill -9", "harm"], ["pause", "Pause"], ["stop", "Stop"], ...(isLeader ? [] : [["lead", "Make leader"]])]
+      ? [["kill", "Kill -9", "harm"], ["pause", "Pause"], ["stop", "Stop"], ...(isLeader || !member.voter ? [] : [["lead", "Make leader"]])]
       : process.state === "paused" ? [["resume", "Resume"], ["kill", "Kill -9", "harm"]]
       : [["start", "Start"], ["wipe", "Wipe disk", "harm"]];
     sync(box, acts, ([act]) => act, ([act, name, kind]) =>

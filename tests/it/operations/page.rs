@@ -295,7 +295,10 @@ async fn read_replica_is_labelled_while_it_runs_and_after_it_is_killed() {
     browser
         .wait("the role", &is_shown_as("replica1", "◇ read replica"))
         .await;
-    browser.click(&button("replica1", "kill")).await;
+    let kill = button("replica1", "kill");
+    let has_buttons = format!("return document.querySelector('{kill}') !== null");
+    browser.wait("the buttons", &has_buttons).await;
+    browser.click(&kill).await;
     browser
         .wait("the failure", &is_shown_as("replica1", "no answer, read replica"))
         .await;
