@@ -60,7 +60,8 @@
 //! | module | contents |
 //! |---|---|
 //! | [`testing`], [`tasks`] | injected bugs and fuzzing; dedicated threads and batching |
-//! | [`config`], [`journal`], [`metrics`] | settings; notable events; counters |
+//! | [`config`], [`journal`] | settings; notable events |
+//! | [`traces`], [`metrics`] | slow request warnings and distributed tracing; counters |
 //! | [`storage`] | write-ahead log, storage engine, file system |
 //! | [`mvcc`] | revisions of keys, on top of a storage engine |
 //! | [`state`] | the replicated state machine: deterministic, without clock or network |
@@ -95,6 +96,7 @@ mod state;
 mod storage;
 mod tasks;
 mod testing;
+mod traces;
 
 pub use pontoon_client as client;
 pub use pontoon_proto::pb;

@@ -18,6 +18,7 @@ use std::ffi::OsString;
 use std::num::NonZero;
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Subcommand};
 use pontoon_cli::commands;
@@ -32,6 +33,7 @@ use tokio::runtime::Runtime;
 use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::server::environment::Environment;
+use crate::traces::Tracer;
 
 /// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
 const ETCD: &str = "etcd";
@@ -240,7 +242,13 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     if let Some(fs) = faulty_fs {
         environment.fs = fs;
     }
+    let tracer = config.tracing.as_ref().map(Tracer::start).transpose();
+    let tracer = tracer.context("--enable-distributed-tracing")?;
+    environment.tracer = tracer.clone();
     let result = crate::lifecycle::run(config, environment).await;
+    if let Some(tracer) = tracer {
+        tracer.flush().await;
+    }
     result.map_err(crate::server::restart_if_requested)
 }
 

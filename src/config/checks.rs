@@ -86,6 +86,9 @@ impl Values {
             scrub_bytes_per_second: self.number("scrub-bytes-per-second")?,
             listen_metrics_urls: self.list("listen-metrics-urls"),
             metrics_extensive: self.get("metrics") == "extensive",
+            slow_request: self.duration("warning-unary-request-duration"),
+            slow_apply: self.duration("warning-apply-duration"),
+            tracing: self.tracing()?,
             http: HttpOptions {
                 gateway: self.boolean("enable-grpc-gateway"),
                 page: self.boolean("enable-web-page"),

@@ -13,8 +13,8 @@
 //! `--print-config` and for error messages.
 //!
 //! [`settings`] holds the table, [`file`](mod@file) reads the configuration file, [`sources`] collects the
-//! values, and [`kind`] parses them by type. [`checks`], [`tls`], [`kubernetes`] and [`logging`] validate them, and
-//! [`server_config`] holds the result.
+//! values, and [`kind`] parses them by type. [`checks`], [`tls`], [`kubernetes`], [`logging`] and [`traces`]
+//! validate them, and [`server_config`] holds the result.
 
 mod checks;
 mod feature_gates;
@@ -28,6 +28,7 @@ mod sources;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod traces;
 
 pub use self::checks::{initial_cluster_text, parse_initial_cluster, parse_initial_cluster_text};
 pub use self::kubernetes::{StatefulSets, pod_ordinal};
@@ -35,3 +36,4 @@ pub use self::logging::{LogFormat, LogOutput, Logging, Rotation};
 pub use self::server_config::{ArchiveSource, Config, Connections, Discovery, HttpOptions, Retention, Tls};
 pub use self::settings::{SETTINGS, Setting, Support, arguments, spellings};
 pub use self::sources::{Values, unknown_variables};
+pub use self::traces::Tracing;

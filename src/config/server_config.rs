@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pontoon_transport::tls::{Options, Protocol};
 
-use super::StatefulSets;
+use super::{StatefulSets, Tracing};
 
 /// The history that automatic compaction retains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,6 +94,12 @@ pub struct Config {
     pub listen_metrics_urls: Vec<String>,
     /// `--metrics extensive`.
     pub metrics_extensive: bool,
+    /// `--warning-unary-request-duration`.
+    pub slow_request: Duration,
+    /// `--warning-apply-duration`.
+    pub slow_apply: Duration,
+    /// `None` unless `--enable-distributed-tracing` is set.
+    pub tracing: Option<Tracing>,
     /// `--enable-grpc-gateway`, `--enable-web-page`, `--cors`, `--host-whitelist`.
     pub http: HttpOptions,
     /// Peer URLs, each with the URL to dial instead: `pontoon cluster` puts proxies between its members.

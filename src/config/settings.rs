@@ -642,6 +642,53 @@ pub const SETTINGS: &[Setting] = &[
          files), maxbackups (number of rotated files to keep) and compress. For maxage and maxbackups, 0 \
          means no limit. File names always use UTC, regardless of localtime",
     ),
+    served(
+        "warning-unary-request-duration",
+        GoDuration,
+        "300ms",
+        "Log a warning with the slowest phase if a unary request takes longer than this",
+    )
+    .zero_is_default(),
+    served(
+        "warning-apply-duration",
+        GoDuration,
+        "100ms",
+        "Log a warning with the slowest phase if a batch of log entries takes longer than this to apply",
+    )
+    .zero_is_default(),
+    served(
+        "enable-distributed-tracing",
+        Bool,
+        "false",
+        "Send traces of sampled requests to an OpenTelemetry collector",
+    ),
+    served(
+        "distributed-tracing-address",
+        Custom,
+        "localhost:4317",
+        "The collector's host:port, for OTLP over gRPC without TLS",
+    )
+    .zero_is_default(),
+    served(
+        "distributed-tracing-service-name",
+        Text,
+        "etcd",
+        "Service name in traces, identical on every member",
+    )
+    .zero_is_default(),
+    served(
+        "distributed-tracing-instance-id",
+        Text,
+        "",
+        "Service instance ID in traces, unique to this member [default: the member's name]",
+    ),
+    served(
+        "distributed-tracing-sampling-rate",
+        Integer(0, 1_000_000),
+        "0",
+        "Requests to trace per million. A request with a trace context follows its caller's sampling \
+         decision instead",
+    ),
     ignored("logger", Text),
     ignored("enable-pprof", Bool),
     ignored("enable-v2", Bool),
@@ -680,12 +727,7 @@ pub const SETTINGS: &[Setting] = &[
     ignored("discovery-proxy", Text),
     ignored("discovery-request-timeout", GoDuration),
     ignored("discovery-user", Text),
-    ignored("distributed-tracing-address", Text),
-    ignored("distributed-tracing-instance-id", Text),
-    ignored("distributed-tracing-sampling-rate", INTEGER),
-    ignored("distributed-tracing-service-name", Text),
     ignored("downgrade-check-time", GoDuration),
-    ignored("enable-distributed-tracing", Bool),
     ignored("log-output", List),
     ignored("log-package-levels", List),
     ignored("memory-mlock", Bool),
@@ -702,8 +744,6 @@ pub const SETTINGS: &[Setting] = &[
     ignored("stop-grpc-service-on-defrag", Bool),
     ignored("txn-mode-write-with-shared-buffer", Bool),
     ignored("v2-deprecation", Text),
-    ignored("warning-apply-duration", GoDuration),
-    ignored("warning-unary-request-duration", GoDuration),
     refused("client-cert-allowed-cn", NO_CLIENT_NAMES),
     refused("discovery", NO_DISCOVERY),
     refused("discovery-config", NO_DISCOVERY),

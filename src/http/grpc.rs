@@ -2,23 +2,26 @@
 //!
 //! It counts calls, messages and bytes, applies the client's deadline, and rejects requests that a learner
 //! can't serve. Bodies are wrapped without allocating, so counting costs a few atomic additions per call.
+//! Each call also has a [`Timeline`], for its trace and for the warning if it is slow.
 
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, Request, Response};
 use http_body::{Body, Frame, SizeHint};
+use tokio::time::Instant;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 use crate::api::{self, LearnerFilter, RequireLeader, RequireLeaderService, Services};
-use crate::metrics::{MethodCalls, Metrics};
+use crate::metrics::{GRPC_CODES, MethodCalls, Metrics};
 use crate::server::Server;
+use crate::traces::Timeline;
 
 static CLIENT_API_VERSION: HeaderName = HeaderName::from_static("client-api-version");
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -57,7 +60,8 @@ impl Grpc {
         Some(Call {
             calls: calls.clone(),
             metrics: self.metrics.clone(),
-            began: (calls.handling.is_some() || calls.durations.is_some()).then(Instant::now),
+            began: Instant::now(),
+            timeline: Timeline::of_call(&self.metrics.traces, &calls.service, &calls.method, headers),
             is_over: false,
         })
     }
@@ -78,13 +82,13 @@ where
 
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let deadline = match deadline(request.headers()) {
-            Ok(limit) => limit.map(|limit| tokio::time::Instant::now() + limit),
+            Ok(limit) => limit.map(|limit| Instant::now() + limit),
             Err(bad) => {
                 let refusal = bad.response().map(CountedBody::uncounted);
                 return Box::pin(std::future::ready(Ok(refusal)));
             }
         };
-        let call = self.begin(request.uri().path(), request.headers());
+        let mut call = self.begin(request.uri().path(), request.headers());
         if let Some(refusal) = self
             .learner_filter
             .refusal(request.uri().path(), request.headers())
@@ -94,10 +98,11 @@ where
         let is_unary = call.as_ref().is_some_and(|call| call.calls.kind == "unary");
         let received = call.as_ref().map(Call::received);
         let unknown = call.is_none().then(|| request.uri().path().to_string());
-        let response = self
+        let mut response = self
             .services
             .call(request.map(|body| CountedBody::new(body, None, received)));
         Box::pin(async move {
+            let response = Timeline::record(call.as_mut().map(|call| &mut call.timeline), &mut response);
             let response = match deadline {
                 None => response.await?,
                 Some(deadline) => match tokio::time::timeout_at(deadline, response).await {
@@ -170,7 +175,7 @@ fn deadline_exceeded() -> Status {
 }
 
 /// Resolves at the deadline, with the status for the stream.
-async fn deadline_status(deadline: tokio::time::Instant) -> Status {
+async fn deadline_status(deadline: Instant) -> Status {
     tokio::time::sleep_until(deadline).await;
     deadline_exceeded()
 }
@@ -179,8 +184,8 @@ async fn deadline_status(deadline: tokio::time::Instant) -> Status {
 struct Call {
     calls: Arc<MethodCalls>,
     metrics: Arc<Metrics>,
-    /// Set if durations are recorded.
-    began: Option<Instant>,
+    began: Instant,
+    timeline: Timeline,
     is_over: bool,
 }
 
@@ -222,9 +227,15 @@ impl Call {
         if let Some(counter) = self.calls.handled.get(code as usize) {
             counter.increment();
         }
-        let Some(took) = self.began.map(|began| began.elapsed()) else {
-            return;
-        };
+        let now = Instant::now();
+        let took = now - self.began;
+        self.timeline.end(code, now);
+        if self.calls.kind == "unary" {
+            let MethodCalls { service, method, .. } = &*self.calls;
+            let code = GRPC_CODES[code as usize];
+            self.timeline
+                .warn_if_slow(&self.metrics.traces, service, method, code, took);
+        }
         if let Some(handling) = &self.calls.handling {
             handling.observe(took);
         }
@@ -358,7 +369,8 @@ mod tests {
         Call {
             calls,
             metrics: metrics.clone(),
-            began: None,
+            began: Instant::now(),
+            timeline: Timeline::default(),
             is_over: false,
         }
     }

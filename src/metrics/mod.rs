@@ -29,6 +29,7 @@ pub use self::instruments::{Counter, Histogram};
 pub use self::method_calls::{GRPC_CODES, MethodCalls};
 use self::peer_traffic::PeerTrafficMap;
 use crate::journal::Journal;
+use crate::traces::Traces;
 
 /// All counters and histograms of a member.
 #[derive(Debug)]
@@ -45,6 +46,8 @@ pub struct Metrics {
     pub peer_traffic: PeerTrafficMap,
     /// The journal of notable events.
     pub journal: Journal,
+    /// Slow request warnings and distributed tracing.
+    pub traces: Traces,
     /// Changes of the leader that this member saw.
     pub leader_changes: Counter,
     /// Proposals that timed out, or failed for lack of a leader.
@@ -144,6 +147,7 @@ impl Metrics {
             client_sent_bytes: Counter::default(),
             peer_traffic: PeerTrafficMap::default(),
             journal: Journal::default(),
+            traces: Traces::default(),
             leader_changes: Counter::default(),
             proposals_failed: Counter::default(),
             heartbeats_failed: Counter::default(),
@@ -181,6 +185,11 @@ impl Metrics {
             health_successes: Counter::default(),
             health_failures: Counter::default(),
         }
+    }
+
+    /// Replaces the default thresholds and tracer.
+    pub fn with_traces(self, traces: Traces) -> Self {
+        Metrics { traces, ..self }
     }
 
     /// The calls of the method at `path`, if etcd's API has it.

@@ -55,7 +55,11 @@ pub use self::settings::Timing;
 
 /// The response to the proposer of an entry.
 #[derive(Debug, Clone)]
-pub struct Reply(pub Result<Response, Error>);
+pub struct Reply(
+    pub Result<Response, Error>,
+    /// When the committed entry reached this member's state machine. `None` if another member sent the reply.
+    pub Option<tokio::time::Instant>,
+);
 
 impl std::fmt::Display for Reply {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -352,7 +352,7 @@ impl Peer for PeerService {
             let (replica, checked) = (replica.clone(), check_target(&replica, batch.target));
             async move {
                 checked?;
-                let (results, committed) = replica.propose_forwarded(batch.term, batch.commands).await;
+                let (results, committed) = replica.propose_forwarded(batch).await;
                 Ok(peer::ForwardReply {
                     results: results.into_iter().map(ForwardResult::into_wire).collect(),
                     committed: committed.as_ref().map(to_wire_log_id),

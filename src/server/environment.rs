@@ -13,6 +13,7 @@ use crate::state::FEATURE_LEVEL;
 use crate::storage::fs::{Fs, RealFs};
 use crate::storage::wal::WalOptions;
 use crate::storage::{DiskBudget, OpenTree, sled_trees};
+use crate::traces::Tracer;
 
 /// Memory for the storage engine's own cache.
 const ENGINE_CACHE: u64 = 16 << 20;
@@ -33,6 +34,8 @@ pub struct Environment {
     pub feature_level: u32,
     /// Runs votes, heartbeats and replication.
     pub consensus: ConsensusRuntime,
+    /// Exports the spans of sampled requests.
+    pub tracer: Option<Tracer>,
     /// Triggers shutdown. If `None`, process signals do.
     pub stop: Option<watch::Receiver<bool>>,
     /// Set if the previous run restarted to repair corruption.
@@ -52,6 +55,7 @@ impl Environment {
             purge_limits: purge::Limits::default(),
             feature_level: FEATURE_LEVEL,
             consensus: ConsensusRuntime::start()?,
+            tracer: None,
             stop: None,
             restart: Restart::of_process(),
             replica: Arc::default(),

@@ -18,6 +18,7 @@ use crate::metrics::Metrics;
 use crate::raft::replica::{Interrupted, LeaderBackoff, Replica};
 use crate::tasks::batch::gather;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
+use crate::traces::{Phase, phase_at};
 
 /// Maximum reads waiting for a read index. Each belongs to a request.
 const QUEUE_CAPACITY: usize = 65_536;
@@ -58,7 +59,9 @@ impl ReadBarrier {
     }
 
     async fn wait(&self) -> Result<(), Error> {
-        let deadline = Instant::now() + self.timeout;
+        let now = Instant::now();
+        let phase = phase_at(Phase::ReadIndex, now);
+        let deadline = now + self.timeout;
         let (waiter, index) = oneshot::channel();
         self.waiters.send(waiter).await.map_err(|_| Error::Stopped)?;
         let health = self.replica.health();
@@ -74,7 +77,13 @@ impl ReadBarrier {
             return Ok(());
         }
         let mut applied = self.replica.applied();
-        let reached = async { applied.wait_for(|applied| *applied >= index).await.is_ok() };
+        let is_reached = |applied: &u64| {
+            if *applied < index {
+                phase.switch(Phase::Apply);
+            }
+            *applied >= index
+        };
+        let reached = async { applied.wait_for(is_reached).await.is_ok() };
         match health.limit(deadline, reached).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(Error::Stopped),

@@ -41,6 +41,7 @@ use crate::raft::replica::{Options, Replica};
 use crate::storage::fs::volume_bytes;
 use crate::storage::wal::WalOptions;
 use crate::storage::{DiskBudget, EngineDirs};
+use crate::traces::Traces;
 
 /// A member whose replica is open. It can serve its peers, and clients once it belongs to a cluster.
 pub struct Member {
@@ -64,7 +65,8 @@ impl Member {
     ) -> anyhow::Result<Member> {
         let tokens = Arc::new(TokenStore::new(config.auth_token_ttl));
         let lease_clock = Arc::new(LeaseClockHandle::default());
-        let metrics = Arc::new(Metrics::new(config.metrics_extensive));
+        let traces = Traces::new(config, environment.tracer.clone());
+        let metrics = Arc::new(Metrics::new(config.metrics_extensive).with_traces(traces));
         metrics
             .journal
             .set_member_names([(data_dir.member_id()?, config.name.clone())]);

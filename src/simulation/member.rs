@@ -140,6 +140,7 @@ impl Member {
                 purge_limits,
                 feature_level,
                 consensus: ConsensusRuntime::start()?,
+                tracer: None,
                 stop: Some(stopped),
                 restart,
                 replica: opened,

@@ -19,6 +19,7 @@ use prost::Message;
 
 use crate::server::Server;
 use crate::state::{ReadError, ReadSize, Reader, Revision, View, defers_prev_kvs};
+use crate::traces::{Phase, phase};
 
 /// The deferred reads of a transaction.
 pub struct DeferredRanges {
@@ -183,6 +184,7 @@ impl<'a> PendingReads<'a> {
     }
 
     async fn read(self, server: &Server, pinned: &Arc<View>) -> Result<(), ReadError> {
+        let _phase = phase(Phase::Read);
         let mut bytes = 0;
         for pending in self.reads {
             let read = read_range(server, pinned, &pending.request, pending.upto).await?;

@@ -37,6 +37,7 @@ use crate::server::auth::Credentials;
 use crate::server::runtimes::BULK_RESPONSE_BYTES;
 use crate::state::auth::{Auth, Principal};
 use crate::state::{self, EncodedRange, GcPace, OpCounts, ReadError, ReadSize, Reader};
+use crate::traces::{Phase, phase};
 
 /// How often a physical compaction checks whether the space is reclaimed.
 const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -91,6 +92,8 @@ impl Api {
             let attempt = match size {
                 ReadSize::Short => self.try_read(size, &read).await,
                 _ => {
+                    // The other runtime has no timeline, so this phase includes the queue and authentication.
+                    let _phase = phase(Phase::Read);
                     let api = self.clone();
                     let read = read.clone();
                     let attempt = async move { api.try_read(size, &read).await };
@@ -112,6 +115,7 @@ impl Api {
 
     async fn try_read<R, T>(&self, size: ReadSize, read: &Read<R, T>) -> Result<Counted<T>, Error> {
         let run = |reader: &Reader| {
+            let _phase = phase(Phase::Read);
             let reader = reader.with_budget(self.server.long_work().budget(size));
             Ok((read.run)(&reader, &read.request))
         };

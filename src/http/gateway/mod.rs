@@ -245,12 +245,13 @@ pub fn grpc_request<T>(head: &Parts, message: T) -> tonic::Request<T> {
     request
 }
 
-/// The gRPC metadata from HTTP headers: the token, the timeout, and headers with the prefix `grpc-metadata-`.
+/// The gRPC metadata from HTTP headers: the token, the timeout, the trace context, and headers with the
+/// prefix `grpc-metadata-`.
 fn metadata(headers: &HeaderMap) -> MetadataMap {
     let mut metadata = MetadataMap::new();
     for (name, value) in headers {
         let name = match name.as_str() {
-            name @ ("authorization" | "grpc-timeout") => name,
+            name @ ("authorization" | "grpc-timeout" | "traceparent" | "tracestate") => name,
             name => match name.strip_prefix("grpc-metadata-") {
                 Some(name) => name,
                 None => continue,

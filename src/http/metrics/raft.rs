@@ -80,7 +80,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     page.sample(name, &[("Reason", "refused")], metrics.promotions[1].get());
     page.counter(
         "etcd_server_slow_apply_total",
-        "Batches of log entries that took longer than 100 ms to apply.",
+        "Batches of log entries that took longer than `--warning-apply-duration` to apply.",
         metrics.applies_slow.get(),
     );
     page.histogram(

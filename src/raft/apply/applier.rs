@@ -24,19 +24,20 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::storage::ApplyResponder;
+use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 use pontoon_proto::pb::pontoon::command::{Command, Done};
 use prost::Message;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::applied_meta::AppliedMeta;
-use super::apply_latency::ApplyLatencyMonitor;
+use super::apply_latency::BatchTimes;
 use super::change_feed::{ChangeFeed, NewRevisions};
 use super::defragmenter::Defragmenter;
 use super::persist_thread::PersistThread;
@@ -168,7 +169,6 @@ pub(super) struct Applier {
     /// The last level that was passed to the sink, or 0.
     feature_level: u32,
     persist_thread: PersistThread,
-    latency: ApplyLatencyMonitor,
     context: StateMachineContext,
 }
 
@@ -213,7 +213,6 @@ impl Applier {
             new_revisions: NewRevisions::default(),
             feature_level: 0,
             persist_thread,
-            latency: ApplyLatencyMonitor::new(context.metrics.clone()),
             context,
         }
     }
@@ -238,11 +237,13 @@ impl Applier {
         entries: &mut VecDeque<CommittedEntry>,
         deadline: Option<Deadline>,
     ) -> io::Result<()> {
+        // A batch with a deadline is applied inline, without waiting in the queue.
+        let started_at = deadline.map_or_else(Instant::now, |_| arrived_at);
         let mut count = 0;
         let mut responses = Responses::default();
         while deadline.is_none_or(|deadline| Deadline::now() < deadline)
             && let Some(entry) = entries.front_mut()
-            && self.apply_entry(entry, deadline.is_some(), &mut responses)?
+            && self.apply_entry(entry, arrived_at, deadline.is_some(), &mut responses)?
         {
             entries.pop_front();
             count += 1;
@@ -250,6 +251,7 @@ impl Applier {
         if count == 0 {
             return Ok(());
         }
+        let executed_at = Instant::now();
         // Only published state is persisted. An installed snapshot needs no such step, as its own format
         // keeps older versions out.
         if self.state.feature_level() != self.feature_level {
@@ -264,8 +266,13 @@ impl Applier {
             self.context
                 .forwarded_proposals
                 .applied(applied.leader_id, responses.forwarded);
-            self.latency
-                .applied(arrived_at, Instant::now(), count, applied.index);
+            let times = BatchTimes {
+                arrived_at,
+                started_at,
+                executed_at,
+                published_at: Instant::now(),
+            };
+            times.record(&self.context.metrics, count, applied.index);
         }
         Ok(())
     }
@@ -284,6 +291,7 @@ impl Applier {
     fn apply_entry(
         &mut self,
         entry: &mut CommittedEntry,
+        arrived_at: Instant,
         is_limited: bool,
         responses: &mut Responses,
     ) -> io::Result<bool> {
@@ -306,17 +314,18 @@ impl Applier {
         };
         let is_proposed_here = entry.responder.is_some();
         let applied = match &entry.change {
-            Change::Nothing => Some((0, Reply(Ok(Response::Done(Done {}))))),
+            Change::Nothing => Some((0, Ok(Response::Done(Done {})))),
             Change::Command(command) => self.apply_command(log_id, command, is_proposed_here, budget)?,
             Change::LargeCommand(_) if is_limited => None,
             Change::LargeCommand(command) => {
                 self.apply_command(log_id, &decode(command.clone())?, is_proposed_here, budget)?
             }
-            Change::Membership(membership) => Some((0, self.apply_membership(membership.clone()))),
+            Change::Membership(membership) => Some((0, Ok(self.apply_membership(membership.clone())))),
         };
-        let Some((id, reply)) = applied else {
+        let Some((id, response)) = applied else {
             return Ok(false);
         };
+        let reply = Reply(response, Some(arrived_at));
         self.applied_meta.applied = Some(log_id);
         match entry.responder.take() {
             Some(responder) => responses.proposed.push((responder, reply)),
@@ -326,14 +335,14 @@ impl Applier {
         Ok(true)
     }
 
-    /// Returns the command's id and its reply, or `None` if it exhausted the budget and changed nothing.
+    /// Returns the command's id and its response, or `None` if it exhausted the budget and changed nothing.
     fn apply_command(
         &mut self,
         log_id: LogId,
         command: &Command,
         is_proposed_here: bool,
         budget: WriteBudget,
-    ) -> io::Result<Option<(u64, Reply)>> {
+    ) -> io::Result<Option<(u64, Result<Response, Error>)>> {
         let id = command.header.as_ref().map_or(0, |header| header.id);
         let position = EntryPosition {
             term: log_id.leader_id.term,
@@ -354,15 +363,15 @@ impl Applier {
             (self.context.token_sink)(change);
         }
         self.new_revisions.add(outcome.revision, outcome.change_count);
-        Ok(Some((id, Reply(outcome.response))))
+        Ok(Some((id, outcome.response)))
     }
 
-    fn apply_membership(&mut self, membership: StoredMembership) -> Reply {
+    fn apply_membership(&mut self, membership: StoredMembership) -> Response {
         self.state
             .set_membership(&crate::raft::membership::member_specs(membership.membership()));
         self.applied_meta = AppliedMeta::new(self.applied_meta.applied, membership);
         self.members_changed = true;
-        Reply(Ok(Response::Done(Done {})))
+        Response::Done(Done {})
     }
 
     /// Makes the applied entries visible to readers, and then notifies waiters.

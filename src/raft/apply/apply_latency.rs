@@ -1,76 +1,76 @@
 //! Measures how long batches of entries take to apply, and logs slow batches, as etcd does.
 //!
-//! The latency of a batch is that of its last entry, from arrival to response. It includes reading entries
-//! back from the log.
+//! The latency of a batch is that of its last entry, from arrival to response. It has three phases: waiting
+//! for the apply thread (`queue`), running the commands (`execute`), and making the result visible to
+//! readers, watchers and proposers (`publish`).
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use tokio::time::Instant;
 
 use crate::metrics::Metrics;
+use crate::traces::Breakdown;
 
-/// etcd's limit for a slow request.
-const SLOW: Duration = Duration::from_millis(100);
-/// Slow batches are logged at most this often.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Counts batches, and logs slow ones.
-pub struct ApplyLatencyMonitor {
-    metrics: Arc<Metrics>,
-    last_logged: Option<Instant>,
-    /// Slow batches since the last log line.
-    unlogged: u64,
+/// The boundaries of a batch's phases.
+pub struct BatchTimes {
+    pub arrived_at: Instant,
+    pub started_at: Instant,
+    pub executed_at: Instant,
+    pub published_at: Instant,
 }
 
-impl ApplyLatencyMonitor {
-    /// Creates a monitor that records into `metrics.applies`.
-    pub fn new(metrics: Arc<Metrics>) -> Self {
-        ApplyLatencyMonitor {
-            metrics,
-            last_logged: None,
-            unlogged: 0,
-        }
-    }
-
-    /// Records a batch of `entries` entries that ends at `index` and ran from `began` to `now`. Returns
-    /// whether it was logged.
-    pub fn applied(&mut self, began: Instant, now: Instant, entries: usize, index: u64) -> bool {
-        let took = now.saturating_duration_since(began);
-        self.metrics.applies.observe(took);
-        if took <= SLOW {
+impl BatchTimes {
+    /// Records a batch of `entries` entries that ends at `index`. Returns whether it was logged.
+    pub fn record(&self, metrics: &Metrics, entries: usize, index: u64) -> bool {
+        let took = self.published_at - self.arrived_at;
+        metrics.applies.observe(took);
+        let slow_log = &metrics.traces.slow_applies;
+        let expected = slow_log.threshold();
+        if took <= expected {
             return false;
         }
-        self.metrics.applies_slow.increment();
-        if self
-            .last_logged
-            .is_some_and(|last_logged| now < last_logged + LOG_INTERVAL)
-        {
-            self.unlogged += 1;
+        metrics.applies_slow.increment();
+        let Some(suppressed) = slow_log.admit(self.published_at) else {
             return false;
-        }
+        };
+        let phases = [
+            ("queue", self.started_at - self.arrived_at),
+            ("execute", self.executed_at - self.started_at),
+            ("publish", self.published_at - self.executed_at),
+        ];
+        let phases = Breakdown(&phases);
         tracing::warn!(
             ?took,
-            expected = ?SLOW,
+            ?expected,
+            phase = phases.slowest(),
+            %phases,
             entries,
             index,
-            suppressed = self.unlogged,
+            suppressed,
             "apply request took too long"
         );
-        (self.last_logged, self.unlogged) = (Some(now), 0);
         true
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
     fn slow_batches_are_counted_and_logged_once_per_second() {
-        let metrics = Arc::new(Metrics::default());
-        let mut monitor = ApplyLatencyMonitor::new(metrics.clone());
+        let metrics = Metrics::default();
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        let mut batch = |began, ended| monitor.applied(at(began), at(ended), 3, 7);
+        let batch = |began, ended| {
+            let times = BatchTimes {
+                arrived_at: at(began),
+                started_at: at(began),
+                executed_at: at(ended),
+                published_at: at(ended),
+            };
+            times.record(&metrics, 3, 7)
+        };
         assert!(!batch(0, 100), "at the limit");
         assert!(batch(100, 300));
         assert!(!batch(300, 500));

@@ -116,7 +116,7 @@ impl StateMachine {
 
     /// Applies as much of a batch inline as the deadline and the budget allow, and queues the rest.
     async fn apply_batch(&self, mut batch: VecDeque<CommittedEntry>, deadline: Deadline) -> io::Result<()> {
-        let arrived_at = Instant::now();
+        let arrived_at = tokio::time::Instant::now();
         if self.unfinished.load(Ordering::Acquire) == 0 {
             let mut applier = lock(&self.applier);
             if !applier.is_ahead() {

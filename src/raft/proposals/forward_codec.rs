@@ -31,7 +31,7 @@ impl ForwardResult {
     pub fn into_wire(self) -> peer::Forwarded {
         use peer::forwarded::Result as Wire;
         let result = match self.0 {
-            Ok(Reply(Ok(response)))
+            Ok(Reply(Ok(response), _))
                 if response.encoded_len() > MAX_REPLY_BYTES || has_deferred_prev_kvs(&response) =>
             {
                 Wire::Unknown("the command was applied, but its reply is too large to forward".to_string())
@@ -72,9 +72,9 @@ fn reply_from_wire(bytes: Bytes) -> Result<Reply, ProposeError> {
     let reply = command::Reply::decode(bytes).map_err(|error| unreadable(error.to_string()))?;
     match reply.response {
         Some(reply::Response::Error(text)) => Error::parse(&text)
-            .map(|error| Reply(Err(error)))
+            .map(|error| Reply(Err(error), None))
             .ok_or(unreadable(text)),
-        Some(response) => Ok(Reply(Ok(response))),
+        Some(response) => Ok(Reply(Ok(response), None)),
         None => Err(unreadable("it is empty".to_string())),
     }
 }
@@ -97,12 +97,12 @@ mod tests {
             deleted: 1,
             prev_kvs: vec![pair],
         });
-        ForwardResult::from_wire(ForwardResult(Ok(Reply(Ok(response)))).into_wire())
+        ForwardResult::from_wire(ForwardResult(Ok(Reply(Ok(response), None))).into_wire())
     }
 
     #[test]
     fn large_or_incomplete_replies_are_encoded_as_unknown() {
-        assert!(matches!(round_trip("key", 1000), Ok(Reply(Ok(_)))));
+        assert!(matches!(round_trip("key", 1000), Ok(Reply(Ok(_), _))));
         assert!(matches!(
             round_trip("key", 1 << 20),
             Err(ProposeError::Unknown(_))

@@ -268,7 +268,7 @@ mod tests {
     use crate::raft::entry::leader_id;
 
     fn reply() -> Reply {
-        Reply(Ok(Response::Done(Done {})))
+        Reply(Ok(Response::Done(Done {})), None)
     }
 
     fn register(

@@ -17,19 +17,26 @@ use crate::raft::network::{ChannelKind, append_coalescing, with_timeout};
 use crate::raft::proposals::batcher::await_entry;
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::proposals::forwarded::ProposalOutcome;
+use crate::raft::proposals::forwarded_traces::ForwardedTraces;
 use crate::raft::{LogId, Node};
 
 /// Maximum journal records per response.
 pub const MAX_JOURNAL_RECORDS: usize = 1000;
 
 impl Replica {
-    /// Proposes commands that another member forwarded, if this member is the leader in `term` (0 matches any
-    /// term). Returns the result of each command, and the log id of the last one.
+    /// Proposes commands that another member forwarded, if this member is the leader in the batch's term (0
+    /// matches any term). Returns the result of each command, and the log id of the last one.
     pub(in crate::raft) async fn propose_forwarded(
         &self,
-        term: u64,
-        commands: Vec<Bytes>,
+        batch: peer::ForwardRequest,
     ) -> (Vec<ForwardResult>, Option<LogId>) {
+        let peer::ForwardRequest {
+            term,
+            commands,
+            traces,
+            ..
+        } = batch;
+        let mut traces = ForwardedTraces::start(&self.metrics().traces, traces);
         if let Err(refused) = self.admit_proposals().await {
             let refusals = commands.iter().map(|_| ForwardResult(Err(refused.clone())));
             return (refusals.collect(), None);
@@ -46,6 +53,7 @@ impl Replica {
                 committed = committed.max(Some(entry));
                 reply
             });
+            traces.end(results.len(), &outcome);
             results.push(ForwardResult(outcome));
         }
         (results, committed)

@@ -35,6 +35,7 @@ use super::proposals::Proposer;
 use crate::state::auth::{Auth, LoginCredentials, Principal};
 use crate::state::{Reader, TokenChange};
 use crate::tasks::threads;
+use crate::traces::{Phase, phase};
 
 /// The number of random letters in a token, as in etcd. 16 letters from an alphabet of 52 give more than 90
 /// bits.
@@ -211,6 +212,7 @@ impl Authenticator {
     /// Resolves credentials to a user.
     pub async fn identify(&self, credentials: &Credentials) -> Result<Caller, Error> {
         let auth = self.reader.auth();
+        let _phase = auth.enabled().then(|| phase(Phase::Auth));
         if let Some(verified) = credentials.verified_user.as_ref().filter(|_| auth.enabled()) {
             let current = auth.login_credentials(&verified.name);
             return if current.is_some_and(|current| current.include(&verified.means)) {
@@ -302,7 +304,10 @@ impl Authenticator {
                 return Err(Error::AuthNotEnabled);
             }
             let key = match &proof {
-                Some(proof) => Some(key_login::verify(&auth, cluster_id, name, proof, now())?),
+                Some(proof) => {
+                    let _phase = phase(Phase::Auth);
+                    Some(key_login::verify(&auth, cluster_id, name, proof, now())?)
+                }
                 None => self.check_password(&auth, name, password).await?,
             };
             // A proof may be used only once in the whole cluster, which only the log can enforce.
@@ -378,6 +383,7 @@ impl Authenticator {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
+        let _phase = phase(Phase::Auth);
         let permit = self.hashing_permits.clone().acquire_owned().await;
         let permit = permit.map_err(|_| Error::Stopped)?;
         let worked = threads::spawn_blocking(move || {

@@ -38,6 +38,8 @@ pub(crate) struct Proposal {
 /// A command to forward, and the channel for its outcome.
 pub(crate) struct PendingProposal {
     pub proposal: Proposal,
+    /// Set if the request is sampled, so that the leader continues its trace.
+    pub traceparent: Option<String>,
     pub outcome_tx: OutcomeSender,
 }
 
@@ -163,7 +165,12 @@ impl LeaderStream {
         batch: Vec<PendingProposal>,
         slot: OwnedSemaphorePermit,
     ) {
-        let (ids, commands) = register_all(forwarded, self.leader, batch);
+        let mut request = peer::ForwardRequest {
+            target: Some(self.target),
+            term: self.leader.term,
+            ..peer::ForwardRequest::default()
+        };
+        let ids = register_all(forwarded, self.leader, batch, &mut request);
         if ids.is_empty() {
             return;
         }
@@ -172,28 +179,32 @@ impl LeaderStream {
             let ended = ProposeError::NotProposed("the stream to the leader has ended".to_string());
             return fail_batch(forwarded, self.leader, unsent.0, &ended);
         }
-        let request = peer::ForwardRequest {
-            target: Some(self.target),
-            commands,
-            term: self.leader.term,
-        };
         // If the stream has ended, the reader is about to fail the batch.
         let _ = self.requests.send(request).await;
     }
 }
 
-/// Registers a batch before it is sent. Returns the ids and commands to send.
+/// Registers a batch before it is sent. Adds the commands to send to `request`, and returns their ids.
 fn register_all(
     forwarded: &ForwardedProposals,
     leader: LeaderId,
     batch: Vec<PendingProposal>,
-) -> (Vec<u64>, Vec<Bytes>) {
-    let register = |PendingProposal { proposal, outcome_tx }: PendingProposal| {
-        forwarded
-            .register(proposal.id, leader, outcome_tx)
-            .then_some((proposal.id, proposal.command))
-    };
-    batch.into_iter().filter_map(register).unzip()
+    request: &mut peer::ForwardRequest,
+) -> Vec<u64> {
+    let mut ids = Vec::with_capacity(batch.len());
+    request.commands.reserve(batch.len());
+    for pending in batch {
+        if !forwarded.register(pending.proposal.id, leader, pending.outcome_tx) {
+            continue;
+        }
+        if let Some(traceparent) = pending.traceparent {
+            let command = ids.len() as u32;
+            request.traces.push(peer::ForwardedTrace { command, traceparent });
+        }
+        ids.push(pending.proposal.id);
+        request.commands.push(pending.proposal.command);
+    }
+    ids
 }
 
 fn fail_batch(forwarded: &ForwardedProposals, leader: LeaderId, batch: InFlightBatch, why: &ProposeError) {
@@ -262,6 +273,7 @@ mod tests {
             let command = vec![0; *size].into();
             let pending = PendingProposal {
                 proposal: Proposal { id, command },
+                traceparent: None,
                 outcome_tx: oneshot::channel().0,
             };
             assert!(commands.try_send(pending).is_ok(), "there is room");

@@ -29,10 +29,12 @@ use tokio::time::Instant;
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
 use super::auth::ClientName;
 use crate::metrics::Metrics;
+use crate::raft::Reply;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};
 use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
 use crate::state;
 use crate::state::auth::Principal;
+use crate::traces::{Phase, phase, phase_at};
 
 /// The maximum nesting depth of transactions. The protobuf decoder rejects messages nested more than 100
 /// levels deep, and an undecodable command in the log would stop all members permanently.
@@ -159,11 +161,13 @@ impl Proposer {
         };
         // Whether an attempt is in flight, so that the outcome is unknown if the request ends now.
         let mut is_in_flight = false;
+        let began = Instant::now();
         let attempts = async {
             let mut backoff = LeaderBackoff::default();
+            let mut now = began;
             loop {
                 is_in_flight = true;
-                match self.propose_once(proposal.clone()).await {
+                match self.propose_once(proposal.clone(), now).await {
                     Ok(reply) => return reply.0,
                     Err(ProposeError::Unknown(why)) => {
                         tracing::debug!(%why, "a proposal's outcome is unknown");
@@ -171,10 +175,13 @@ impl Proposer {
                     }
                     Err(ProposeError::NotProposed(_)) => is_in_flight = false,
                 }
+                let waiting = phase(Phase::WaitLeader);
                 backoff.wait(&self.replica).await;
+                drop(waiting);
+                now = Instant::now();
             }
         };
-        let deadline = Instant::now() + self.limits.timeout;
+        let deadline = began + self.limits.timeout;
         match self.replica.health().limit(deadline, attempts).await {
             Ok(response) => response,
             Err(_) if is_in_flight => Err(Error::Timeout),
@@ -202,13 +209,24 @@ impl Proposer {
         Ok(command.encode_to_vec().into())
     }
 
-    async fn propose_once(&self, proposal: Proposal) -> ProposalOutcome {
+    async fn propose_once(&self, proposal: Proposal, now: Instant) -> ProposalOutcome {
         if let Some(why) = self.replica.health().unavailable() {
             return Err(ProposeError::NotProposed(why.to_string()));
         }
-        if self.replica.is_leader() {
-            return self.replica.propose(proposal.command).await;
+        let is_leader = self.replica.is_leader();
+        let phase = phase_at(if is_leader { Phase::Commit } else { Phase::Forward }, now);
+        let outcome = if is_leader {
+            self.replica.propose(proposal.command).await
+        } else {
+            self.forward(proposal, phase.traceparent()).await
+        };
+        if let Ok(Reply(_, Some(committed_at))) = outcome {
+            phase.switch_at(Phase::Apply, committed_at);
         }
+        outcome
+    }
+
+    async fn forward(&self, proposal: Proposal, traceparent: Option<String>) -> ProposalOutcome {
         // Declared before the channel, so that it is dropped after it: see [`ForwardedProposals::register`].
         let mut request = AwaitedOutcome {
             forwarded: self.replica.forwarded_proposals(),
@@ -218,7 +236,11 @@ impl Proposer {
         let (outcome_tx, outcome) = oneshot::channel();
         let stopped = || ProposeError::NotProposed("this member is stopping".to_string());
         self.forward
-            .send(PendingProposal { proposal, outcome_tx })
+            .send(PendingProposal {
+                proposal,
+                traceparent,
+                outcome_tx,
+            })
             .await
             .map_err(|_| stopped())?;
         let outcome = outcome.await;

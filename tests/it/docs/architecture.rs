@@ -35,26 +35,30 @@ fn code(text: &str) -> impl Iterator<Item = &str> {
 const COMMON: [&str; 2] = ["tasks", "testing"];
 
 /// The modules that each module may import, in addition to `COMMON` and itself.
-const IMPORTS: [(&str, &[&str]); 13] = [
+const IMPORTS: [(&str, &[&str]); 14] = [
     ("journal", &[]),
-    ("metrics", &["journal"]),
+    ("traces", &["config"]),
+    ("metrics", &["journal", "traces"]),
     ("config", &[]),
     ("storage", &[]),
     ("mvcc", &["storage"]),
     ("state", &["mvcc", "storage"]),
     ("backup", &["mvcc", "storage"]),
     ("archive", &["backup", "mvcc", "storage"]),
-    ("raft", &["backup", "state", "storage", "journal", "metrics"]),
+    (
+        "raft",
+        &["backup", "state", "storage", "journal", "metrics", "traces"],
+    ),
     (
         "server",
         &[
-            "raft", "archive", "backup", "state", "mvcc", "storage", "journal", "metrics", "config",
+            "raft", "archive", "backup", "state", "mvcc", "storage", "journal", "metrics", "config", "traces",
         ],
     ),
-    ("api", &["server", "raft", "state", "metrics"]),
+    ("api", &["server", "raft", "state", "metrics", "traces"]),
     (
         "http",
-        &["api", "server", "state", "journal", "metrics", "config"],
+        &["api", "server", "state", "journal", "metrics", "config", "traces"],
     ),
     (
         "lifecycle",
