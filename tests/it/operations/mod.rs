@@ -4,3 +4,6 @@ mod key_browser;
 mod metrics;
 mod page;
 mod settings;
+mod slow_requests;
+#[cfg(feature = "otlp")]
+mod traces;
