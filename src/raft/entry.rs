@@ -444,6 +444,15 @@ mod tests {
     }
 
     #[test]
+    fn stored_read_replica_keeps_its_role() {
+        // Member 7, named "r", as it is stored from feature level 4 on.
+        let stored = b"\x08\x07\x12\x01r\x20\x04\x30\x01";
+        let node = from_wire_node(peer::Node::decode(&stored[..]).unwrap());
+        assert_eq!(node.role, Role::ReadReplica);
+        assert_eq!(to_wire_node(7, &node).encode_to_vec(), stored);
+    }
+
+    #[test]
     fn votes_and_log_ids_round_trip() {
         for vote in [Vote::new(4, 9), Vote::new_committed(4, 9)] {
             assert_eq!(decode_vote(&encode_vote(&vote)).unwrap(), vote);
