@@ -2,8 +2,8 @@
 # Are the files of deploy/ true? scripts/check-deploy.sh [path of pontoon]
 #
 # Starts one member on loopback, and looks for each metric that the rules and the dashboard name on its page; has the
-# member read the example settings; and runs promtool (rules and their tests), systemd-analyze and kubernetes-validate
-# where they are installed.
+# member read the example settings; and runs promtool (rules and their tests) and systemd-analyze where they are
+# installed. tests/kubernetes checks the Helm chart.
 set -euo pipefail
 pontoon=$(realpath "${1:-target/debug/pontoon}")
 cd "$(dirname "$0")/.."
@@ -91,4 +91,3 @@ names
 settings
 with promtool rules
 with systemd-analyze unit
-with kubernetes-validate kubernetes-validate --strict deploy/kubernetes/*.yaml
