@@ -62,6 +62,8 @@ spec:
       containers:
         - name: archiver
           {{- include "pontoon.image" . | nindent 10 }}
+          {{- /* The image's working directory belongs to another user. */}}
+          workingDir: /tmp
           args:
             - archive
             - run
