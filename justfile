@@ -23,9 +23,10 @@ check:
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
     cargo deny --locked check bans licenses sources
     python3 -m unittest discover bench
-    ruff check bench/{failover*,hardship,isolation,limits}.py scripts/package.py
+    ruff check bench/{failover*,hardship,isolation,limits}.py scripts/package.py tests/kubernetes
     cd bench && mypy --strict --follow-imports=skip {failover*,hardship,isolation,limits}.py ../scripts/package.py
-    shellcheck .ci/run scripts/setup.sh
+    mypy --strict tests/kubernetes/*.py
+    shellcheck .ci/run scripts/setup.sh tests/kubernetes/forward-api-server
     diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
 
 # Check the dependencies against the RustSec advisory database, which it downloads
@@ -43,13 +44,20 @@ test-extended: test-ignored test-deploy
 test-ignored filter="": previous-release
     PONTOON_PREVIOUS="$PWD/target/pontoon-{{ previous_release }}" cargo test --locked --tests {{ filter }} -- --ignored
 
-# Test the deployment files, the Compose cluster and the packages
+# Test the deployment files, the Helm templates, the Compose cluster and the packages
 test-deploy:
     cargo build --locked
     scripts/check-deploy.sh target/debug/pontoon
+    target/tools/python/bin/python tests/kubernetes/test_render.py
     scripts/compose-test.sh
     scripts/package.py --profile dev --only "$(uname -m)" --output target/packages
     scripts/check-packages.sh target/packages
+
+# Test the Helm chart on a single-node Kubernetes cluster, or repeat a failure from its seed (needs root)
+test-kubernetes seed="" filter="":
+    cargo build --locked
+    tests/kubernetes/sandbox.py tests/kubernetes/cluster.py target/debug/pontoon \
+        tests/kubernetes/run.py --filter='{{ filter }}' {{ if seed == "" { "" } else { "--seed=" + seed } }}
 
 # Run randomized tests `factor` times as long, or repeat a failure from its seed
 stress filter factor="10" seed="":
