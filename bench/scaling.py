@@ -74,11 +74,11 @@ class Benchmark:
     def steady_puts(self, leader: Member) -> Load:
         return Load(f"put --key-space={KEYS} --clients=64 --rate={self.put_rate}", [leader])
 
-    def saturating(self, workload: str, store: Store) -> Load:
+    def saturating(self, workload: str, members: Sequence[Member]) -> Load:
         """A throttled node pauses for most of each period, so it needs more than a period's worth of requests
         in flight to use its share."""
-        clients = self.clients_per_node * len(store.members)
-        return Load(f"{workload} --key-space={KEYS} --clients={clients}", store.members)
+        clients = self.clients_per_node * len(members)
+        return Load(f"{workload} --key-space={KEYS} --clients={clients}", members)
 
 
 def leader_first(store: Store) -> list[int]:
@@ -223,9 +223,11 @@ def limited_reads(benchmark: Benchmark, limits: CpuLimits) -> Iterator[tuple[Nod
                 limits.limit(pid)
             for _ in range(benchmark.repetitions):
                 for consistency in ("linearizable", "serializable"):
-                    load = benchmark.saturating(f"get --consistency={consistency[0]}", store)
+                    # Each node has its own clients, so that the leader does not set the pace for all.
+                    workload = f"get --consistency={consistency[0]}"
+                    loads = [benchmark.saturating(workload, [member]) for member in store.members]
                     case = NodeCase(f"{consistency} get", 1, replicas)
-                    yield case, benchmark.run(str(case), [load], pids)
+                    yield case, benchmark.run(str(case), loads, pids)
 
 
 def limited_writes(benchmark: Benchmark, limits: CpuLimits) -> Iterator[tuple[NodeCase, Run]]:
@@ -235,7 +237,7 @@ def limited_writes(benchmark: Benchmark, limits: CpuLimits) -> Iterator[tuple[No
         for stores in (1, 2, 3):
             store = stack.enter_context(benchmark.store(f"writes{stores}"))
             store.preload(KEYS)
-            loads.append(benchmark.saturating("put", store))
+            loads.append(benchmark.saturating("put", store.members))
             pids += leader_first(store)
             for pid in pids:
                 limits.limit(pid)
@@ -304,7 +306,7 @@ def parse_arguments() -> argparse.Namespace:
     option("--seconds", type=positive, metavar="N", help="measured seconds per run [3; leader: 2]")
     option("--watch-rate", type=positive, default=20, metavar="N", help="puts/s for watchers [20]")
     option("--put-rate", type=positive, default=500, metavar="N", help="puts/s for leader and faults [500]")
-    option("--clients", type=positive, default=256, metavar="N", help="clients per node for nodes [256]")
+    option("--clients", type=positive, default=1024, metavar="N", help="clients per node for nodes [1024]")
     return parser.parse_args()
 
 

@@ -55,4 +55,10 @@ class CpuLimits:
         for name, content in self.files.items():
             (group / name).write_text(content)
         (group / "cgroup.procs").write_text(str(pid))
+        # A core takes the quota in slices of 5 ms. Threads on a second core would be throttled while the
+        # first still holds unused time.
+        cores = sorted(os.sched_getaffinity(0))
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(int(thread.name), {cores[len(self.limited) % len(cores)]})
         self.limited.add(pid)
