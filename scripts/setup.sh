@@ -28,7 +28,9 @@ fi
 mkdir -p "$tools/bin"
 python3 -m venv "$tools/python"
 "$tools/python/bin/pip" install -q --no-input mypy==1.18.2 ruff==0.14.0 PyYAML==6.0.2 types-PyYAML==6.0.12.20250915
-ln -sf "$tools"/python/bin/{mypy,ruff} "$tools/bin/"
+# An OTLP collector for the tracing tests.
+"$tools/python/bin/pip" install -q --no-input ddapm-test-agent==1.69.1
+ln -sf "$tools"/python/bin/{ddapm-test-agent,mypy,ruff} "$tools/bin/"
 
 # conda-forge has prebuilt binaries. Building them from source takes several minutes.
 for tool in just cargo-deny; do
