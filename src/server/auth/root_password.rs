@@ -3,37 +3,26 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use pontoon_cli::terminal::text_file::decode;
+use anyhow::Context;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use pontoon_proto::pb::pontoon::command::AuthChange;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::command::Op;
 
+use crate::config::read_password;
 use crate::server::Server;
 use crate::state::auth::ROOT;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// bcrypt's limit, which includes a terminating zero byte.
-const MAX_PASSWORD_BYTES: usize = 71;
 
 /// The password for the user `root`. It does not implement `Debug`, so that it cannot be logged.
 pub struct RootPassword(String);
 
 impl RootPassword {
-    /// Reads the password, without the line ending that editors add.
     pub fn read(file: &Path) -> anyhow::Result<RootPassword> {
-        let read = || {
-            let text = decode(&std::fs::read(file).context("cannot read the file")?)?;
-            let password = text.trim_end_matches(['\r', '\n']);
-            ensure!(
-                (1..=MAX_PASSWORD_BYTES).contains(&password.len()) && !password.contains('\n'),
-                "expected a single line of 1 to {MAX_PASSWORD_BYTES} bytes"
-            );
-            Ok(RootPassword(password.to_string()))
-        };
-        read().with_context(|| format!("--root-password-file {}", file.display()))
+        let password = read_password(file).map(RootPassword);
+        password.with_context(|| format!("--root-password-file {}", file.display()))
     }
 
     /// Returns once authentication is enabled. An existing root user keeps its password.

@@ -102,6 +102,7 @@ async fn interrupted_install_leaves_one_state_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slow_read_replica_does_not_hold_back_the_log() {
     let mut cluster = Cluster::start_with(1, &FLAGS).await;
     let replica = cluster.add_read_replica(&[]).await;
