@@ -33,6 +33,7 @@ use tokio::runtime::Runtime;
 use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::server::environment::Environment;
+use crate::server::resources::cache_budget::CacheBudget;
 use crate::traces::Tracer;
 
 /// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
@@ -238,7 +239,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    let mut environment = Environment::of_process()?;
+    let mut environment = Environment::of_process(CacheBudget::new(config.cache_bytes))?;
     if let Some(fs) = faulty_fs {
         environment.fs = fs;
     }

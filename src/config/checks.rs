@@ -82,6 +82,10 @@ impl Values {
                 "" => None,
                 _ => Some(self.number("disk-reserve-bytes")?),
             },
+            cache_bytes: match self.get("cache-bytes") {
+                "" => None,
+                _ => Some(self.number("cache-bytes")?),
+            },
             leader_priority: self.number("leader-priority")?,
             scrub_bytes_per_second: self.number("scrub-bytes-per-second")?,
             listen_metrics_urls: self.list("listen-metrics-urls"),

@@ -178,6 +178,8 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
     /// `--disk-reserve-bytes`; `None` scales the reserve to the volume size.
     pub disk_reserve_bytes: Option<u64>,
+    /// `--cache-bytes`; `None` scales the default to the memory limit.
+    pub cache_bytes: Option<u64>,
     /// `--scrub-bytes-per-second`; 0 disables scrubbing.
     pub scrub_bytes_per_second: u64,
     /// `--leader-priority`.

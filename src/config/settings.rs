@@ -440,6 +440,13 @@ pub const SETTINGS: &[Setting] = &[
          smaller than 2 GiB]",
     ),
     served(
+        "cache-bytes",
+        Size,
+        "",
+        "Memory for all caches together [default: 128 MiB, or a quarter of the cgroup's memory limit if that is \
+         less]",
+    ),
+    served(
         "scrub-bytes-per-second",
         Size,
         "2097152",

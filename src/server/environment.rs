@@ -6,17 +6,15 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
 use super::Restart;
+use super::resources::cache_budget::CacheBudget;
 use super::runtimes::ConsensusRuntime;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
-use crate::state::FEATURE_LEVEL;
+use crate::state::{self, FEATURE_LEVEL};
 use crate::storage::fs::{Fs, RealFs};
 use crate::storage::wal::WalOptions;
 use crate::storage::{DiskBudget, OpenTree, sled_trees};
 use crate::traces::Tracer;
-
-/// Memory for the storage engine's own cache.
-const ENGINE_CACHE: u64 = 16 << 20;
 
 /// The file system, threads and shutdown trigger of a member.
 pub struct Environment {
@@ -28,6 +26,8 @@ pub struct Environment {
     pub disk_budget: Option<DiskBudget>,
     /// Settings of the log, except its segment size.
     pub wal: WalOptions,
+    /// The sizes of the store's caches.
+    pub store: state::Options,
     /// How much of the log is retained after a snapshot.
     pub purge_limits: purge::Limits,
     /// The highest feature level that this member supports.
@@ -46,12 +46,16 @@ pub struct Environment {
 
 impl Environment {
     /// The environment of a real process.
-    pub fn of_process() -> io::Result<Environment> {
+    pub fn of_process(caches: CacheBudget) -> io::Result<Environment> {
         Ok(Environment {
             fs: Arc::new(RealFs),
-            open_tree: sled_trees(ENGINE_CACHE),
+            open_tree: sled_trees(caches.engine),
             disk_budget: None,
-            wal: WalOptions::default(),
+            wal: WalOptions {
+                cache_bytes: caches.log,
+                ..WalOptions::default()
+            },
+            store: caches.store,
             purge_limits: purge::Limits::default(),
             feature_level: FEATURE_LEVEL,
             consensus: ConsensusRuntime::start()?,

@@ -180,6 +180,7 @@ fn replica_options(
             segment_bytes: budget.segment_bytes,
             ..environment.wal.clone()
         },
+        store: environment.store.clone(),
         purge_limits: environment.purge_limits,
         fs: Arc::new(InstrumentedFs::new(
             environment.fs.clone(),

@@ -137,6 +137,7 @@ impl Member {
                 open_tree,
                 disk_budget: Some(disk_budget),
                 wal,
+                store: Default::default(),
                 purge_limits,
                 feature_level,
                 consensus: ConsensusRuntime::start()?,

@@ -91,6 +91,8 @@ pub struct Options {
     pub engines: EngineDirs,
     /// Sizes of the log.
     pub wal: WalOptions,
+    /// Sizes of the store's caches.
+    pub store: state::Options,
     /// How much of the log is retained after a snapshot.
     pub purge_limits: purge::Limits,
     /// The file system for the log and the snapshots.
@@ -247,7 +249,7 @@ impl Replica {
         let context = StateMachineContext {
             snapshots: snapshots.clone(),
             defragmenter: defragmenter.clone(),
-            options: state::Options::default(),
+            options: options.store.clone(),
             lease_sink: options.lease_sink.clone(),
             applied: applied_tx,
             members: members_tx,

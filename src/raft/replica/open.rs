@@ -36,7 +36,6 @@ use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{SnapshotStore, is_damage};
 use crate::raft::{LogId, Snapshot};
 use crate::state::{self, State};
-use crate::storage::EngineDirs;
 use crate::storage::wal::{Wal, WalOptions};
 
 /// The data recovered from disk.
@@ -138,7 +137,7 @@ pub(crate) fn open_state(
     // space.
     let old = options.engines.numbers()?;
     let remove_old = || old.iter().try_for_each(|number| options.engines.remove(*number));
-    match rebuild(defragmenter, snapshots) {
+    match rebuild(defragmenter, snapshots, options.store.clone()) {
         Ok(rebuilt) => {
             remove_old()?;
             Ok(rebuilt)
@@ -149,7 +148,7 @@ pub(crate) fn open_state(
             for number in options.engines.numbers()? {
                 options.engines.remove(number)?;
             }
-            rebuild(defragmenter, snapshots)
+            rebuild(defragmenter, snapshots, options.store.clone())
         }
     }
 }
@@ -171,7 +170,7 @@ pub(super) fn open_existing(
     }
     // Use the newest complete engine. After a crash during defragmentation, the newest one is incomplete.
     for number in numbers.iter().rev() {
-        match open_engine(&options.engines, *number, log, snapshot) {
+        match open_engine(options, *number, log, snapshot) {
             Ok(opened) => {
                 for other in numbers.iter().filter(|other| *other != number) {
                     options.engines.remove(*other)?;
@@ -190,14 +189,14 @@ pub(super) fn open_existing(
 
 /// Opens the state in one engine, or returns why it can't be used.
 fn open_engine(
-    engines: &EngineDirs,
+    options: &Options,
     number: u64,
     log: &LogStore,
     snapshot: Option<LogId>,
 ) -> Result<(State, AppliedMeta), String> {
-    let engine = engines.open(number).map_err(|error| error.to_string())?;
+    let engine = options.engines.open(number).map_err(|error| error.to_string())?;
     let (state, applied_meta) =
-        State::open(engine, state::Options::default()).map_err(|error| error.to_string())?;
+        State::open(engine, options.store.clone()).map_err(|error| error.to_string())?;
     let applied_meta = applied_meta.ok_or("it is incomplete")?;
     let applied_meta = AppliedMeta::decode(&applied_meta).map_err(|error| error.to_string())?;
     check_last_entry(applied_meta.applied, log, snapshot)?;
@@ -224,13 +223,14 @@ fn check_last_entry(applied: Option<LogId>, log: &LogStore, snapshot: Option<Log
 pub(crate) fn rebuild(
     defragmenter: &Defragmenter,
     snapshots: &SnapshotStore,
+    store: state::Options,
 ) -> Result<(State, AppliedMeta), OpenError> {
     let Some(Snapshot { snapshot, .. }) = snapshots.current() else {
-        let opened = State::open(defragmenter.fresh_engine()?, state::Options::default());
+        let opened = State::open(defragmenter.fresh_engine()?, store);
         let (state, _) = opened.map_err(|error| OpenError::State(error.to_string()))?;
         return Ok((state, AppliedMeta::default()));
     };
-    let loader = SnapshotLoader::new(defragmenter.clone(), state::Options::default());
+    let loader = SnapshotLoader::new(defragmenter.clone(), store);
     let loaded = loader
         .load_now(&snapshot)
         .map_err(|error| match snapshot.damage() {

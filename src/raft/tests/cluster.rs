@@ -104,7 +104,7 @@ impl Cluster {
         if let Some(at) = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id) {
             log.reconcile_with_snapshot(&at).unwrap();
         }
-        let (state, applied_meta) = rebuild(&super::defragmenter(), &snapshots).unwrap();
+        let (state, applied_meta) = rebuild(&super::defragmenter(), &snapshots, Default::default()).unwrap();
         let context = context(Arc::new(snapshots));
         let forwarded_proposals = context.forwarded_proposals.clone();
         let machine = StateMachine::new(state, applied_meta, context);

@@ -37,6 +37,7 @@ async fn single_member(dir: &Path) -> Replica {
         snapshot_dir: "/snapshots".into(),
         engines: EngineDirs::on_sled(dir.join("state")),
         wal: WalOptions::default(),
+        store: Default::default(),
         purge_limits: Default::default(),
         fs: Arc::new(SimFs::default()),
         trust_state: true,

@@ -150,6 +150,7 @@ async fn member_without_cluster(
         snapshot_dir: dir.join(name).join("snapshots"),
         engines: EngineDirs::on_sled(dir.join(name).join("state")),
         wal: WalOptions::default(),
+        store: Default::default(),
         purge_limits: Default::default(),
         fs: Arc::new(RealFs),
         trust_state: true,

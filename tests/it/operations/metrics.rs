@@ -428,6 +428,38 @@ async fn cache_gauges_report_cached_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn caches_stay_within_their_budget() {
+    for budget in [0, 512 << 10] {
+        let mut cluster = Cluster::start_with(3, &["--cache-bytes", &budget.to_string()]).await;
+        let value = "v".repeat(20_000);
+        let mut client = cluster.client(0);
+        for number in 0..60 {
+            client.put(&format!("key{number}"), &value).await.unwrap();
+        }
+        // The budget also applies to a state that is reopened or rebuilt.
+        cluster.kill(1);
+        cluster.restart(1).await;
+        cluster.kill(2);
+        cluster.wipe(2);
+        cluster.restart(2).await;
+        for member in 0..3 {
+            let mut client = cluster.client(member);
+            for number in 0..60 {
+                assert_eq!(client.get(&format!("key{number}")).await.unwrap().unwrap(), value);
+            }
+            wait_for(PATIENCE, "persisted data to be evicted", || async {
+                let page = page(&cluster, member).await;
+                let caches = page
+                    .iter()
+                    .filter(|(name, _)| name.starts_with("pontoon_cache_bytes"));
+                (caches.map(|(_, bytes)| *bytes as u64).sum::<u64>() <= budget).then_some(())
+            })
+            .await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn store_operations_are_counted_and_timed() {
     let cluster = Cluster::start(1).await;
     let url = cluster.members[0].client_url.clone();
