@@ -57,7 +57,8 @@ class Run:
         """The number of watch events received, and the number that the acknowledged puts should cause."""
         watches = [report for report in self.reports if "writes" in report]
         expected = sum(report["writes"]["operations"] * report["settings"]["watchers"] for report in watches)
-        return sum(report["operations"] for report in watches), expected
+        # `operations` omits the events that arrive just after the measured interval.
+        return expected - sum(report["events_missing"] for report in watches), expected
 
     def problems(self) -> Iterator[str]:
         """The reasons why this run did not measure what it should."""

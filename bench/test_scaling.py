@@ -29,11 +29,11 @@ class Runs(unittest.TestCase):
 
     def test_every_watcher_must_receive_every_put(self):
         watch = {"writes": {"operations": 20}, "settings": {"watchers": 5}}
-        self.assertEqual(problems(**watch), [])
-        self.assertEqual(problems(**watch, operations=99), ["watchers received 99 of 100 events"])
+        self.assertEqual(problems(**watch, operations=95, events_missing=0), [])
+        self.assertEqual(problems(**watch, events_missing=1), ["watchers received 99 of 100 events"])
 
     def test_unsent_puts_are_compared_with_puts_and_not_with_events(self):
-        watch = {"writes": {"operations": 10}, "settings": {"watchers": 1000}, "operations": 10_000}
+        watch = {"writes": {"operations": 10}, "settings": {"watchers": 1000}, "events_missing": 0}
         self.assertEqual(problems(**watch, not_started=10), ["only 10 of 20 scheduled puts were sent"])
         self.assertEqual(problems(not_started=1), [])
 
