@@ -95,9 +95,10 @@ impl Ports {
     /// Starts routing requests to `server`.
     pub fn serve(&self, server: &Server, config: &Config) -> anyhow::Result<()> {
         let service = PortService::for_clients(server, config.http.clone())?;
+        // The health checks come first, so that they never fail on a member that has served a client.
+        let for_metrics = PortService::for_metrics(server, config.http.clone());
+        self.metrics.responder.switch_to(for_metrics);
         self.clients.responder.switch_to(service);
-        let service = PortService::for_metrics(server, config.http.clone());
-        self.metrics.responder.switch_to(service);
         tracing::info!(name = %config.name, addresses = self.addresses, "ready to serve client requests");
         Ok(())
     }
