@@ -161,7 +161,7 @@ async fn read_replica_without_space_is_unready_and_raises_no_alarm() {
     // The reserve grows beyond any disk while the only voter is down, so no other member has room.
     cluster.kill(small);
     let full = cluster.add_read_replica(&[]).await;
-    cluster.kill(full);
+    assert!(cluster.terminate(full).await.success());
     cluster.kill(0);
     cluster.set_finds(full, &["--disk-reserve-bytes", "1000TB"]);
     cluster.spawn(full);
