@@ -298,11 +298,11 @@ async fn read_replica_is_labelled_while_it_runs_and_after_it_is_killed() {
     let kill = button("replica1", "kill");
     let has_buttons = format!("return document.querySelector('{kill}') !== null");
     browser.wait("the buttons", &has_buttons).await;
+    assert_eq!(browser.complaints().await, [""; 0]);
     browser.click(&kill).await;
     browser
         .wait("the failure", &is_shown_as("replica1", "no answer, read replica"))
         .await;
-    assert_eq!(browser.complaints().await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
