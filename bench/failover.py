@@ -44,7 +44,7 @@ from clusters import (
     pontoon_version,
     say,
 )
-from failover_analysis import Claim, Trial, cells, elections, plural, table
+from failover_analysis import Claim, Trial, as_json, cells, elections, plural, table
 from failover_clusters import ComposeCluster, NamespaceCluster, Store
 from failover_faults import LARGE_VALUES, ROWS, Outage, Sickness, compose_kill, healthy_leader, warm_up
 from failover_load import leader_claims
@@ -118,6 +118,8 @@ class Benchmark:
             (ROWS[name].title, [self.trials(name, store) for store in stores]) for name in self.options.rows
         ]
         print(table([store.name for store in stores], rows))
+        if self.options.json:
+            self.options.json.write_text(as_json({store.name: store.version for store in stores}, rows))
 
     def compose(self, pontoon: str) -> None:
         started = monotonic()
@@ -215,6 +217,7 @@ def parse_options() -> argparse.Namespace:
     add("--repeat", type=positive, default=1, metavar="N", help="trials of each other row [1]")
     add("--disk-seconds", type=positive, metavar="N", help="length of hung-disk and slow-log [10]")
     add("--minutes", type=float, default=20, metavar="N", help="length of the stability run [20]")
+    add("--json", type=Path, metavar="FILE", help="faults: also save all trials, for bar_charts.py")
     add("--logs", type=Path, metavar="DIRECTORY", help="keep the members' logs here")
     options = parser.parse_args()
     options.rows = options.rows.split(",")
@@ -231,6 +234,8 @@ def parse_options() -> argparse.Namespace:
     for flag, binary in (("--pontoon", options.pontoon), ("--etcd", options.etcd)):
         if binary and not shutil.which(binary):
             parser.error(f"{flag}: {binary} is not an executable file")
+    if options.json and options.mode != "faults":
+        parser.error("--json works only in the faults mode")
     if options.mode != "compose" and os.geteuid() != 0:
         parser.error("network namespaces need root")
     return options
@@ -245,11 +250,11 @@ def main() -> None:
     needs_pontoon = "pontoon" in options.stores or options.mode == "stability"
     pontoon = (shutil.which(find_pontoon(options.pontoon)) or "") if needs_pontoon else ""
     stores = []
-    if "pontoon" in options.stores:
-        stores.append(Store("Pontoon", pontoon_version(pontoon), [pontoon, "serve"]))
     if "etcd" in options.stores:
         etcd, version = find_etcd(options.etcd)
         stores.append(Store("etcd", version, [etcd]))
+    if "pontoon" in options.stores:
+        stores.append(Store("Pontoon", pontoon_version(pontoon), [pontoon, "serve"]))
     started = monotonic()
     directory = data_directory("failover-")
     benchmark = Benchmark(options, directory)

@@ -5,6 +5,7 @@ All times are seconds on one monotonic clock.
 
 from __future__ import annotations
 
+import json
 import statistics
 from collections import Counter
 from collections.abc import Sequence
@@ -136,15 +137,28 @@ def cells(trials: Sequence[Trial]) -> list[str]:
 
 
 def table(stores: Sequence[str], rows: Sequence[tuple[str, Sequence[Sequence[Trial]]]]) -> str:
-    """Each row has a title and the trials of each store. No trials means that the measurement failed."""
-    columns = [f"{store}: {what}" for store in stores for what in ("longest gap", "errors", "throughput")]
-    lines = [["fault", *columns, "notes"], ["---", *["---:"] * len(columns), "---"]]
+    """Each row has a title and the trials of each store. No trials means that the measurement failed. The
+    remarks follow as a list."""
+    all_stores = " · ".join(stores)
+    columns = [f"longest gap: {store}" for store in stores]
+    columns += [f"failed requests: {all_stores}", f"throughput: {all_stores}"]
+    lines = [["fault", *columns], ["---", *["---:"] * len(columns)]]
+    notes = []
     for title, results in rows:
-        line, notes = [title], []
-        for store, trials in zip(stores, results, strict=True):
-            *figures, remarks = cells(trials) if trials else ["not measured", "", "", ""]
-            line += figures
-            if remarks:
-                notes.append(f"{store}: {remarks}.")
-        lines.append([*line, " ".join(notes)])
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+        figures = (cells(trials) if trials else ["not measured", "n/a", "n/a", ""] for trials in results)
+        gaps, errors, shares, remarks = zip(*figures, strict=True)
+        lines.append([title, *gaps, " · ".join(errors), " · ".join(shares)])
+        notes += [f"- {title}, {store}: {text}." for store, text in zip(stores, remarks, strict=True) if text]
+    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return "\n".join([text, "", *notes]) if notes else text
+
+
+def as_json(versions: dict[str, str], rows: Sequence[tuple[str, Sequence[Sequence[Trial]]]]) -> str:
+    """The rows of `table` with every trial, for `bar_charts.py`. `versions` has the stores in their order."""
+    faults = {
+        title: {
+            store: [vars(trial) for trial in trials] for store, trials in zip(versions, results, strict=True)
+        }
+        for title, results in rows
+    }
+    return json.dumps({"versions": versions, "faults": faults}, indent=1)
