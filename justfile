@@ -23,8 +23,8 @@ check:
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
     cargo deny --locked check bans licenses sources
     python3 -m unittest discover bench
-    ruff check bench/{failover*,hardship,isolation,limits,scaling*}.py scripts/package.py tests/kubernetes
-    cd bench && mypy --strict --follow-imports=skip {failover*,hardship,isolation,limits,scaling*}.py ../scripts/package.py
+    ruff check bench/{bar_charts,compare_*,failover*,hardship,isolation,limits,scaling*}.py scripts/package.py tests/kubernetes
+    cd bench && mypy --strict --follow-imports=skip {bar_charts,compare_*,failover*,hardship,isolation,limits,scaling*}.py ../scripts/package.py
     mypy --strict tests/kubernetes/*.py
     shellcheck .ci/run scripts/setup.sh tests/kubernetes/forward-api-server
     diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
