@@ -38,14 +38,19 @@ impl Bench {
             "0s",
         ];
         let mut command = Command::new(BINARY);
-        command.arg("bench").args(line.split(' ')).args(common);
+        // The options in `line` come last, so they override the common ones.
+        let mut words = line.split_whitespace();
+        command.arg("bench").args(words.next()).args(common).args(words);
         command.output().await.unwrap()
     }
 
     /// The report of a run of `TOTAL` operations by four clients.
     async fn report(&self, line: &str) -> Value {
+        let (workload, options) = line.split_once(' ').unwrap_or((line, ""));
         let output = self
-            .output(&format!("{line} --clients 4 --total {TOTAL} -w json"))
+            .output(&format!(
+                "{workload} --clients 4 --total {TOTAL} -w json {options}"
+            ))
             .await;
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{line}: {errors}");
@@ -131,6 +136,48 @@ async fn every_watcher_gets_every_event() {
     assert_eq!(report["latency_ms"]["count"], events, "{report:#}");
     assert_eq!(report["events_missing"], 0, "{report:#}");
     assert_eq!(report["errors"], serde_json::json!({}), "{report:#}");
+}
+
+#[tokio::test]
+async fn kubernetes_workload_matches_its_report() {
+    let cluster = Cluster::start(1).await;
+    let bench = Bench::new(&cluster);
+    // A list of 600 objects has two pages.
+    let workload = "kubernetes --key-space 600 --watchers 2 --seed 1";
+    let listed = bench
+        .succeeds(&format!("{workload} --lists 10 --compact-every 0s --clients 1"))
+        .await;
+    assert!(listed["lists"]["operations"].as_u64() > Some(0), "{listed:#}");
+    assert_eq!(listed["compactions"], 0, "{listed:#}");
+
+    // At this rate, the run lasts for at least ten compaction intervals.
+    let before = revision(&cluster).await;
+    let report = bench
+        .report(&format!("{workload} --lists 0 --compact-every 200ms --rate 200"))
+        .await;
+    let written = revision(&cluster).await - before;
+    assert_eq!(report["operations"], TOTAL, "{report:#}");
+    assert_eq!(report["errors"], serde_json::json!({}), "{report:#}");
+    assert_eq!(report["watch_events"]["operations"], 2 * written, "{report:#}");
+    assert_eq!(report["events_missing"], 0, "{report:#}");
+    assert!(report["compactions"].as_u64() > Some(0), "{report:#}");
+    let mut client = cluster.client(0);
+    let compacted = RangeRequest {
+        revision: before,
+        ..everything()
+    };
+    assert!(client.call(Request::Range(compacted)).await.is_err());
+
+    let Ok(Response::Range(found)) = client.call(Request::Range(everything())).await else {
+        panic!("cannot read all keys");
+    };
+    let (events, objects): (Vec<_>, Vec<_>) = found
+        .kvs
+        .iter()
+        .partition(|kv| kv.key.starts_with(b"/bench/events/"));
+    assert!(!events.is_empty() && events.iter().all(|kv| kv.lease != 0));
+    assert_eq!(objects.len(), 600);
+    assert!(objects.iter().all(|kv| (2048..=8192).contains(&kv.value.len())));
 }
 
 #[tokio::test]

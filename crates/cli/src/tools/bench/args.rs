@@ -4,7 +4,7 @@ use clap::{ValueEnum, value_parser};
 
 /// The limit for clients, connections and watchers.
 const MAX_COUNT: u64 = 100_000;
-/// `txn` keeps eight bytes for each key.
+/// `txn` and `kubernetes` keep eight bytes for each key.
 const MAX_KEYS: u64 = 1_000_000_000;
 
 const HELP: &str = "\
@@ -15,11 +15,21 @@ client became free are reported as not started. Exits with 1 if no operation got
 Examples:
   pontoon bench put --clients 128 --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379
   pontoon bench get --consistency s --rate 5000 --clients 64 --duration 30s --seconds
+  pontoon bench kubernetes --clients 64 --key-space 10000
   pontoon bench mixed --reads 50 --distribution zipf --pids $(pgrep -d, -x etcd) -w json";
+
+const KUBERNETES_HELP: &str = "\
+Nine in ten writes update an object of 2 to 8 KiB, in a transaction that compares its mod_revision and \
+reads the object on a conflict. Conflicts are reported as missed. The other writes are Events: values of \
+--value-size bytes with a lease of one hour. A list reads 2,000 objects in pages of 500, at one revision. \
+Each watcher watches all keys with prev_kv, and undelivered events are reported as missing.
+
+Compaction discards the history of the whole store, not only that of the benchmark's keys. The default \
+--key-space needs 500 MB for the objects alone.";
 
 #[derive(clap::Args)]
 #[command(
-    about = "Benchmark an etcd v3 endpoint: put, get, range, txn, mixed, watch, leases",
+    about = "Benchmark an etcd v3 endpoint: put, get, range, txn, mixed, watch, leases, Kubernetes",
     after_help = HELP,
     args_override_self = true
 )]
@@ -71,6 +81,22 @@ pub enum WorkloadArgs {
     LeaseGrant(LeaseArgs),
     /// Renew leases, with one lease and one stream per client
     LeaseKeepAlive(LeaseArgs),
+    /// Imitate Kubernetes: guarded updates, prefix watches, paginated lists, leases and compaction
+    #[command(after_help = KUBERNETES_HELP)]
+    Kubernetes {
+        /// Number of watchers, each on its own stream
+        #[arg(long, value_name = "N", default_value_t = 3)]
+        #[arg(value_parser = value_parser!(u64).range(1..=MAX_COUNT))]
+        watchers: u64,
+        /// Lists per 1,000 operations
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = value_parser!(u64).range(0..=1000))]
+        lists: u64,
+        /// Interval between compactions of the whole store; 0s: never compact
+        #[arg(long, value_name = "VALUE", default_value = "3s")]
+        compact_every: String,
+        #[command(flatten)]
+        common: CommonArgs,
+    },
 }
 
 #[derive(clap::Args)]

@@ -15,17 +15,19 @@ use pontoon_proto::pb::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest, TxnResponse,
 };
+use prost::Message;
 use tokio::sync::watch;
 use tonic::Status;
 
-use super::fan_out::FanOut;
+use super::fan_out::{self, FanOut};
 use super::grpc_client::call_timeout::CallTimeout;
 use super::grpc_client::connection::{Method, SharedConnection};
 use super::grpc_client::wire::FieldCounter;
 use super::grpc_client::{BidiStream, GrpcClient};
 use super::keys::{DataGenerator, ValuePool};
+use super::kubernetes::{self, Kubernetes};
 use super::plan::{Plan, Workload};
-use super::schedule::Schedule;
+use super::schedule::{Interval, Schedule};
 use super::stats::{LoadStats, Outcome};
 use super::workers::lock;
 
@@ -38,28 +40,38 @@ pub struct Shared {
     pub plan: Plan,
     pub values: ValuePool,
     pub timeout: Duration,
-    /// For `txn`: the last known revision of each key.
+    /// For `txn` and `kubernetes`: the last known revision of each key.
     pub revisions: Vec<AtomicI64>,
-    /// For the workload `watch`.
+    /// For `watch` and `kubernetes`.
     pub fan_out: Option<Arc<FanOut>>,
+    pub kubernetes: Option<Kubernetes>,
     pub last_error: watch::Sender<Option<Status>>,
 }
 
 impl Shared {
     pub fn new(plan: Plan, timeout: Duration) -> Shared {
-        let revisions = match plan.workload {
-            Workload::Txn => plan.space.size,
-            _ => 0,
+        let revisions = if plan.compares_revisions() {
+            plan.space.size
+        } else {
+            0
         };
         let fan_out = match plan.workload {
-            Workload::Watch { watchers, .. } => Some(Arc::new(FanOut::new(watchers))),
+            Workload::Watch { watchers, .. } => Some(FanOut::new(watchers, fan_out::MAX_PENDING_WRITES)),
+            Workload::Kubernetes(settings) => {
+                Some(FanOut::new(settings.watchers, kubernetes::MAX_PENDING_WRITES))
+            }
+            _ => None,
+        };
+        let kubernetes = match plan.workload {
+            Workload::Kubernetes(settings) => Some(Kubernetes::new(settings, &plan)),
             _ => None,
         };
         Shared {
-            values: ValuePool::new(plan.value_size, plan.seed),
+            values: ValuePool::new(plan.value_sizes(), plan.seed),
             timeout,
             revisions: (0..revisions).map(|_| AtomicI64::new(0)).collect(),
-            fan_out,
+            fan_out: fan_out.map(Arc::new),
+            kubernetes,
             last_error: watch::Sender::new(None),
             plan,
         }
@@ -78,13 +90,15 @@ impl Shared {
 }
 
 pub struct Client {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     grpc_clients: Vec<GrpcClient>,
     /// Index of the last used connection.
     last_used: usize,
     timeout: CallTimeout,
-    generator: DataGenerator,
+    pub(super) generator: DataGenerator,
     renewal: Option<Renewal>,
+    /// For `kubernetes`: the lease of this client's Events.
+    pub(super) event_lease: Option<i64>,
 }
 
 impl Client {
@@ -102,6 +116,7 @@ impl Client {
             timeout: CallTimeout::new(shared.timeout),
             generator,
             renewal: None,
+            event_lease: None,
             shared,
         }
     }
@@ -125,7 +140,7 @@ impl Client {
                 Some(_) => Instant::now(),
                 None => break,
             };
-            let outcome = match self.run_operation(started).await {
+            let outcome = match self.run_operation(started, &schedule.interval).await {
                 Ok(outcome) => outcome,
                 Err(status) => {
                     let code = status.code();
@@ -143,18 +158,39 @@ impl Client {
         }
     }
 
-    async fn run_operation(&mut self, started: Instant) -> Result<Outcome, Status> {
+    async fn run_operation(&mut self, started: Instant, interval: &Interval) -> Result<Outcome, Status> {
         match self.shared.plan.workload {
             Workload::Put => self.put().await,
             Workload::Get => self.get().await,
             Workload::Range { keys } => self.range(keys).await,
-            Workload::Txn => self.compare_and_swap().await,
+            Workload::Txn => {
+                let value = self.generator.value(&self.shared.values);
+                self.compare_and_swap(value).await
+            }
             Workload::Mixed { reads } if self.generator.chance(reads) => self.get().await,
             Workload::Mixed { .. } => self.put().await,
             Workload::Watch { .. } => self.put_watched(started).await,
             Workload::LeaseGrant => self.grant().await.map(|_| Outcome::Done),
             Workload::LeaseKeepAlive => self.renew().await,
+            Workload::Kubernetes(_) => {
+                let shared = self.shared.clone();
+                let (Some(kubernetes), Some(fan_out)) = (&shared.kubernetes, &shared.fan_out) else {
+                    return Err(Status::internal("no watchers are running"));
+                };
+                kubernetes.run_operation(self, fan_out, started, interval).await
+            }
         }
+    }
+
+    /// Sends a request on the next connection, and decodes the response.
+    pub(super) async fn call<T: Message + Default>(
+        &mut self,
+        method: Method,
+        request: &impl Message,
+    ) -> Result<T, Status> {
+        let at = self.next_connection();
+        let response = self.grpc_clients[at].call_unary(method, request);
+        self.timeout.apply(response).await
     }
 
     fn next_connection(&mut self) -> usize {
@@ -180,10 +216,8 @@ impl Client {
         self.send_put(request).await
     }
 
-    async fn send_put(&mut self, request: PutRequest) -> Result<Outcome, Status> {
-        let at = self.next_connection();
-        let response = self.grpc_clients[at].call_unary::<PutResponse>(Method::Put, &request);
-        self.timeout.apply(response).await?;
+    pub(super) async fn send_put(&mut self, request: PutRequest) -> Result<Outcome, Status> {
+        let _: PutResponse = self.call(Method::Put, &request).await?;
         Ok(Outcome::Done)
     }
 
@@ -219,14 +253,13 @@ impl Client {
         })
     }
 
-    async fn compare_and_swap(&mut self) -> Result<Outcome, Status> {
+    pub(super) async fn compare_and_swap(&mut self, value: Bytes) -> Result<Outcome, Status> {
         let number = self.generator.next_key_number();
         let key = self.shared.plan.space.key(number);
-        let put = self.put_request(key.clone());
-        let request = compare_and_swap_request(key, self.shared.revision(number), put);
-        let at = self.next_connection();
-        let response = self.grpc_clients[at].call_unary(Method::Txn, &request);
-        let response: TxnResponse = self.timeout.apply(response).await?;
+        // Kubernetes reads the whole object on a conflict, to apply its change again.
+        let keys_only = self.shared.kubernetes.is_none();
+        let request = compare_and_swap_request(key, self.shared.revision(number), value, keys_only);
+        let response: TxnResponse = self.call(Method::Txn, &request).await?;
         self.shared.update_revision(number, revision_of(&response));
         Ok(if response.succeeded {
             Outcome::Done
@@ -246,12 +279,11 @@ impl Client {
         written
     }
 
-    async fn grant(&mut self) -> Result<i64, Status> {
+    pub(super) async fn grant(&mut self) -> Result<i64, Status> {
         let ttl = self.shared.plan.ttl_s;
-        let at = self.next_connection();
         let request = LeaseGrantRequest { ttl, id: 0 };
-        let response = self.grpc_clients[at].call_unary::<LeaseGrantResponse>(Method::Grant, &request);
-        Ok(self.timeout.apply(response).await?.id)
+        let response: LeaseGrantResponse = self.call(Method::Grant, &request).await?;
+        Ok(response.id)
     }
 
     async fn renew(&mut self) -> Result<Outcome, Status> {
@@ -296,14 +328,19 @@ impl Renewal {
     }
 }
 
-/// Builds a transaction that runs `put` if the key's revision is `known`, and otherwise reads the revision.
-fn compare_and_swap_request(key: Bytes, known: i64, put: PutRequest) -> TxnRequest {
+/// Builds a transaction that puts `value` if the key's revision is `known`, and otherwise reads the key.
+fn compare_and_swap_request(key: Bytes, known: i64, value: Bytes, keys_only: bool) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
     };
+    let put = PutRequest {
+        key: key.clone(),
+        value,
+        ..PutRequest::default()
+    };
     let read = RangeRequest {
         key: key.clone(),
-        keys_only: true,
+        keys_only,
         ..RangeRequest::default()
     };
     TxnRequest {

@@ -4,6 +4,8 @@
 //! can compute the event's latency. An operation of this workload is the delivery of one event to one
 //! watcher. The writer may be only a few writes ahead of the watchers; otherwise the benchmark would measure
 //! the length of queues.
+//!
+//! The workload `kubernetes` uses the same accounting for its prefix watches.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -12,6 +14,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::watch_request::RequestUnion;
 use pontoon_proto::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use prost::Message;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
@@ -22,14 +25,15 @@ use super::schedule::Interval;
 use super::stats::{LoadStats, Outcome};
 use super::workers::lock;
 
-/// The writer waits while this many writes are not delivered to all watchers.
-const MAX_PENDING_WRITES: u32 = 16;
+/// The writer of `watch` waits while this many writes are not delivered to all watchers.
+pub const MAX_PENDING_WRITES: u32 = 16;
 const TIMESTAMP_BYTES: usize = 8;
 
 pub struct FanOut {
     /// The reference point for the timestamps in values.
     base: Instant,
     watchers: u64,
+    max_pending_writes: u32,
     capacity: Semaphore,
     written: AtomicU64,
     delivered: AtomicU64,
@@ -37,11 +41,12 @@ pub struct FanOut {
 }
 
 impl FanOut {
-    pub fn new(watchers: u64) -> FanOut {
+    pub fn new(watchers: u64, max_pending_writes: u32) -> FanOut {
         FanOut {
             base: Instant::now(),
             watchers,
-            capacity: Semaphore::new(MAX_PENDING_WRITES as usize),
+            max_pending_writes,
+            capacity: Semaphore::new(max_pending_writes as usize),
             written: AtomicU64::new(0),
             delivered: AtomicU64::new(0),
             writes: Arc::default(),
@@ -84,7 +89,7 @@ impl FanOut {
 
     /// Waits up to `limit` for all events to be delivered. Returns the number of missing events.
     pub async fn wait_delivered(&self, limit: Duration) -> u64 {
-        let _ = tokio::time::timeout(limit, self.capacity.acquire_many(MAX_PENDING_WRITES)).await;
+        let _ = tokio::time::timeout(limit, self.capacity.acquire_many(self.max_pending_writes)).await;
         let expected = self.written.load(Ordering::Relaxed) * self.watchers;
         expected.saturating_sub(self.delivered.load(Ordering::Relaxed))
     }
@@ -122,8 +127,11 @@ impl FanOut {
         interval: &Interval,
         stats: &Mutex<LoadStats>,
     ) -> Result<(), Status> {
+        let mut has_values = false;
         for_each_value(message, |value| {
-            let Some(written) = self.timestamp(value) else {
+            has_values = true;
+            // A lagging member may still deliver preloaded values, whose random bytes are a future time.
+            let Some(written) = self.timestamp(value).filter(|written| *written <= now) else {
                 return;
             };
             lock(stats).record(interval, written, now, Outcome::Done);
@@ -131,7 +139,12 @@ impl FanOut {
             if delivered.is_multiple_of(self.watchers) {
                 self.release_capacity();
             }
-        })
+        })?;
+        // A compaction cancels a watcher that lags behind it.
+        if !has_values && WatchResponse::decode(message).is_ok_and(|response| response.canceled) {
+            return Err(Status::aborted("the server canceled a watcher"));
+        }
+        Ok(())
     }
 }
 
@@ -147,12 +160,13 @@ fn for_each_value(message: &[u8], mut take: impl FnMut(&[u8])) -> Result<(), Sta
 }
 
 /// Opens a stream with this many watchers, and waits until all are created.
-pub async fn open(key: Bytes, mut client: GrpcClient, watchers: u64) -> Result<BidiStream, Status> {
+pub async fn open(
+    watch: WatchCreateRequest,
+    mut client: GrpcClient,
+    watchers: u64,
+) -> Result<BidiStream, Status> {
     let create = WatchRequest {
-        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
-            key,
-            ..WatchCreateRequest::default()
-        })),
+        request_union: Some(RequestUnion::CreateRequest(watch)),
     };
     let mut stream = client.open_stream(Method::Watch, &create).await?;
     for _ in 1..watchers {
@@ -171,13 +185,11 @@ pub async fn open(key: Bytes, mut client: GrpcClient, watchers: u64) -> Result<B
 
 #[cfg(test)]
 mod tests {
-    use prost::Message;
-
     use super::*;
 
     #[test]
     fn value_contains_the_time_of_its_write() {
-        let fan_out = FanOut::new(1);
+        let fan_out = FanOut::new(1, MAX_PENDING_WRITES);
         let at = fan_out.base + Duration::from_micros(1_234_567);
         let value = fan_out.with_timestamp(at, &[7; 20]);
         assert_eq!((value.len(), &value[TIMESTAMP_BYTES..]), (20, &[7; 12][..]));
@@ -188,7 +200,7 @@ mod tests {
 
     #[tokio::test]
     async fn writer_waits_for_the_watchers() {
-        let fan_out = FanOut::new(2);
+        let fan_out = FanOut::new(2, MAX_PENDING_WRITES);
         for _ in 0..MAX_PENDING_WRITES {
             fan_out.wait_for_capacity().await;
         }
@@ -214,5 +226,20 @@ mod tests {
         record().unwrap();
         assert_eq!(fan_out.capacity.available_permits(), 1);
         assert_eq!(lock(&stats).completed, 2);
+    }
+
+    #[tokio::test]
+    async fn canceled_watcher_fails_and_its_events_are_missing() {
+        let fan_out = FanOut::new(3, MAX_PENDING_WRITES);
+        fan_out.record_write(true);
+        let from = fan_out.base;
+        let interval = Interval { from, until: None };
+        let canceled = WatchResponse {
+            canceled: true,
+            ..WatchResponse::default()
+        };
+        let recorded = fan_out.record_events(&canceled.encode_to_vec(), from, &interval, &Mutex::default());
+        assert_eq!(recorded.unwrap_err().code(), Code::Aborted);
+        assert_eq!(fan_out.wait_delivered(Duration::ZERO).await, 3);
     }
 }

@@ -3,6 +3,8 @@
 //! Keys are numbers below the size of the key space, with a prefix and leading zeros. So all keys have the
 //! same length and sort by number: key 17 of `/bench/`, 12 bytes long, is `/bench/00017`.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -37,6 +39,17 @@ impl KeySpace {
             number /= 10;
         }
         name.into()
+    }
+
+    /// A key outside the key space, with `directory` between the prefix and the number.
+    pub fn key_in(&self, directory: &str, number: u64) -> Bytes {
+        let key = self.key(number);
+        let (prefix, digits) = key.split_at(self.prefix.len());
+        [prefix, directory.as_bytes(), digits].concat().into()
+    }
+
+    pub fn prefix(&self) -> Bytes {
+        self.prefix.clone()
     }
 
     /// The inverse of `key`. Returns `None` for keys outside the key space.
@@ -133,21 +146,33 @@ impl DataGenerator {
         u64::from(self.rng.random_range(0..100_u32)) < percent
     }
 
+    /// A uniformly distributed number, whatever the distribution of keys.
+    pub fn below(&mut self, limit: u64) -> u64 {
+        self.rng.random_range(0..limit)
+    }
+
     pub fn value(&mut self, values: &ValuePool) -> Bytes {
         let at = self.rng.random_range(0..POOL_BYTES);
-        values.0.slice(at..at + values.1)
+        let size = self.rng.random_range(values.sizes.clone());
+        values.bytes.slice(at..at + size)
     }
 }
 
-/// Incompressible values of one length. They are slices of a shared pool, so none is copied.
+/// Incompressible values. They are slices of a shared pool, so none is copied.
 #[derive(Clone)]
-pub struct ValuePool(Bytes, usize);
+pub struct ValuePool {
+    bytes: Bytes,
+    sizes: RangeInclusive<usize>,
+}
 
 impl ValuePool {
-    pub fn new(size: usize, seed: u64) -> ValuePool {
-        let mut pool = vec![0; POOL_BYTES + size];
+    pub fn new(sizes: RangeInclusive<usize>, seed: u64) -> ValuePool {
+        let mut pool = vec![0; POOL_BYTES + sizes.end()];
         StdRng::seed_from_u64(seed).fill_bytes(&mut pool);
-        ValuePool(pool.into(), size)
+        ValuePool {
+            bytes: pool.into(),
+            sizes,
+        }
     }
 }
 
@@ -174,6 +199,7 @@ mod tests {
     fn keys_have_equal_length_and_sort_by_number() {
         let space = space(8, 10_000).unwrap();
         assert_eq!(space.key(17), "/b/00017");
+        assert_eq!(space.key_in("events/", 17), "/b/events/00017");
         assert!(space.key(99) < space.key(100));
         assert_eq!(space.number_of(b"/b/00017"), Some(17));
         for other in ["/b/0017", "/b/10000", "/c/00017", "/b/0001x"] {
@@ -232,12 +258,15 @@ mod tests {
 
     #[test]
     fn values_have_the_requested_length() {
-        let values = ValuePool::new(300, 1);
+        let values = ValuePool::new(300..=300, 1);
         let mut generator = generator(Distribution::Uniform, 0);
         let one = generator.value(&values);
         let other = generator.value(&values);
         assert_eq!((one.len(), other.len()), (300, 300));
         assert_ne!(one, other);
-        assert!(generator.value(&ValuePool::new(0, 1)).is_empty());
+        assert!(generator.value(&ValuePool::new(0..=0, 1)).is_empty());
+        let values = ValuePool::new(2..=4, 1);
+        let sizes: BTreeSet<usize> = (0..100).map(|_| generator.value(&values).len()).collect();
+        assert_eq!(sizes, BTreeSet::from([2, 3, 4]));
     }
 }

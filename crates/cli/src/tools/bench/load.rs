@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use pontoon_client::ClientError;
+use pontoon_proto::pb::etcdserverpb::WatchCreateRequest;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::{Code, Status};
 
@@ -14,12 +15,14 @@ use super::client::{Client, Shared};
 use super::fan_out::{self, FanOut};
 use super::grpc_client::{BidiStream, GrpcClient};
 use super::keys::DataGenerator;
+use super::kubernetes::Kubernetes;
 use super::plan::{Plan, Workload};
 use super::processes::Usage;
 use super::report::{BenchResults, SecondStats};
 use super::schedule::Schedule;
 use super::stats::{LoadStats, Outcome};
 use super::workers::{Worker, Workers, lock};
+use crate::terminal::args::prefix_range;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
 
@@ -45,16 +48,19 @@ impl<'a> Load<'a> {
         let schedule = Arc::new(Schedule::begin(plan.length, plan.rate));
         for (worker, stream) in streams {
             if let Some(fan_out) = shared.fan_out.clone() {
-                let stats = worker.stats.clone();
+                let stats = match &shared.kubernetes {
+                    Some(kubernetes) => kubernetes.watch_events.clone(),
+                    None => worker.stats.clone(),
+                };
                 worker.spawn(fan_out.receive(stream, schedule.interval, stats));
             }
         }
         let mut clients = JoinSet::new();
         for (worker, client) in ready {
-            // With watchers, the measured operations are the deliveries. Writes are counted separately.
-            let stats = match &shared.fan_out {
-                Some(fan_out) => fan_out.writes.clone(),
-                None => worker.stats.clone(),
+            // For `watch`, the measured operations are the deliveries. Writes are counted separately.
+            let stats = match (plan.workload, &shared.fan_out) {
+                (Workload::Watch { .. }, Some(fan_out)) => fan_out.writes.clone(),
+                _ => worker.stats.clone(),
             };
             worker.spawn_into(&mut clients, client.run(schedule.clone(), stats));
         }
@@ -89,20 +95,21 @@ impl<'a> Load<'a> {
         let own = usage_since(&own, &own_before);
         let servers = usage_since(&plan.pids, &before);
         self.await_stragglers(timeout).await;
-        let missing = match &self.shared.fan_out {
-            Some(fan_out) => fan_out.wait_delivered(timeout).await,
-            None => 0,
+        let events_missing = match &self.shared.fan_out {
+            Some(fan_out) => Some(fan_out.wait_delivered(timeout).await),
+            None => None,
         };
         let (stats, seconds) = progress.end(self.workers.take_stats());
-        let writes = self
-            .shared
-            .fan_out
-            .as_ref()
-            .map(|fan_out| lock(&fan_out.writes).take());
+        let writes = match (plan.workload, &self.shared.fan_out) {
+            (Workload::Watch { .. }, Some(fan_out)) => Some(lock(&fan_out.writes).take()),
+            _ => None,
+        };
         Ok(BenchResults {
             elapsed,
             stats,
-            writes: writes.map(|writes| (writes, missing)),
+            writes,
+            events_missing,
+            kubernetes: self.shared.kubernetes.as_ref().map(Kubernetes::take_results),
             not_started: self.schedule.not_started(),
             own: own.first().map(|(_, usage)| *usage).unwrap_or_default(),
             servers,
@@ -190,20 +197,29 @@ async fn open_watch_streams<'a>(
     workers: &'a Workers,
     shared: &Arc<Shared>,
 ) -> Result<Vec<(&'a Worker, BidiStream)>, CommandError> {
-    let Workload::Watch { watchers, streams } = shared.plan.workload else {
-        return Ok(Vec::new());
-    };
+    let (watchers, streams) = shared.plan.watchers_and_streams();
     let open = async |number: u64| {
         let worker = workers.for_client(number);
         let turn = number as usize / workers.workers.len();
         let client = GrpcClient::new(&worker.connections[turn % worker.connections.len()]).await;
         // The first streams get the remainder.
         let share = watchers / streams + u64::from(number < watchers % streams);
-        let stream = fan_out::open(shared.plan.space.key(0), client, share);
+        let stream = fan_out::open(watch_request(&shared.plan), client, share);
         let stream = worker.run(async { stream.await.map_err(failed) }).await?;
         Ok((worker, stream))
     };
     try_join_all((0..streams).map(open)).await
+}
+
+fn watch_request(plan: &Plan) -> WatchCreateRequest {
+    let mut request = WatchCreateRequest::default();
+    if matches!(plan.workload, Workload::Kubernetes(_)) {
+        (request.key, request.range_end) = prefix_range(plan.space.prefix());
+        request.prev_kv = true;
+    } else {
+        request.key = plan.space.key(0);
+    }
+    request
 }
 
 fn failed(status: Status) -> CommandError {

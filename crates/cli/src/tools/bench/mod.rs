@@ -14,14 +14,15 @@
 //! [`grpc_client`]). It scans responses instead of decoding them ([`grpc_client::wire`]), and its threads
 //! share nothing ([`workers`]).
 //!
-//! Memory depends on the number of clients and threads, not on the number of operations. Only `txn` keeps a
-//! revision for each key.
+//! Memory depends on the number of clients and threads, not on the number of operations. Only `txn` and
+//! `kubernetes` keep a revision for each key.
 
 pub mod args;
 pub mod client;
 pub mod fan_out;
 pub mod grpc_client;
 pub mod keys;
+pub mod kubernetes;
 pub mod load;
 pub mod plan;
 pub mod prepare;

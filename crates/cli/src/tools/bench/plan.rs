@@ -1,11 +1,13 @@
 //! The settings of a run, read from the command line.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::args::{Args, Consistency, DistributionKind, KeyArgs, LoadArgs, Preload, Target, WorkloadArgs};
 use super::keys::{Distribution, KeySpace};
+use super::kubernetes;
 use super::schedule::{End, Length};
 use crate::terminal::args::parse_duration;
 use crate::terminal::error::CommandError;
@@ -31,6 +33,7 @@ pub enum Workload {
     LeaseGrant,
     /// Renew a lease; each client has its own.
     LeaseKeepAlive,
+    Kubernetes(kubernetes::Settings),
 }
 
 #[derive(Debug, Clone)]
@@ -70,6 +73,7 @@ impl Plan {
         };
         let ttl_s = match &args.workload {
             WorkloadArgs::LeaseGrant(lease) | WorkloadArgs::LeaseKeepAlive(lease) => lease.ttl as i64,
+            WorkloadArgs::Kubernetes { .. } => kubernetes::EVENT_TTL_S,
             _ => 0,
         };
         let (name, workload, args) = match args.workload {
@@ -93,6 +97,19 @@ impl Plan {
             WorkloadArgs::LeaseGrant(lease) => ("lease-grant", Workload::LeaseGrant, lease.common),
             WorkloadArgs::LeaseKeepAlive(lease) => {
                 ("lease-keep-alive", Workload::LeaseKeepAlive, lease.common)
+            }
+            WorkloadArgs::Kubernetes {
+                watchers,
+                lists,
+                compact_every,
+                common,
+            } => {
+                let settings = kubernetes::Settings {
+                    watchers,
+                    lists,
+                    compact_every: parse_duration("compact-every", &compact_every)?,
+                };
+                ("kubernetes", Workload::Kubernetes(settings), common)
             }
         };
         let plan = Plan {
@@ -157,8 +174,34 @@ impl Plan {
     pub fn reads(&self) -> bool {
         matches!(
             self.workload,
-            Workload::Get | Workload::Range { .. } | Workload::Txn | Workload::Mixed { .. }
+            Workload::Get
+                | Workload::Range { .. }
+                | Workload::Txn
+                | Workload::Mixed { .. }
+                | Workload::Kubernetes(_)
         )
+    }
+
+    /// Whether the workload needs the revision of each key.
+    pub fn compares_revisions(&self) -> bool {
+        matches!(self.workload, Workload::Txn | Workload::Kubernetes(_))
+    }
+
+    /// The number of watchers, and the number of streams that they share.
+    pub fn watchers_and_streams(&self) -> (u64, u64) {
+        match self.workload {
+            Workload::Watch { watchers, streams } => (watchers, streams),
+            Workload::Kubernetes(settings) => (settings.watchers, settings.watchers),
+            _ => (0, 0),
+        }
+    }
+
+    /// The sizes of the values in the key space.
+    pub fn value_sizes(&self) -> RangeInclusive<usize> {
+        match self.workload {
+            Workload::Kubernetes(_) => kubernetes::OBJECT_SIZES,
+            _ => self.value_size..=self.value_size,
+        }
     }
 
     /// The number of keys at which an operation may start. A range must end within the key space.
@@ -270,6 +313,7 @@ mod tests {
             "put --rate nan",
             "put --duration 0s",
             "put --key-size 8",
+            "kubernetes --compact-every soon",
             "range --keys 11 --key-space 10",
             "get --distribution zipf --skew=-1",
         ] {

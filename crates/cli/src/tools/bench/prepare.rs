@@ -17,7 +17,7 @@ use super::grpc_client::GrpcClient;
 use super::grpc_client::call_timeout::CallTimeout;
 use super::grpc_client::connection::{Method, SharedConnection};
 use super::keys::DataGenerator;
-use super::plan::{Plan, Workload};
+use super::plan::Plan;
 use super::workers::Workers;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -45,7 +45,7 @@ pub async fn prepare(workers: &Workers, shared: &Shared) -> Result<(), CommandEr
         output::error_line(format!("preloading {} keys", plan.space.size));
         write_all(&connections, shared).await?;
     }
-    if plan.workload == Workload::Txn {
+    if plan.compares_revisions() {
         read_revisions(connections[0], shared).await?;
     }
     Ok(())
@@ -84,7 +84,7 @@ async fn write_all(connections: &[&Arc<SharedConnection>], shared: &Shared) -> R
 }
 
 fn batch_size(plan: &Plan) -> u64 {
-    let pair = plan.space.key(0).len() + plan.value_size;
+    let pair = plan.space.key(0).len() + plan.value_sizes().end();
     let fits = BATCH_BYTES / pair.max(1);
     (fits as u64).clamp(1, BATCH_KEYS)
 }

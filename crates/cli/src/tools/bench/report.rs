@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 
+use super::kubernetes;
 use super::plan::{Plan, Workload};
 use super::processes::Usage;
 use super::schedule::End;
@@ -21,8 +22,11 @@ pub struct BenchResults {
     /// The length of the measured interval.
     pub elapsed: Duration,
     pub stats: LoadStats,
-    /// For `watch`: the writes, and the number of missing events.
-    pub writes: Option<(LoadStats, u64)>,
+    /// For `watch`: the writes.
+    pub writes: Option<LoadStats>,
+    /// For workloads with watchers.
+    pub events_missing: Option<u64>,
+    pub kubernetes: Option<kubernetes::Results>,
     /// Operations that were due, but for which no client was free.
     pub not_started: u64,
     /// Resource usage of this process.
@@ -76,12 +80,15 @@ impl SecondStats {
 }
 
 impl Report {
-    /// Errors of operations and of watched writes.
+    /// Errors of operations, watched writes and watchers.
     fn errors(&self) -> LoadStats {
         let mut all = LoadStats::default();
         all.add(&self.results.stats);
-        if let Some((writes, _)) = &self.results.writes {
+        if let Some(writes) = &self.results.writes {
             all.add(writes);
+        }
+        if let Some(kubernetes) = &self.results.kubernetes {
+            all.add(&kubernetes.watch_events);
         }
         all
     }
@@ -135,6 +142,11 @@ impl Report {
             Workload::Mixed { reads } => json!({"serializable": plan.serializable, "reads": reads}),
             Workload::Watch { watchers, streams } => json!({"watchers": watchers, "streams": streams}),
             Workload::LeaseGrant | Workload::LeaseKeepAlive => json!({"ttl_s": plan.ttl_s}),
+            Workload::Kubernetes(settings) => json!({
+                "watchers": settings.watchers,
+                "lists": settings.lists,
+                "compact_every_s": settings.compact_every.as_secs_f64(),
+            }),
             Workload::Put | Workload::Txn => json!({}),
         };
         if let (Some(settings), Value::Object(own)) = (settings.as_object_mut(), own) {
@@ -178,9 +190,24 @@ impl Report {
             "per second",
             grouped(per_second(stats.completed, self.results.elapsed)),
         );
-        if let Some((writes, missing)) = &self.results.writes {
+        if let Some(writes) = &self.results.writes {
             row("writes", grouped(writes.completed as f64));
-            row("events missing", grouped(*missing as f64));
+        }
+        if let Some(kubernetes) = &self.results.kubernetes {
+            row("compactions", grouped(kubernetes.compactions as f64));
+            for (name, stats) in [
+                ("lists", &kubernetes.lists),
+                ("watch events", &kubernetes.watch_events),
+            ] {
+                row(name, grouped(stats.completed as f64));
+                row(
+                    &format!("{name} p99"),
+                    format!("{} ms", milliseconds(stats.percentile_ms(99.0))),
+                );
+            }
+        }
+        if let Some(missing) = self.results.events_missing {
+            row("events missing", grouped(missing as f64));
         }
         if stats.missed > 0 {
             row("missed", grouped(stats.missed as f64));
@@ -237,11 +264,15 @@ impl Printable for Report {
         field("not_started", json!(self.results.not_started));
         field("errors", json!(self.errors().errors));
         field("latency_ms", latency_json(stats));
-        if let Some((writes, missing)) = &self.results.writes {
-            field(
-                "writes",
-                json!({"operations": writes.completed, "latency_ms": latency_json(writes)}),
-            );
+        if let Some(writes) = &self.results.writes {
+            field("writes", part_json(writes));
+        }
+        if let Some(kubernetes) = &self.results.kubernetes {
+            field("compactions", json!(kubernetes.compactions));
+            field("lists", part_json(&kubernetes.lists));
+            field("watch_events", part_json(&kubernetes.watch_events));
+        }
+        if let Some(missing) = self.results.events_missing {
             field("events_missing", json!(missing));
         }
         field(
@@ -263,6 +294,11 @@ impl Printable for Report {
     fn table(&self) -> Option<String> {
         Some(table(&[self.plan.name, ""], self.rows()))
     }
+}
+
+/// A part of a workload that is also reported separately.
+fn part_json(stats: &LoadStats) -> Value {
+    json!({"operations": stats.completed, "latency_ms": latency_json(stats)})
 }
 
 fn latency_json(stats: &LoadStats) -> Value {
@@ -338,6 +374,8 @@ mod tests {
                 seconds: vec![SecondStats::of(1, &stats)],
                 stats,
                 writes: None,
+                events_missing: None,
+                kubernetes: None,
                 not_started: 7,
                 own: usage(0.01),
                 servers: vec![(11, usage(0.2)), (12, usage(0.1))],

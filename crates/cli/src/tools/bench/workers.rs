@@ -11,7 +11,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tonic::metadata::AsciiMetadataValue;
 
 use super::grpc_client::connection::SharedConnection;
-use super::plan::{Plan, Workload};
+use super::plan::Plan;
 use super::stats::LoadStats;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
@@ -32,7 +32,8 @@ pub struct Workers {
 impl Workers {
     /// Starts the threads and distributes their connections evenly over the endpoints.
     pub async fn open(context: &Context, plan: &Plan, endpoints: &[String]) -> Result<Workers, CommandError> {
-        let count = plan.threads.min(plan.clients.max(watch_streams(plan)));
+        let (_, streams) = plan.watchers_and_streams();
+        let count = plan.threads.min(plan.clients.max(streams));
         let per_worker = match plan.connections {
             Some(connections) => connections.div_ceil(count),
             None => endpoints.len() as u64,
@@ -73,13 +74,6 @@ impl Workers {
             all.add(&lock(&worker.stats).take());
         }
         all
-    }
-}
-
-fn watch_streams(plan: &Plan) -> u64 {
-    match plan.workload {
-        Workload::Watch { streams, .. } => streams,
-        _ => 0,
     }
 }
 

@@ -42,6 +42,8 @@ pub enum Method {
     Range,
     /// `KV.Txn`
     Txn,
+    /// `KV.Compact`
+    Compact,
     /// `Lease.LeaseGrant`
     Grant,
     /// `Lease.LeaseKeepAlive`, a stream
@@ -52,10 +54,11 @@ pub enum Method {
 
 impl Method {
     /// Indexed by the enum's discriminants.
-    const PATHS: [&'static str; 6] = [
+    const PATHS: [&'static str; 7] = [
         "/etcdserverpb.KV/Put",
         "/etcdserverpb.KV/Range",
         "/etcdserverpb.KV/Txn",
+        "/etcdserverpb.KV/Compact",
         "/etcdserverpb.Lease/LeaseGrant",
         "/etcdserverpb.Lease/LeaseKeepAlive",
         "/etcdserverpb.Watch/Watch",
