@@ -10,11 +10,12 @@ ARG PGO=0
 WORKDIR /src
 # Build the dependencies first, without our sources, so that they are rebuilt only when Cargo.lock changes.
 COPY Cargo.toml Cargo.lock ./
+COPY crates/base2histogram crates/base2histogram
 COPY crates/cli/Cargo.toml crates/cli/
 COPY crates/client/Cargo.toml crates/client/
 COPY crates/proto/Cargo.toml crates/proto/
 COPY crates/transport/Cargo.toml crates/transport/
-RUN for crate in . crates/*; do mkdir $crate/src && touch $crate/src/lib.rs; done \
+RUN for crate in . crates/*; do mkdir -p $crate/src && touch $crate/src/lib.rs; done \
     && echo 'fn main() {}' | tee src/main.rs > crates/proto/build.rs \
     && if [ ${PGO} = 1 ]; then cargo fetch --locked; else cargo build --locked --profile ${PROFILE} --bin pontoon; fi
 COPY proto proto
@@ -23,7 +24,8 @@ COPY src src
 COPY examples examples
 COPY bench bench
 # The `dev` profile builds into `debug`.
-RUN touch crates/proto/build.rs crates/*/src/lib.rs src/lib.rs src/main.rs \
+RUN touch crates/proto/build.rs crates/cli/src/lib.rs crates/client/src/lib.rs crates/proto/src/lib.rs \
+        crates/transport/src/lib.rs src/lib.rs src/main.rs \
     && mkdir -p /out \
     && if [ ${PGO} = 1 ]; then \
         { ! command -v rustup >/dev/null || rustup component add llvm-tools; } \

@@ -181,6 +181,15 @@ async fn lease_with_many_keys_does_not_stall_consensus() {
     assert_eq!(consensus_stalls(url).await, 0);
 }
 
+/// Cargo only warns if the patch in `crates/base2histogram` stops matching, which would add 26 MiB.
+#[tokio::test]
+async fn idle_member_allocates_little_memory() {
+    let cluster = Cluster::start(1).await;
+    cluster.client(0).put("key", "value").await.unwrap();
+    let resident = memory_mib(&cluster, 0, "RssAnon");
+    assert!(resident < 24, "{resident} MiB are resident");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_values_do_not_keep_large_log_entries_in_memory() {
     const MEGABYTES: u64 = 500;
