@@ -140,7 +140,7 @@ impl Shared {
 #[derive(Clone)]
 pub struct Wal {
     shared: Arc<Shared>,
-    jobs: Sender<Job>,
+    jobs: Arc<Mutex<Sender<Job>>>,
     thread: Arc<Mutex<Option<Thread<io::Result<()>>>>>,
     dir: PathBuf,
 }
@@ -157,7 +157,7 @@ impl Wal {
         let thread = IoThread::spawn(thread, shared.clone(), queue)?;
         Ok(Wal {
             shared,
-            jobs,
+            jobs: Arc::new(Mutex::new(jobs)),
             thread: Arc::new(Mutex::new(Some(thread))),
             dir: dir.to_path_buf(),
         })
@@ -171,16 +171,15 @@ impl Wal {
     /// Appends entries, which must directly follow the last entry. They are readable when this returns.
     /// `done` is called when they are on disk.
     pub fn append(&self, entries: Vec<(u64, Bytes)>, done: DurableCallback) {
-        let mut index = self.shared.lock();
-        let entries = entries
-            .into_iter()
-            .map(|(at, bytes)| (Record::Entry(at, bytes.clone()), index.push(at, bytes)));
-        let records = entries.collect();
-        // Send while holding the lock, so that jobs are queued in call order.
-        self.send(Job {
-            records,
-            done: Some(done),
-            close: false,
+        self.submit(|index| {
+            let entries = entries
+                .into_iter()
+                .map(|(at, bytes)| (Record::Entry(at, bytes.clone()), index.push(at, bytes)));
+            Job {
+                records: entries.collect(),
+                done: Some(done),
+                close: false,
+            }
         });
     }
 
@@ -191,35 +190,38 @@ impl Wal {
 
     /// Saves the vote; `done` is called when it is on disk.
     pub fn save_vote(&self, vote: Bytes, done: DurableCallback) {
-        let mut index = self.shared.lock();
-        index.vote = Some(vote.clone());
-        self.send(Job {
-            records: vec![(Record::Vote(vote), 0)],
-            done: Some(done),
-            close: false,
+        self.submit(|index| {
+            index.vote = Some(vote.clone());
+            Job {
+                records: vec![(Record::Vote(vote), 0)],
+                done: Some(done),
+                close: false,
+            }
         });
     }
 
     /// Removes the entries after `last`, or all entries if it is `None`. The truncation reaches the disk
     /// before any later append.
     pub fn truncate_after(&self, last: Option<u64>) {
-        let mut index = self.shared.lock();
-        index.truncate(last);
-        self.send(Job {
-            records: vec![(Record::Truncate(last), 0)],
-            done: None,
-            close: false,
+        self.submit(|index| {
+            index.truncate(last);
+            Job {
+                records: vec![(Record::Truncate(last), 0)],
+                done: None,
+                close: false,
+            }
         });
     }
 
     /// Removes the entries up to `upto`, which a durable snapshot covers.
     pub fn purge(&self, upto: u64, log_id: Bytes) {
-        let mut index = self.shared.lock();
-        index.purge(upto, log_id.clone());
-        self.send(Job {
-            records: vec![(Record::Purge(upto, log_id), 0)],
-            done: None,
-            close: false,
+        self.submit(|index| {
+            index.purge(upto, log_id.clone());
+            Job {
+                records: vec![(Record::Purge(upto, log_id), 0)],
+                done: None,
+                close: false,
+            }
         });
     }
 
@@ -232,8 +234,7 @@ impl Wal {
 
     /// Calls `done` when all earlier operations are on disk.
     pub fn sync(&self, done: DurableCallback) {
-        let _in_order = self.shared.lock();
-        self.send(Job {
+        self.submit(|_| Job {
             records: Vec::new(),
             done: Some(done),
             close: false,
@@ -322,7 +323,7 @@ impl Wal {
 
     /// Writes and syncs the queued jobs, marks the log as closed, and stops the I/O thread.
     pub fn close(&self) -> io::Result<()> {
-        self.send(Job {
+        self.submit(|_| Job {
             records: Vec::new(),
             done: None,
             close: true,
@@ -335,9 +336,14 @@ impl Wal {
         }
     }
 
-    /// Queues a job. If the I/O thread has exited, the log has failed or was closed, and the job fails.
-    fn send(&self, job: Job) {
-        if let Err(rejected) = self.jobs.send(job)
+    /// Changes the index, and queues the job that makes the change durable. If the I/O thread has exited, the
+    /// log has failed or was closed, and the job fails.
+    fn submit(&self, change: impl FnOnce(&mut Index) -> Job) {
+        // The queue's lock keeps jobs in the order of their changes. The index is unlocked before the I/O
+        // thread is woken, which would otherwise block on it at once.
+        let jobs = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let job = change(&mut self.shared.lock());
+        if let Err(rejected) = jobs.send(job)
             && let Some(done) = rejected.0.done
         {
             done(Err(io::Error::other("the write-ahead log is closed")));
