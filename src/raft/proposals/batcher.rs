@@ -14,6 +14,7 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
 use prost::Message;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::forwarded::ProposalOutcome;
@@ -26,6 +27,8 @@ use crate::tasks::batch::gather;
 const QUEUE_CAPACITY: usize = 65_536;
 /// Maximum commands per batch.
 const BATCH_MAX: usize = 4096;
+/// The longest result of [`encode_time`].
+const MAX_TIME_LEN: usize = 16;
 
 type Responder = ProgressResponder<Types, ClientWriteResult<Types>>;
 
@@ -34,7 +37,8 @@ pub type WriteResultReceiver = oneshot::Receiver<ClientWriteResult<Types>>;
 
 struct Proposal {
     leader: Option<LeaderId>,
-    command: Bytes,
+    /// Has spare capacity for the time.
+    command: Vec<u8>,
     responder: Responder,
 }
 
@@ -46,9 +50,12 @@ pub struct ProposalBatcher {
 impl ProposalBatcher {
     /// Starts the task that sends batches to openraft. It ends when this is dropped, or when Raft has
     /// stopped.
-    pub fn start(raft: Raft) -> Self {
+    ///
+    /// The task runs on openraft's runtime, where forwarded commands also arrive, so that these do not cross
+    /// threads on their way to the log.
+    pub fn start(raft: Raft, consensus: &Handle) -> Self {
         let (queue, proposals) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(run_batches(raft, proposals));
+        consensus.spawn(run_batches(raft, proposals));
         ProposalBatcher { queue }
     }
 
@@ -56,9 +63,12 @@ impl ProposalBatcher {
     /// leader, in that term.
     pub async fn propose(&self, leader: Option<LeaderId>, command: Bytes) -> WriteResultReceiver {
         let (responder, result) = ProgressResponder::complete_only();
+        // The caller's thread makes the copy, so that large commands do not delay consensus.
+        let mut copy = Vec::with_capacity(command.len() + MAX_TIME_LEN);
+        copy.extend_from_slice(&command);
         let proposal = Proposal {
             leader,
-            command,
+            command: copy,
             responder,
         };
         // If Raft has stopped, the responder is dropped, which closes the receiver.
@@ -71,10 +81,10 @@ async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Proposal>) {
     let mut proposals = Vec::new();
     while gather(&mut queue, &mut proposals, BATCH_MAX).await {
         let time = encode_time(SystemTime::now());
-        for proposal in proposals.drain(..) {
-            let command = [&proposal.command[..], &time].concat();
+        for mut proposal in proposals.drain(..) {
+            proposal.command.extend_from_slice(&time);
             let mut write = raft
-                .write(CommandBytes(command.into()))
+                .write(CommandBytes(proposal.command.into()))
                 .responder(proposal.responder);
             if let Some(leader) = proposal.leader {
                 write = write.with_leader(leader);

@@ -277,7 +277,7 @@ impl Replica {
         ));
         let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
-        let batcher = ProposalBatcher::start(raft.clone());
+        let batcher = ProposalBatcher::start(raft.clone(), &options.consensus);
         let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.election);
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
         let inner = Inner {

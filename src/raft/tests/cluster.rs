@@ -137,7 +137,7 @@ impl Cluster {
             self.timing.election / 2,
         );
         Member {
-            proposals: ProposalBatcher::start(raft.clone()),
+            proposals: ProposalBatcher::start(raft.clone(), &tokio::runtime::Handle::current()),
             raft,
             reader,
             forwarded_proposals,
