@@ -203,7 +203,7 @@ impl Server {
                 .await
             {
                 // The member that rejected the write may have applied more entries than this one.
-                Err(Error::AuthOldRevision) => self.barrier.wait_linearizable().await?,
+                Err(Error::AuthOldRevision) => Box::pin(self.barrier.wait_linearizable()).await?,
                 response => return response,
             }
         }

@@ -7,6 +7,7 @@
 //!
 //! Without a leader, or if no quorum confirms it, the read index is fetched again until the read times out.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -73,17 +74,12 @@ impl ReadBarrier {
         let index = index
             .map_err(|interrupted| error(interrupted, Error::Timeout))?
             .map_err(|_| Error::Stopped)?;
-        if is_injected(InjectedBug::ReadBeforeApply) {
+        if self.replica.has_applied(index) || is_injected(InjectedBug::ReadBeforeApply) {
             return Ok(());
         }
+        phase.switch(Phase::Apply);
         let mut applied = self.replica.applied();
-        let is_reached = |applied: &u64| {
-            if *applied < index {
-                phase.switch(Phase::Apply);
-            }
-            *applied >= index
-        };
-        let reached = async { applied.wait_for(is_reached).await.is_ok() };
+        let reached = pin!(async { applied.wait_for(|applied| *applied >= index).await.is_ok() });
         match health.limit(deadline, reached).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(Error::Stopped),

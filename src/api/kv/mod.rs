@@ -97,7 +97,8 @@ impl Api {
                     let api = self.clone();
                     let read = read.clone();
                     let attempt = async move { api.try_read(size, &read).await };
-                    long_work.read(size, attempt).await.flatten()
+                    // Boxed to keep the future of a short read small.
+                    Box::pin(long_work.read(size, attempt)).await.flatten()
                 }
             };
             match (attempt.map_err(status)?, size.next()) {

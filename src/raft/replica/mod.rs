@@ -441,6 +441,11 @@ impl Replica {
         Ok(())
     }
 
+    /// Whether the entry at `index` is applied on this member.
+    pub fn has_applied(&self, index: u64) -> bool {
+        *self.inner.applied.borrow() >= index
+    }
+
     /// The index that must be applied before a linearizable read that begins now. Fails on a follower.
     pub async fn read_index(&self) -> Result<LogId, ReadIndexError> {
         self.inner.read_indexes.read_index().await

@@ -229,7 +229,7 @@ impl Authenticator {
         match (&credentials.token, common_name, &self.jwt) {
             _ if !auth.enabled() => Ok(Caller::default()),
             (Some(token), _, None) => self.simple_token_caller(token).await,
-            (Some(token), _, Some(jwt)) => self.jwt_caller(jwt.verify(token)?).await,
+            (Some(token), _, Some(jwt)) => Box::pin(self.jwt_caller(jwt.verify(token)?)).await,
             (None, Some(name), _) => Ok(Caller {
                 user: name.clone(),
                 revision: auth.revision(),
@@ -279,9 +279,12 @@ impl Authenticator {
             .rsplit_once('.')
             .and_then(|(_, index)| index.parse::<u64>().ok());
         let index = index.ok_or(Error::InvalidAuthToken)?;
+        if *self.applied.borrow() >= index {
+            return Ok(());
+        }
         let mut applied = self.applied.clone();
-        let waited = tokio::time::timeout(self.timeout, applied.wait_for(|applied| *applied >= index)).await;
-        match waited {
+        let waited = tokio::time::timeout(self.timeout, applied.wait_for(|applied| *applied >= index));
+        match Box::pin(waited).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(Error::Stopped),
             Err(_) => Err(Error::InvalidAuthToken),

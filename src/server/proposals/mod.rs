@@ -14,6 +14,7 @@
 
 pub mod forwarder;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -162,30 +163,40 @@ impl Proposer {
         // Whether an attempt is in flight, so that the outcome is unknown if the request ends now.
         let mut is_in_flight = false;
         let began = Instant::now();
-        let attempts = async {
-            let mut backoff = LeaderBackoff::default();
-            let mut now = began;
-            loop {
-                is_in_flight = true;
-                match self.propose_once(proposal.clone(), now).await {
-                    Ok(reply) => return reply.0,
-                    Err(ProposeError::Unknown(why)) => {
-                        tracing::debug!(%why, "a proposal's outcome is unknown");
-                        return Err(Error::TimeoutConnectionLost);
-                    }
-                    Err(ProposeError::NotProposed(_)) => is_in_flight = false,
-                }
-                let waiting = phase(Phase::WaitLeader);
-                backoff.wait(&self.replica).await;
-                drop(waiting);
-                now = Instant::now();
-            }
-        };
         let deadline = began + self.limits.timeout;
-        match self.replica.health().limit(deadline, attempts).await {
+        let response = {
+            let attempts = pin!(self.propose_with_retries(&proposal, began, &mut is_in_flight));
+            self.replica.health().limit(deadline, attempts).await
+        };
+        match response {
             Ok(response) => response,
             Err(_) if is_in_flight => Err(Error::Timeout),
             Err(_) => Err(Error::NoLeader),
+        }
+    }
+
+    /// Retries for as long as the command is definitely not proposed.
+    async fn propose_with_retries(
+        &self,
+        proposal: &Proposal,
+        mut now: Instant,
+        is_in_flight: &mut bool,
+    ) -> Result<Response, Error> {
+        let mut backoff = LeaderBackoff::default();
+        loop {
+            *is_in_flight = true;
+            match self.propose_once(proposal.clone(), now).await {
+                Ok(reply) => return reply.0,
+                Err(ProposeError::Unknown(why)) => {
+                    tracing::debug!(%why, "a proposal's outcome is unknown");
+                    return Err(Error::TimeoutConnectionLost);
+                }
+                Err(ProposeError::NotProposed(_)) => *is_in_flight = false,
+            }
+            let waiting = phase(Phase::WaitLeader);
+            Box::pin(backoff.wait(&self.replica)).await;
+            drop(waiting);
+            now = Instant::now();
         }
     }
 

@@ -148,6 +148,11 @@ impl QuotaGuard {
         if cost == 0 || self.try_charge(cost) {
             return Ok(());
         }
+        // Boxed to keep the future of every write small.
+        Box::pin(self.admit_when_full(cost)).await
+    }
+
+    async fn admit_when_full(&self, cost: u64) -> Result<(), Error> {
         // Space may have been freed. After a defragmentation, the next put must not raise the alarm again.
         self.refresh();
         if self.try_charge(cost) || self.reclaim(cost).await {

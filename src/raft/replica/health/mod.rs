@@ -181,16 +181,26 @@ impl Health {
 
     /// Awaits a request until `deadline`, or until this member is unavailable, so that its client can move
     /// on. Every request gets half an election timeout, as the member may be recovering.
+    ///
+    /// Every request allocates and moves this future, so it is kept small: the caller pins the request, and
+    /// the rare wait after the grace period is boxed.
     pub async fn limit<T>(
         &self,
         deadline: Instant,
-        request: impl Future<Output = T>,
+        mut request: impl Future<Output = T> + Unpin,
     ) -> Result<T, Interrupted> {
-        let mut request = std::pin::pin!(request);
         let grace = deadline.min(Instant::now() + self.timing.election / 2);
         if let Ok(response) = tokio::time::timeout_at(grace, &mut request).await {
             return Ok(response);
         }
+        Box::pin(self.limit_after_grace(deadline, request)).await
+    }
+
+    async fn limit_after_grace<T>(
+        &self,
+        deadline: Instant,
+        request: impl Future<Output = T>,
+    ) -> Result<T, Interrupted> {
         let mut unavailable = self.unavailable.subscribe();
         tokio::select! {
             biased;
