@@ -3,6 +3,9 @@
 a container image; and the source archive, a CycloneDX bill of materials, and checksums.
 
 Needs cargo, git and dpkg-deb. An architecture whose toolchain is missing is skipped with a message.
+
+The release binary for this machine's architecture is built with profile-guided optimization (bench/pgo), which needs
+`rustup component add llvm-tools`. Other architectures cannot run the training load here, and are built without it.
 """
 
 from __future__ import annotations
@@ -84,6 +87,14 @@ def build(architecture: Architecture, profile: str) -> Path:
     if not is_native:
         directory /= architecture.target
     return directory / ("debug" if profile == "dev" else profile) / "pontoon"
+
+
+def build_with_pgo() -> Path:
+    """Builds a static release binary for this machine, with profile-guided optimization."""
+    binary = ROOT / "target/pgo/pontoon-static"
+    flags = [*os.environ.get("RUSTFLAGS", "").split(), *STATIC]
+    run(ROOT / "bench/pgo", "--output", binary, env={"RUSTFLAGS": " ".join(flags)})
+    return binary
 
 
 def documents(binary: Path, directory: Path) -> None:
@@ -275,6 +286,7 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=ROOT / "dist", help="output directory, which is emptied first [dist]")
     names = [architecture.rust for architecture in ARCHITECTURES]
     parser.add_argument("--only", choices=names, help="build for only this architecture")
+    parser.add_argument("--no-pgo", action="store_true", help="skip profile-guided optimization, which compiles twice")
     options = parser.parse_args()
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     output: Path = options.output.absolute()
@@ -290,7 +302,8 @@ def main() -> None:
             if missing := missing_tool(architecture):
                 print(f"{architecture.rust} is skipped: it needs {missing}")
                 continue
-            binary = build(architecture, options.profile)
+            use_pgo = architecture in native and options.profile in ("release", "dist") and not options.no_pgo
+            binary = build_with_pgo() if use_pgo else build(architecture, options.profile)
             if documented is None:
                 documented = Path(work) / "documents"
                 # Only a native binary can generate them.
