@@ -2,7 +2,7 @@
 """Measures what large requests cost the small ones of other clients, on three members with 300,000 keys.
 
 First the p99 of small puts and gets, alone and while 50 clients read all keys again and again. Then the slowest small put
-beside one request for all keys, through each door. All clients ask the leader, and share this machine with the members.
+concurrent request for all keys, through each door. All clients ask the leader, and share this machine with the members.
 
 Needs Python 3.10, nothing else. Only processes started here are ended.
 """
@@ -141,7 +141,7 @@ def beside_readers(measurement: Measurement, repetitions: int, length_s: float) 
 
 
 def beside_one_request(measurement: Measurement) -> Iterator[str]:
-    yield "\n| beside one request for all keys | slowest put, ms |\n|---|---|"
+    yield "\n| concurrent request for all keys | slowest put, ms |\n|---|---|"
     for name, path, body in LARGE:
         request = large_request(measurement.leader()[0] + path, body)
         yield "| %s | %.0f |" % (name, measurement.slowest_put_beside(request))
