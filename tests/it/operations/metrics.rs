@@ -336,10 +336,14 @@ async fn peer_metrics_count_traffic_and_drop_removed_members() {
     let pair = format!("{{Local=\"{me}\",Remote=\"{peer}\"}}");
     let active = format!("etcd_network_active_peers{pair}");
     await_sample(&cluster, leader, &active, |active| active < 0.5).await;
-    let after = page(&cluster, leader).await;
-    assert!(after[&format!("etcd_network_disconnected_peers_total{pair}")] > 0.5);
-    assert!(after[&format!("etcd_network_peer_sent_failures_total{{To=\"{peer}\"}}")] > 0.5);
-    assert!(after["etcd_server_heartbeat_send_failures_total"] > 0.5);
+    // Probes and heartbeats run on separate timers, so these counters rise in no fixed order.
+    for name in [
+        format!("etcd_network_disconnected_peers_total{pair}"),
+        format!("etcd_network_peer_sent_failures_total{{To=\"{peer}\"}}"),
+        "etcd_server_heartbeat_send_failures_total".to_string(),
+    ] {
+        await_sample(&cluster, leader, &name, |count| count > 0.5).await;
+    }
 
     let remove = MemberRemoveRequest {
         id: u64::from_str_radix(peer, 16).unwrap(),
