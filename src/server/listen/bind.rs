@@ -129,7 +129,7 @@ async fn bind_one(url: &str, flag: &str) -> anyhow::Result<Vec<Listener>> {
     let mut problem = None;
     let mut listeners = Vec::new();
     for address in resolved {
-        match Listener::tcp(address).await {
+        match Listener::tcp(address) {
             Ok(listener) => listeners.push(listener),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 bail!("{flag}: {address} is in use by another process: stop it, or choose another port")

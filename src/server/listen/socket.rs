@@ -6,8 +6,13 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use pontoon_transport::address::Stream;
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio_util::either::Either;
+
+/// The listen backlog. The kernel lowers it to `net.core.somaxconn`, and drops further connections until the
+/// member accepts some. Tokio's default of 128 is too small for clients that reconnect after a failover. For
+/// Unix sockets, Tokio already uses the kernel's limit.
+const BACKLOG: u32 = u32::MAX;
 
 /// A bound socket.
 pub enum Listener {
@@ -29,8 +34,15 @@ impl Drop for SocketFile {
 
 impl Listener {
     /// Binds a port.
-    pub async fn tcp(address: SocketAddr) -> io::Result<Listener> {
-        TcpListener::bind(address).await.map(Listener::Tcp)
+    pub fn tcp(address: SocketAddr) -> io::Result<Listener> {
+        let socket = match address {
+            SocketAddr::V4(_) => TcpSocket::new_v4()?,
+            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        // A restarted member must be able to bind while its old connections are in TIME_WAIT.
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        socket.listen(BACKLOG).map(Listener::Tcp)
     }
 
     /// Binds a Unix socket. An existing socket file is replaced if no process is listening on it, as after a

@@ -516,3 +516,24 @@ async fn grpc_responses_omit_date_and_content_length() {
     let plain = get(url, "/kv/key").await;
     assert!(plain.header("date").is_some() && plain.header("content-length") == Some("5"));
 }
+
+/// After a failover, many clients reconnect at once. The kernel drops connections that exceed the listen
+/// backlog, and their clients retry only a second later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn burst_of_connections_fits_the_listen_backlog() {
+    let kernel_limit = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+    let burst = kernel_limit.trim().parse::<usize>().unwrap().min(1000);
+    let cluster = Cluster::start(1).await;
+    let url = &cluster.members[0].client_url;
+    // A paused member accepts nothing, so even closed connections stay in the backlog.
+    cluster.pause(0);
+    for number in 0..burst {
+        let connect = TcpStream::connect(url.trim_start_matches("http://"));
+        let connected = tokio::time::timeout(PATIENCE, connect).await;
+        connected
+            .unwrap_or_else(|_| panic!("connection {number} was dropped"))
+            .unwrap();
+    }
+    cluster.resume(0);
+    assert_eq!(get(url, "/livez").await.status, 200);
+}
