@@ -13,6 +13,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::defrag::DefragCopy;
 use super::gc::GcTask;
 use super::versions::block::BlockBuilder;
+use super::versions::cache::sweep;
 use super::{NEVER_COMPACTED, PublishedState, Revision, Store};
 use crate::storage::{Batch, Error, Result, keys};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -40,6 +41,7 @@ struct Unsaved {
 #[derive(Default)]
 struct Packed {
     last: Option<Revision>,
+    count: usize,
     bytes: usize,
 }
 
@@ -118,6 +120,7 @@ impl Persister {
                     put_block(batch, &mut builder);
                 }
             }
+            packed.count += count;
             if count < VERSIONS_PER_LOCK {
                 break;
             }
@@ -134,6 +137,8 @@ impl Persister {
             inner.unsaved_bytes = inner.unsaved_bytes.saturating_sub(packed.bytes);
         }
         while self.evict_some() {}
+        sweep(&self.store.cache, packed.count);
+        sweep(&self.store.encoded_ranges, packed.count);
     }
 
     /// Evicts some persisted versions. Returns `true` if there may be more to evict.

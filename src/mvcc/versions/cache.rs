@@ -11,6 +11,12 @@
 //!         7.0* 12.0   -    -      5.1  -      9.0* 3.0        * read since the last pass: skipped once
 //!                                 ▲ hand
 //! ```
+//!
+//! The hand moves when the cache is full, and also by one slot per write ([`sweep`]). A write supersedes a
+//! version, which is then rarely read again. Without that sweep, such versions would eventually fill the
+//! cache, however small the working set is.
+
+use std::sync::{Mutex, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_proto::pb::mvccpb::KeyValue;
@@ -25,6 +31,9 @@ const PAIR_BYTES: usize = 384;
 const PAIR_OVERHEAD: usize = size_of::<KeyValue>() + 64;
 /// Items larger than this fraction of the cache are not cached.
 const MAX_FRACTION: usize = 16;
+/// Slots swept per lock acquisition.
+const SLOTS_PER_LOCK: usize = 200;
+
 #[derive(Debug)]
 struct Slot<T> {
     revision: Revision,
@@ -133,7 +142,7 @@ impl<T> ClockCache<T> {
             item: Some(Box::new(make())),
         };
         while self.bytes > self.capacity {
-            self.advance_hand(at);
+            self.advance_hand(Some(at));
         }
     }
 
@@ -155,15 +164,28 @@ impl<T> ClockCache<T> {
         self.bytes -= std::mem::take(&mut self.slots[at]).size as usize;
     }
 
-    /// Advances the hand by one slot, and evicts that slot's item unless it was read or is the newest entry.
-    fn advance_hand(&mut self, newest: usize) {
+    /// Advances the hand by one slot, and evicts that slot's item unless it was read or is the slot to `keep`.
+    fn advance_hand(&mut self, keep: Option<usize>) {
         let at = self.hand;
         self.hand = (at + 1) % self.slots.len();
         if self.slots[at].was_read {
             self.slots[at].was_read = false;
-        } else if at != newest {
+        } else if Some(at) != keep {
             self.evict(at);
         }
+    }
+}
+
+/// Advances the hand by `slots`. It makes at most one full turn, so that a large write does not evict items
+/// that were read since the last sweep.
+pub fn sweep<T>(cache: &Mutex<ClockCache<T>>, slots: usize) {
+    let lock = || cache.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut remaining = slots.min(lock().slots.len());
+    while remaining > 0 {
+        let mut cache = lock();
+        let count = remaining.min(SLOTS_PER_LOCK);
+        (0..count).for_each(|_| cache.advance_hand(None));
+        remaining -= count;
     }
 }
 
@@ -243,6 +265,21 @@ mod tests {
             assert_eq!(cache.get(revision(2)), Some(&pair(2)), "after {main}");
         }
         assert_eq!(cache.get(revision(3)), None);
+    }
+
+    #[test]
+    fn sweep_evicts_only_unread_entries() {
+        let cache = Mutex::new(ClockCache::for_pairs(1 << 20));
+        sweep(&cache, 10);
+        for main in 2..100 {
+            cache.lock().unwrap().insert_pair(revision(main), &pair(main));
+        }
+        cache.lock().unwrap().get(revision(7)).unwrap();
+        sweep(&cache, usize::MAX);
+        assert!(cache.lock().unwrap().contains(revision(7)));
+        assert_eq!(cache.lock().unwrap().bytes(), memory_size(&pair(7)));
+        sweep(&cache, usize::MAX);
+        assert_eq!(cache.lock().unwrap().bytes(), 0);
     }
 
     #[test]

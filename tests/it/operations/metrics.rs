@@ -6,7 +6,7 @@ use pontoon::pb::etcdserverpb::cluster_client::ClusterClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, HashKvRequest, HashRequest,
-    MemberRemoveRequest, SnapshotRequest,
+    MemberRemoveRequest, RangeRequest, SnapshotRequest,
 };
 
 use crate::support::cluster::{Cluster, PATIENCE};
@@ -461,6 +461,44 @@ async fn caches_stay_within_their_budget() {
             .await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_evict_cached_data_that_is_no_longer_read() {
+    const BUDGET: u32 = 256 << 10;
+    let cluster = Cluster::start_with(1, &["--cache-bytes", &BUDGET.to_string()]).await;
+    let client = cluster.client(0);
+    let put_keys = async || {
+        let puts = (0..200).map(|number| {
+            let mut client = client.clone();
+            async move { client.put(&format!("a{number}"), "v").await.unwrap() }
+        });
+        futures::future::join_all(puts).await;
+    };
+    let gauge = |cache: &str| format!("pontoon_cache_bytes{{cache=\"{cache}\"}}");
+    let cached = async || {
+        let page = page(&cluster, 0).await;
+        ["pairs", "ranges"].map(|cache| page[&gauge(cache)] as u64)
+    };
+    put_keys().await;
+    // A large value displaces those keys from the `recent` cache, so that a range reads them from disk.
+    let large = "v".repeat(BUDGET as usize);
+    client.clone().put("large", &large).await.unwrap();
+    wait_for(PATIENCE, "a range to fill both caches", || async {
+        let range = RangeRequest {
+            key: "a".into(),
+            range_end: "b".into(),
+            ..RangeRequest::default()
+        };
+        client.clone().call(Request::Range(range)).await.unwrap();
+        (!cached().await.contains(&0)).then_some(())
+    })
+    .await;
+    wait_for(PATIENCE, "writes to empty both caches", || async {
+        put_keys().await;
+        (cached().await == [0, 0]).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
