@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Measures what large requests cost the small ones of other clients, on three members with 300,000 keys.
+"""Measures how large requests delay the small requests of other clients, on three members with 300,000 keys.
 
-First the p99 of small puts and gets, alone and while 50 clients read all keys again and again. Then the slowest small put
-concurrent request for all keys, through each door. All clients ask the leader, and share this machine with the members.
+The first table has the p99 latency of small puts and gets, alone and while 50 clients continuously read all keys. The second has the
+slowest small put during a single request for all keys. All clients use the leader, and share this machine with the members.
 
-Needs Python 3.10, nothing else. Only processes started here are ended.
+Needs only Python 3.10.
 """
 
 from __future__ import annotations
@@ -62,7 +62,11 @@ class Measurement:
     def __init__(self, client: Any, cluster: Any) -> None:
         self.client, self.cluster = client, cluster
         client.await_ready(cluster)
-        client.preload(cluster, KEYS, VALUE_SIZE)
+        self.load_keys()
+
+    def load_keys(self) -> None:
+        self.client.preload(self.cluster, KEYS, VALUE_SIZE)
+        self.client.compact(self.cluster)
 
     def leader(self) -> tuple[str, int]:
         """Its URL and its term."""
@@ -133,18 +137,23 @@ def beside_readers(measurement: Measurement, repetitions: int, length_s: float) 
             beside.append(measurement.p99s(length_s))
             rates.append((measurement.sent_mb() - before) / (time.monotonic() - began))
         say("p99 alone %s, beside readers %s" % (alone[-1], beside[-1]))
-    yield "| p99, ms | alone | beside %d readers of everything | ratio |\n|---|---|---|---|" % READERS
+    yield "| p99, ms | alone | with %d clients reading all keys | ratio |\n|---|---|---|---|" % READERS
     for work in alone[0]:
         calm, busy = (statistics.median(run[work] for run in runs) for runs in (alone, beside))
         yield "| %s | %.2f | %.2f | %.1f × |" % (work, calm, busy, busy / calm)
     yield "\nThe readers get %.0f MB/s." % statistics.median(rates)
 
 
-def beside_one_request(measurement: Measurement) -> Iterator[str]:
-    yield "\n| concurrent request for all keys | slowest put, ms |\n|---|---|"
+def beside_one_request(measurement: Measurement, trials: int) -> Iterator[str]:
+    yield "\n| concurrent request for all keys | slowest put, median of %d trials, ms | worst trial, ms |\n|---|---|---|" % trials
     for name, path, body in LARGE:
-        request = large_request(measurement.leader()[0] + path, body)
-        yield "| %s | %.0f |" % (name, measurement.slowest_put_beside(request))
+        slowest = []
+        for _ in range(trials):
+            request = large_request(measurement.leader()[0] + path, body)
+            slowest.append(measurement.slowest_put_beside(request))
+            if name == "delete":
+                measurement.load_keys()
+        yield "| %s | %.0f | %.0f |" % (name, statistics.median(slowest), max(slowest))
 
 
 def main() -> None:
@@ -152,6 +161,7 @@ def main() -> None:
     parser.add_argument("--pontoon", metavar="FILE", help="the binary [built with --release]")
     parser.add_argument("--repetitions", type=int, default=15, metavar="N", help="runs of which a p99 is the median [15]")
     parser.add_argument("--seconds", type=float, default=5, metavar="S", help="how long each run measures [5]")
+    parser.add_argument("--trials", type=int, default=5, metavar="N", help="trials of each single request [5]")
     given = parser.parse_args()
     end_with_signals()
     pontoon, directory = find_pontoon(given.pontoon), data_directory("isolation-")
@@ -162,7 +172,7 @@ def main() -> None:
         measurement = Measurement(Client(pontoon), cluster)
         term = measurement.leader()[1]
         print("\n".join(beside_readers(measurement, given.repetitions, given.seconds)))
-        print("\n".join(beside_one_request(measurement)))
+        print("\n".join(beside_one_request(measurement, given.trials)))
         print("\nElections: %d." % (measurement.leader()[1] - term))
 
 
