@@ -122,7 +122,6 @@ impl Write<'_> {
         }
         let count = deleted.len() as i64;
         self.inner.live_keys -= deleted.len();
-        self.inner.recent.reserve(deleted.len());
         for (revision, key, lease) in deleted {
             let version = Version {
                 revision,

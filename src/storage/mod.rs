@@ -11,10 +11,10 @@
 //! | [`keys`] | the engine's key layout |
 //! | [`fs`] | file operations, and a simulated disk for tests |
 //! | `disk_budget` | sizes of files and reserves, scaled to the volume and the quota |
-//! | `compact_deque` | a queue whose capacity stays close to its length |
+//! | `chunked_deque` | a queue that grows without moving its elements |
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod compact_deque;
+mod chunked_deque;
 mod disk_budget;
 pub mod engine;
 pub mod fs;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::compact_deque::CompactDeque;
+pub use self::chunked_deque::ChunkedDeque;
 pub use self::disk_budget::DiskBudget;
 pub use self::engine::dirs::EngineDirs;
 pub use self::engine::memory::MemoryEngine;

@@ -14,7 +14,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 
 use super::block::Version;
 use crate::mvcc::revision::Revision;
-use crate::storage::CompactDeque;
+use crate::storage::ChunkedDeque;
 
 /// Memory overhead of a version: its slot in the queue, and the approximate overhead of the buffer that holds
 /// its key and value.
@@ -24,9 +24,9 @@ const OVERHEAD: usize = size_of::<Version>() + 100;
 /// pair), so that positions stay valid.
 #[derive(Default)]
 pub struct RecentVersions {
-    versions: CompactDeque<Version>,
+    versions: ChunkedDeque<Version>,
     /// For each main revision, the number of versions before it, modulo 2^32.
-    starts: CompactDeque<u32>,
+    starts: ChunkedDeque<u32>,
     /// The main revision of the first element of `starts`.
     first_main: i64,
     /// Number of versions evicted from the queue, modulo 2^32.
@@ -52,11 +52,6 @@ impl RecentVersions {
     /// The revision of the newest version.
     pub fn newest(&self) -> Option<Revision> {
         self.versions.back().map(|version| version.revision)
-    }
-
-    /// Reserves capacity for `count` more versions.
-    pub fn reserve(&mut self, count: usize) {
-        self.versions.reserve(count);
     }
 
     /// Adds the newest version.
@@ -105,7 +100,7 @@ impl RecentVersions {
             ..after
         };
         self.versions
-            .range(self.position(beyond)..)
+            .iter_from(self.position(beyond))
             .take_while(move |version| version.revision <= until)
             .filter(|version| !is_gap(version))
     }
@@ -196,7 +191,7 @@ mod tests {
                 7 => drop(recent.pop(revision)),
                 _ => {}
             }
-            model = model.split_off(&recent.versions[0].revision);
+            model = model.split_off(&recent.versions.front().unwrap().revision);
             for probe in &probes {
                 assert_eq!(recent.get(*probe), model.get(probe), "{probe:?}");
                 let until = super::tests::revision(probe.main + 9, 1);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::record::LogPosition;
-use crate::storage::CompactDeque;
+use crate::storage::ChunkedDeque;
 use crate::storage::fs::File;
 
 /// The contents of the log. Entries are `first..=last`.
@@ -55,13 +55,13 @@ pub(super) struct Index {
     pub(super) committed: Option<Bytes>,
     pub(super) purged: Option<(u64, Bytes)>,
     pub(super) first: u64,
-    pub(super) slots: CompactDeque<EntrySlot>,
+    pub(super) slots: ChunkedDeque<EntrySlot>,
     pub(super) appends: u64,
     /// A committed log id that is not on disk yet, and the sequence number of the last append before it.
     pub(super) unsaved_committed: Option<(Bytes, u64)>,
     /// The newest entries. They are stored apart from `slots`, because only a small fraction of the entries
     /// is cached.
-    pub(super) cached: CompactDeque<Bytes>,
+    pub(super) cached: ChunkedDeque<Bytes>,
     pub(super) cached_bytes: usize,
     pub(super) files: BTreeMap<u64, Arc<dyn File>>,
     pub(super) bytes_written: u64,
