@@ -2,27 +2,29 @@
 ARG BUILDER=rust:1-bookworm
 ARG RUNTIME=debian:bookworm-slim
 
+# The inputs of the dependency build. Some storage drivers scan the whole image after each step, so these steps
+# run on an empty image instead of the large builder.
+FROM scratch AS manifests
+LABEL pontoon.stage=build
+COPY Cargo.toml Cargo.lock /
+COPY crates/base2histogram /crates/base2histogram
+COPY crates/cli/Cargo.toml /crates/cli/
+COPY crates/client/Cargo.toml /crates/client/
+COPY crates/proto/Cargo.toml /crates/proto/
+COPY crates/transport/Cargo.toml /crates/transport/
+
 FROM ${BUILDER} AS build
 LABEL pontoon.stage=build
-ARG PROFILE=release
-# Set to 1 for profile-guided optimization (bench/pgo), which triples the build time.
-ARG PGO=0
+# Set PGO to 1 for profile-guided optimization (bench/pgo), which triples the build time.
+ARG PROFILE=release PGO=0
 WORKDIR /src
 # Build the dependencies first, without our sources, so that they are rebuilt only when Cargo.lock changes.
-COPY Cargo.toml Cargo.lock ./
-COPY crates/base2histogram crates/base2histogram
-COPY crates/cli/Cargo.toml crates/cli/
-COPY crates/client/Cargo.toml crates/client/
-COPY crates/proto/Cargo.toml crates/proto/
-COPY crates/transport/Cargo.toml crates/transport/
+COPY --from=manifests / ./
 RUN for crate in . crates/*; do mkdir -p $crate/src && touch $crate/src/lib.rs; done \
     && echo 'fn main() {}' | tee src/main.rs > crates/proto/build.rs \
     && if [ ${PGO} = 1 ]; then cargo fetch --locked; else cargo build --locked --profile ${PROFILE} --bin pontoon; fi
-COPY proto proto
-COPY crates crates
-COPY src src
-COPY examples examples
-COPY bench bench
+# .dockerignore selects the sources.
+COPY . .
 # The `dev` profile builds into `debug`.
 RUN touch crates/proto/build.rs crates/cli/src/lib.rs crates/client/src/lib.rs crates/proto/src/lib.rs \
         crates/transport/src/lib.rs src/lib.rs src/main.rs \
