@@ -247,7 +247,7 @@ fn serve_peers(
         .add_service(TakeoverService::server(replica.identity().clone(), bootstrap))
         .prepare()
         .into_axum_router();
-    let service = MeteredService::new(routes, replica.metrics().clone());
+    let service = MeteredService::new(listen::grpc_only::GrpcOnly(routes), replica.metrics().clone());
     let _on_its_runtime = environment.consensus.handle().enter();
     let sockets = sockets.into_iter().map(Socket::on_current_runtime);
     listen::serve(

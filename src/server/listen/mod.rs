@@ -10,11 +10,13 @@
 //! * TCP keepalive detects connections whose peer has disappeared.
 //!
 //! [`bind`] opens the sockets ([`socket`]), [`certificates`] sets up TLS, and [`authority`] works around a
-//! bug in etcd's Go client. Warnings that a client can trigger repeatedly are rate-limited ([`warnings`]).
+//! bug in etcd's Go client. [`grpc_only`] keeps web browsers off the peer port. Warnings that a client can
+//! trigger repeatedly are rate-limited ([`warnings`]).
 
 mod authority;
 pub mod bind;
 pub mod certificates;
+pub mod grpc_only;
 mod socket;
 mod warnings;
 

@@ -2,6 +2,7 @@
 
 mod disk;
 mod noise;
+mod peer_port;
 mod reach;
 mod start;
 

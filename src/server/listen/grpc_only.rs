@@ -1,0 +1,63 @@
+//! Refuses every request that a web browser could have sent.
+//!
+//! Any process that can reach the peer port is trusted as a member, and a browser on the same machine or
+//! network can reach it on behalf of any web page. A page can POST arbitrary bytes as `text/plain` without a
+//! CORS preflight, and tonic decodes a request regardless of its protocol and content type. So a request
+//! needs:
+//!
+//! * HTTP/2, which browsers use only over TLS.
+//! * A gRPC content type, which a page can set for another origin only after a preflight.
+//! * No `Origin` header. Browsers add one to every POST, even to the page's own origin, so this also stops
+//!   DNS rebinding.
+
+use std::task::{Context, Poll};
+
+use futures::future::{Either, Ready, ready};
+use http::{Request, Response, StatusCode, Version, header};
+use tower::Service;
+
+/// Passes gRPC requests on to the inner service, and responds to all others with an HTTP error.
+#[derive(Clone)]
+pub struct GrpcOnly<S>(pub S);
+
+impl<S, B, A> Service<Request<B>> for GrpcOnly<S>
+where
+    S: Service<Request<B>, Response = Response<A>>,
+    A: From<&'static str>,
+{
+    type Response = S::Response;
+    type Error = S::Error;
+    type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let Some(status) = refusal(&request) else {
+            return Either::Left(self.0.call(request));
+        };
+        let mut response = Response::new(A::from(
+            "this is the peer port, which accepts only gRPC from other members: use the client port\n",
+        ));
+        *response.status_mut() = status;
+        Either::Right(ready(Ok(response)))
+    }
+}
+
+fn refusal<B>(request: &Request<B>) -> Option<StatusCode> {
+    let headers = request.headers();
+    let content_type = headers.get(header::CONTENT_TYPE).map(|value| value.as_bytes());
+    if headers.contains_key(header::ORIGIN) {
+        Some(StatusCode::FORBIDDEN)
+    } else if request.version() != Version::HTTP_2 {
+        Some(StatusCode::HTTP_VERSION_NOT_SUPPORTED)
+    } else if !matches!(
+        content_type,
+        Some(b"application/grpc" | b"application/grpc+proto")
+    ) {
+        Some(StatusCode::UNSUPPORTED_MEDIA_TYPE)
+    } else {
+        None
+    }
+}
