@@ -2,6 +2,9 @@
 # With Prometheus and Grafana (http://127.0.0.1:3000): docker compose --profile monitoring up.
 # With a continuous archive in the volume `archive`: docker compose --profile archive up.
 # With two read replicas (127.0.0.1:32389 and 127.0.0.1:32399): docker compose --profile replicas up.
+#
+# The cluster has no authentication, so all ports are published on 127.0.0.1. To accept connections from other
+# machines, set PONTOON_PUBLISH_ADDRESS to another IP address of this host.
 x-node: &node
   image: ${PONTOON_IMAGE:-pontoon:dev}
   init: true
@@ -35,9 +38,9 @@ services:
     environment:
       <<: *voter-env
       PONTOON_NAME: node1
-      PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:2379
+      PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:2379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node1:2380
-    ports: ["2379:2379"]
+    ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:2379:2379"]
     volumes: ["node1:/var/lib/pontoon"]
   node2:
     <<: *node
@@ -45,9 +48,9 @@ services:
     environment:
       <<: *voter-env
       PONTOON_NAME: node2
-      PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:22379
+      PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:22379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node2:2380
-    ports: ["22379:2379"]
+    ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:22379:2379"]
     volumes: ["node2:/var/lib/pontoon"]
   node3:
     <<: *node
@@ -55,9 +58,9 @@ services:
     environment:
       <<: *voter-env
       PONTOON_NAME: node3
-      PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:32379
+      PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:32379
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://node3:2380
-    ports: ["32379:2379"]
+    ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:32379:2379"]
     volumes: ["node3:/var/lib/pontoon"]
   replica1:
     <<: *node
@@ -66,10 +69,10 @@ services:
     environment:
       <<: *replica-env
       PONTOON_NAME: replica1
-      PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:32389
+      PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:32389
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://replica1:2380
     depends_on: [node1, node2, node3]
-    ports: ["127.0.0.1:32389:2379"]
+    ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:32389:2379"]
     volumes: ["replica1:/var/lib/pontoon"]
   replica2:
     <<: *node
@@ -78,10 +81,10 @@ services:
     environment:
       <<: *replica-env
       PONTOON_NAME: replica2
-      PONTOON_ADVERTISE_CLIENT_URLS: http://localhost:32399
+      PONTOON_ADVERTISE_CLIENT_URLS: http://${PONTOON_PUBLISH_ADDRESS:-localhost}:32399
       PONTOON_INITIAL_ADVERTISE_PEER_URLS: http://replica2:2380
     depends_on: [node1, node2, node3]
-    ports: ["127.0.0.1:32399:2379"]
+    ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:32399:2379"]
     volumes: ["replica2:/var/lib/pontoon"]
   archiver:
     <<: *node
@@ -98,7 +101,7 @@ services:
   prometheus:
     image: ${PROMETHEUS_IMAGE:-prom/prometheus:v2.53.0}
     profiles: [monitoring]
-    ports: ["127.0.0.1:9090:9090"]
+    ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:9090:9090"]
     volumes:
       - ./deploy/prometheus:/etc/prometheus:ro
       - prometheus:/prometheus
@@ -106,10 +109,10 @@ services:
     image: ${GRAFANA_IMAGE:-grafana/grafana:11.1.0}
     profiles: [monitoring]
     environment:
-      # Anonymous users can view the dashboards. The port is reachable only from this machine.
+      # Anonymous users can view the dashboards.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_DASHBOARDS_DEFAULT_HOME_DASHBOARD_PATH: /var/lib/grafana/dashboards/dashboard.json
-    ports: ["127.0.0.1:3000:3000"]
+    ports: ["${PONTOON_PUBLISH_ADDRESS:-127.0.0.1}:3000:3000"]
     volumes:
       - ./deploy/grafana/provisioning:/etc/grafana/provisioning:ro
       - ./deploy/grafana/dashboard.json:/var/lib/grafana/dashboards/dashboard.json:ro

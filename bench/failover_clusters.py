@@ -172,7 +172,7 @@ class ComposeCluster:
         self.addresses: list[Address] = [("127.0.0.1", port) for port in free_ports(3)]
         published = iter(f'"{address}:{port}:{CLIENT_PORT}"' for address, port in self.addresses)
         original = (ROOT / "docker-compose.yml").read_text()
-        text, replaced = re.subn(rf'"\d+:{CLIENT_PORT}"', lambda _: next(published), original, count=3)
+        text, replaced = re.subn(rf'"\S+:{CLIENT_PORT}"', lambda _: next(published), original, count=3)
         if replaced != 3:
             raise Failed(f"docker-compose.yml publishes {replaced} client ports instead of 3")
         file = directory / "docker-compose.yml"
