@@ -14,7 +14,7 @@ aarch64) debian=arm64 ;;
 esac
 (cd "$packages" && sha256sum --quiet -c SHA256SUMS)
 docker image inspect debian:bookworm-slim >/dev/null 2>&1 || docker pull -q debian:bookworm-slim >/dev/null 2>&1 ||
-    scripts/standin-images.sh
+    scripts/standin-images.sh runtime
 
 source=$(mktemp -d)
 tar -xzf "$packages"/pontoon-*-source.tar.gz -C "$source" --strip-components 1
@@ -41,14 +41,15 @@ serves() { # CONTAINER
 begin pontoon-package --network none -v "$packages:/packages:ro" debian:bookworm-slim sleep 600
 inside() { docker exec -i pontoon-package sh -eu; }
 inside <<END
-dpkg -i /packages/pontoon_*_$debian.deb | tail -n 2
+dpkg -i /packages/pontoon_*_$debian.deb
 test "\$(stat -c %U:%a /var/lib/pontoon)" = pontoon:700
 su -s /bin/sh pontoon -c 'pontoon serve --config-file /etc/pontoon/pontoon.toml >/tmp/log 2>&1 & echo \$! >/tmp/pid'
 END
 serves pontoon-package
 inside <<END
 pontoon put hello world
-pontoon-backup && ls pontoon-*.db
+pontoon-backup
+ls pontoon-*.db
 kill \$(cat /tmp/pid)
 echo 'name = "mine"' >/etc/pontoon/pontoon.toml
 dpkg -i /packages/pontoon_*_$debian.deb >/dev/null
@@ -56,8 +57,9 @@ test "\$(cat /etc/pontoon/pontoon.toml)" = 'name = "mine"'
 dpkg -r pontoon >/dev/null
 test ! -e /usr/bin/pontoon
 test -e /etc/pontoon/pontoon.toml
-dpkg -P pontoon | tail -n 1
-test ! -e /etc/pontoon/pontoon.toml && test -d /var/lib/pontoon/data
+dpkg -P pontoon
+test ! -e /etc/pontoon/pontoon.toml
+test -d /var/lib/pontoon/data
 END
 echo "the Debian package installs, serves, keeps settings, and goes"
 
@@ -99,7 +101,8 @@ probe() { # PATH: as the kubelet asks
         "exec 3<>/dev/tcp/127.0.0.1/2381 && printf 'GET $1 HTTP/1.0\r\n\r\n' >&3 && head -n 1 <&3 | grep -q ' 200 '" 2>/dev/null
 }
 for _ in $(seq 60); do ! probe /readyz || break; done
-probe /readyz && probe /livez
+probe /readyz
+probe /livez
 pki=/etc/kubernetes/pki/etcd
 as_apiserver() {
     docker exec pontoon-kubeadm etcdctl --endpoints https://127.0.0.1:2379 --cacert "$pki/ca.crt" \
@@ -107,5 +110,8 @@ as_apiserver() {
 }
 as_apiserver put /registry/health ok >/dev/null
 test "$(as_apiserver get /registry/health --print-value-only)" = ok
-! docker exec pontoon-kubeadm etcdctl --endpoints https://127.0.0.1:2379 --cacert "$pki/ca.crt" get / >/dev/null 2>&1
+if docker exec pontoon-kubeadm etcdctl --endpoints https://127.0.0.1:2379 --cacert "$pki/ca.crt" get / >/dev/null 2>&1; then
+    echo "the member accepted a client without a certificate"
+    exit 1
+fi
 echo "kubeadm's manifest starts a member that its probes and its API server find well"

@@ -3,6 +3,7 @@
 # packages, this machine's Rust toolchain, and the dependencies of Cargo.lock, so that the image is built without a
 # network. Dependencies that were built here for tests (profile dev) come along built. With a normal registry none of this is needed, and images that are there already are left alone; only a
 # look-alike that was made for other dependencies or another toolchain is made anew.
+# With the argument `runtime`, only Debian is made.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -18,7 +19,9 @@ made_for() {
 inputs=$({ rustc -vV; cat Cargo.lock "$0"; } | sha256sum | cut -c 1-16)
 missing_slim=$(have debian:bookworm-slim || echo yes)
 missing_rust=$(have rust:1-bookworm || echo yes)
-if [ -n "$(made_for rust:1-bookworm)" ] && [ "$(made_for rust:1-bookworm)" != "of $inputs" ]; then
+if [ "${1:-}" = runtime ]; then
+    missing_rust=
+elif [ -n "$(made_for rust:1-bookworm)" ] && [ "$(made_for rust:1-bookworm)" != "of $inputs" ]; then
     docker rmi -f rust:1-bookworm >/dev/null
     missing_rust=yes
 fi
