@@ -2,8 +2,8 @@
 # Are the files of deploy/ true? scripts/check-deploy.sh [path of pontoon]
 #
 # Starts one member on loopback, and looks for each metric that the rules and the dashboard name on its page; has the
-# member read the example settings; and runs promtool (rules and their tests) and systemd-analyze where they are
-# installed. tests/kubernetes checks the Helm chart.
+# member read the example settings; and runs promtool (rules and their tests) and systemd-analyze.
+# tests/kubernetes checks the Helm chart.
 set -euo pipefail
 pontoon=$(realpath "${1:-target/debug/pontoon}")
 cd "$(dirname "$0")/.."
@@ -76,18 +76,8 @@ unit() {
     systemd-analyze security --offline=true "$work/pontoon.service" | tail -n 1
 }
 
-# The tools that are there; the others are named.
-with() {
-    if command -v "$1" >/dev/null; then
-        shift
-        "$@"
-    else
-        echo "$1 is not installed: left out"
-    fi
-}
-
 start
 names
 settings
-with promtool rules
-with systemd-analyze unit
+rules
+unit
