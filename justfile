@@ -5,8 +5,12 @@ set shell := ["bash", "-euo", "pipefail", "-c"]
 # `just setup` installs here what Debian does not package.
 export PATH := justfile_directory() / "target/tools/bin" + ":" + env("PATH")
 
-# The last release, which the rolling upgrade test starts from.
-previous_release := "9576542"
+# The last release, 0.2.0, which the rolling upgrade test starts from.
+previous_release := "a7e4f08"
+previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
+
+# The Python scripts in bench/ that have type annotations.
+typed_bench_scripts := "{bar_charts,compare_*,failover*,hardship,isolation,limits,scaling*}.py"
 
 [private]
 list:
@@ -17,17 +21,26 @@ setup:
     scripts/setup.sh
 
 # Check formatting, lints, API documentation, dependencies and scripts
-check:
+check: && lint-scripts lint-rust
     cargo fmt --all --check
+
+# Run Clippy, with and without the optional features, and check the API documentation
+lint-rust:
     cargo clippy --locked --all-targets -- -D warnings
+    cargo clippy --locked --no-default-features --all-targets -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
+
+# Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
+lint-scripts:
+    shellcheck .ci/* scripts/{build-image,setup,test-programs}.sh tests/kubernetes/forward-api-server
+    actionlint
+    ruff check bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
+    cd bench && mypy --strict --follow-imports=skip {{ typed_bench_scripts }} ../scripts/package.py
+    mypy --strict tests/kubernetes/*.py
+    diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
     cargo deny --locked check bans licenses sources
     python3 -m unittest discover bench
-    ruff check bench/{bar_charts,compare_*,failover*,hardship,isolation,limits,scaling*}.py scripts/package.py tests/kubernetes
-    cd bench && mypy --strict --follow-imports=skip {bar_charts,compare_*,failover*,hardship,isolation,limits,scaling*}.py ../scripts/package.py
-    mypy --strict tests/kubernetes/*.py
-    shellcheck .ci/run scripts/setup.sh tests/kubernetes/forward-api-server
-    diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
+    .ci/test-steps.sh
 
 # Check the dependencies against the RustSec advisory database, which it downloads
 audit:
@@ -37,35 +50,47 @@ audit:
 test filter="":
     cargo test {{ filter }}
 
-# Run all other tests: long fault runs, comparisons with etcd, other clients, the browser, containers
-test-extended: test-ignored test-deploy
+# Run all other tests (needs root and Docker)
+test-extended: test-ignored test-simulator test-deploy test-packages test-compose test-kubernetes
 
-# Run the Rust tests that `cargo test` ignores
-test-ignored filter="": previous-release
-    PONTOON_PREVIOUS="$PWD/target/pontoon-{{ previous_release }}" cargo test --locked --tests {{ filter }} -- --ignored
+# Run the integration tests that `cargo test` ignores: long fault runs, etcd, other clients, the browser
+test-ignored filter="": clients previous-release
+    PONTOON_PREVIOUS={{ previous_binary }} cargo test --locked --tests --no-fail-fast {{ filter }} -- --ignored --skip simulation::
 
-# Test the deployment files, the Helm templates, the Compose cluster and the packages
-test-deploy:
-    cargo build --locked
+# Run the simulator with the fixed seeds, and check that it finds the injected bugs
+test-simulator:
+    cargo test --locked --lib simulation:: -- --ignored --nocapture --test-threads 1
+
+# Test the alerts, the dashboard, the systemd unit and the Helm templates
+test-deploy: build
     scripts/check-deploy.sh target/debug/pontoon
     target/tools/python/bin/python tests/kubernetes/test_render.py
-    scripts/compose-test.sh
-    scripts/package.py --profile dev --only "$(uname -m)" --output target/packages
+
+# Test the Debian package and the container images
+test-packages: packages
     scripts/check-packages.sh target/packages
 
-# Test the Helm chart on a single-node Kubernetes cluster, or repeat a failure from its seed (needs root)
-test-kubernetes seed="" filter="":
-    cargo build --locked
+# Test the Compose cluster with the packaged image, or with another one, such as that of `just image`
+test-compose image="": packages
+    loaded=$(docker load -qi target/packages/*-image.tar.gz | grep -o 'pontoon:.*'); \
+        PONTOON_IMAGE={{ if image == "" { "$loaded" } else { image } }} scripts/compose-test.sh
+
+# Test the Helm chart on a single-node Kubernetes cluster, with the random steps of a seed (needs root)
+test-kubernetes seed="1" filter="": build
     tests/kubernetes/sandbox.py tests/kubernetes/cluster.py target/debug/pontoon \
-        tests/kubernetes/run.py --filter='{{ filter }}' {{ if seed == "" { "" } else { "--seed=" + seed } }}
+        tests/kubernetes/run.py --filter='{{ filter }}' --seed={{ seed }}
+
+# Build the Dockerfile into the image pontoon:dev
+image:
+    scripts/build-image.sh
 
 # Run randomized tests `factor` times as long, or repeat a failure from its seed
 stress filter factor="10" seed="":
-    PONTOON_STRESS={{ factor }} {{ if seed == "" { "" } else { "PONTOON_SEED=" + seed } }} \
+    PONTOON_PREVIOUS={{ previous_binary }} PONTOON_STRESS={{ factor }} {{ if seed == "" { "" } else { "PONTOON_SEED=" + seed } }} \
         cargo test --tests {{ filter }} -- --include-ignored --nocapture
 
-# Run the simulator for some time, with consecutive seeds
-simulate seconds="60" first_seed="1" *cargo_flags:
+# Search for failing simulator seeds for some time, from a random seed or from the given one
+simulate seconds="60" first_seed=`od -An -N4 -tu4 /dev/urandom | xargs` *cargo_flags:
     PONTOON_SEED={{ first_seed }} PONTOON_SIMULATION_SECONDS={{ seconds }} \
         cargo test --lib {{ cargo_flags }} simulated_clusters -- --ignored --nocapture
 
@@ -94,15 +119,22 @@ bench *args:
 package:
     scripts/package.py
 
-# Builds the last release from Git history. It shares the target directory, to reuse the dependencies.
+# Compiles the workspace and its tests. The images contain no C library, so the binary is also linked statically.
+[private]
+build:
+    cargo test --locked --no-run
+    cargo rustc --locked -p pontoon --bin pontoon -- -C target-feature=+crt-static -C strip=symbols
+    mv target/debug/pontoon target/pontoon-static
+    cargo test --locked --no-run --quiet
+
+[private]
+packages: build
+    DPKG_DEB_COMPRESSOR_LEVEL=0 scripts/package.py --binary target/pontoon-static --output target/packages
+
+[private]
+clients:
+    scripts/test-programs.sh clients
+
 [private]
 previous-release:
-    #!/usr/bin/env bash
-    set -euo pipefail
-    binary=target/pontoon-{{ previous_release }}
-    [ ! -x "$binary" ] || exit 0
-    source=$(mktemp -d)
-    trap 'rm -rf "$source"' EXIT
-    git archive {{ previous_release }} | tar -x --touch -C "$source"
-    cargo build --locked --manifest-path "$source/Cargo.toml" --target-dir target --features tokio/test-util
-    mv target/debug/pontoon "$binary"
+    scripts/test-programs.sh previous {{ previous_release }}

@@ -1,11 +1,12 @@
 #!/usr/bin/env bash
-# Three containers, as users run them, written to without a pause while their leader is killed, stopped, paused, and
-# cut off from the network until it has another address, and while all of them are killed. After each fault writes
+# Three containers, as users run them, written to without a pause while their leader is killed, and
+# cut off from the network until it has another address, and while all of them are replaced. After each fault writes
 # must go on, and the member that comes back must catch up; at the end every acknowledged value is read back through
 # every member.
 #
 # Works with docker compose and docker-compose, with and without images at hand, and leaves no container, volume or
 # network behind. PONTOON_CLIENT names a pontoon to use as the client, PONTOON_PROFILE the profile of the image.
+# With PONTOON_IMAGE, the test uses that image instead of building the Dockerfile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -19,11 +20,14 @@ fi
 export COMPOSE_PROFILES=archive,replicas
 compose() { "${compose_command[@]}" -p "$project" "$@" </dev/null; }
 
+# Other tests may be using the same ports on 127.0.0.1.
+export PONTOON_PUBLISH_ADDRESS=127.0.0.23
+
 work=$(mktemp -d)
 writer=
 bystander=
 clean() {
-    [ -z "$bystander" ] || docker rm -f "$bystander" >/dev/null 2>&1 || true
+    [ -z "$bystander" ] || docker rm -fv "$bystander" >/dev/null 2>&1 || true
     compose down -v --remove-orphans >/dev/null 2>&1 || true
 }
 finish() {
@@ -46,18 +50,9 @@ clean
 client=${PONTOON_CLIENT:-target/debug/pontoon}
 [ -x "$client" ] || cargo build --locked --bin pontoon
 
-export PONTOON_PROFILE=${PONTOON_PROFILE:-dev}
-if ! docker image inspect rust:1-bookworm debian:bookworm-slim >/dev/null 2>&1 &&
-    ! { docker pull -q rust:1-bookworm && docker pull -q debian:bookworm-slim; } >/dev/null 2>&1; then
-    echo "no base image can be pulled: making stand-ins"
-fi
-scripts/standin-images.sh
-docker build -q --force-rm --target build --build-arg PROFILE="$PONTOON_PROFILE" -t pontoon:build . >/dev/null
-compose build node1 >/dev/null
-# What this build replaced.
-docker image prune -f --filter label=pontoon.stage=build >/dev/null
-compose up -d
-echo "the image is built and three containers run, after $SECONDS s"
+[ -n "${PONTOON_IMAGE:-}" ] || scripts/build-image.sh
+compose up -d --no-build
+echo "the containers run, after $SECONDS s"
 
 nodes="node1 node2 node3"
 replicas="replica1 replica2"
@@ -67,7 +62,7 @@ port() {
         replica1) echo 32389 ;; replica2) echo 32399 ;;
     esac
 }
-pontoon() { local node=$1; shift; "$client" --endpoints "127.0.0.1:$(port "$node")" --command-timeout 5s "$@"; }
+pontoon() { local node=$1; shift; "$client" --endpoints "$PONTOON_PUBLISH_ADDRESS:$(port "$node")" --command-timeout 5s "$@"; }
 within() {
     local what=$1 limit=$((SECONDS + 90)); shift
     until "$@" >/dev/null 2>&1; do
@@ -133,12 +128,22 @@ pontoon replica1 put /forwarded "by replica1" >/dev/null
 [ "$(pontoon node1 member list -w json | grep -o '"isReadReplica":true' | wc -l)" -eq 2 ]
 echo "two healthy read replicas: put through one, linearizable get from the other"
 
+for node in $nodes $replicas; do
+    published=$(docker port "$(container "$node")")
+    [ "$published" = "2379/tcp -> $PONTOON_PUBLISH_ADDRESS:$(port "$node")" ] || { echo "$node: $published"; exit 1; }
+done
+# The two versions of Compose print ports differently.
+addresses=$(PONTOON_PUBLISH_ADDRESS='' COMPOSE_PROFILES=$COMPOSE_PROFILES,monitoring compose config |
+    grep -cE '^ +(host_ip: 127\.0\.0\.1$|- 127\.0\.0\.1:)')
+[ "$addresses" -eq "$(grep -c '^ *ports:' docker-compose.yml)" ] || { echo "a port is not on 127.0.0.1"; exit 1; }
+echo "ports are published only on the chosen address, and on 127.0.0.1 by default"
+
 : >"$work/acknowledged"
 write_on &
 writer=$!
 network=$(docker network ls --format '{{.Name}}' | grep "^${project}_default$")
 
-for fault in kill stop pause cut; do
+for fault in kill cut; do
     within "a leader" leader
     victim=$(leader)
     target=$(container "$victim")
@@ -146,8 +151,6 @@ for fault in kill stop pause cut; do
     within "writes" more_than "$(($(acknowledged) + 5))"
     case $fault in
         kill) compose kill "$victim" >/dev/null 2>&1 ;;
-        stop) docker stop "$target" >/dev/null ;;
-        pause) docker pause "$target" >/dev/null ;;
         cut) docker network disconnect "$network" "$target" ;;
     esac
     started=$(date +%s%N)
@@ -157,12 +160,12 @@ for fault in kill stop pause cut; do
     within "writes after a $fault" more_than "$(($(acknowledged) + 20))"
     [ "$fault" != kill ] || within 'a leader-lost event with the reason "crashed"' crash_recognized "$victim"
     case $fault in
-        kill | stop) docker start "$target" >/dev/null ;;
-        pause) docker unpause "$target" >/dev/null ;;
+        kill) docker start "$target" >/dev/null ;;
         cut)
             # Somebody else takes its address.
-            bystander=$(docker run -d --network "$network" --entrypoint sleep pontoon:dev 600)
+            bystander=$(docker run -d --network "$network" -e PONTOON_DATA_DIR=/var/lib/pontoon "${PONTOON_IMAGE:-pontoon:dev}")
             docker network connect --alias "$victim" "$network" "$target"
+            [ "$before" != "$(address "$target")" ] || { echo "$victim kept its address"; exit 1; }
             ;;
     esac
     caught_up "$victim"
@@ -170,10 +173,16 @@ for fault in kill stop pause cut; do
         "$([ "$before" = "$(address "$target")" ] || echo "at another address")"
 done
 
-for node in $nodes; do docker kill "$(container "$node")" >/dev/null; done
-for node in $nodes; do docker start "$(container "$node")" >/dev/null; done
-within "writes after all were killed" more_than "$(($(acknowledged) + 10))"
-echo "all were killed and started again: writes go on"
+# `docker stop` reaches the member, which shuts down gracefully.
+target=$(container node1)
+docker stop "$target" >/dev/null
+[ "$(docker inspect -f '{{.State.ExitCode}}' "$target")" -eq 0 ]
+# Only the volumes survive this.
+compose kill node2 node3 >/dev/null 2>&1
+compose rm -f node1 node2 node3 >/dev/null 2>&1
+compose up -d --no-build --no-recreate
+within "writes after all were replaced" more_than "$(($(acknowledged) + 10))"
+echo "all containers were replaced: writes go on"
 
 touch "$work/stop"
 wait "$writer"

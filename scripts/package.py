@@ -287,7 +287,12 @@ def main() -> None:
     names = [architecture.rust for architecture in ARCHITECTURES]
     parser.add_argument("--only", choices=names, help="build for only this architecture")
     parser.add_argument("--no-pgo", action="store_true", help="skip profile-guided optimization, which compiles twice")
+    parser.add_argument("--binary", type=Path, help="package this static binary for this machine instead of building")
     options = parser.parse_args()
+    if options.binary:
+        if options.only not in (None, os.uname().machine):
+            parser.error("--binary must be for this machine's architecture")
+        options.only = os.uname().machine
     version = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
     output: Path = options.output.absolute()
     shutil.rmtree(output, ignore_errors=True)
@@ -303,7 +308,10 @@ def main() -> None:
                 print(f"{architecture.rust} is skipped: it needs {missing}")
                 continue
             use_pgo = architecture in native and options.profile in ("release", "dist") and not options.no_pgo
-            binary = build_with_pgo() if use_pgo else build(architecture, options.profile)
+            if options.binary:
+                binary = options.binary.resolve()
+            else:
+                binary = build_with_pgo() if use_pgo else build(architecture, options.profile)
             if documented is None:
                 documented = Path(work) / "documents"
                 # Only a native binary can generate them.

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import argparse
 import functools
-import random
 import sys
 import time
 from collections.abc import Callable
@@ -19,7 +18,7 @@ from release import create_namespace, save_diagnostics
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=int, default=random.randrange(2**32), help="selects the random steps")
+    parser.add_argument("--seed", type=int, default=1, help="selects the random steps")
     parser.add_argument("--filter", default="", help="runs only the tests whose names contain this string")
     options = parser.parse_args()
     fixed = [

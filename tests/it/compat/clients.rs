@@ -2,99 +2,42 @@
 //! `tests/clients/over_json.py` uses the JSON gateway and `tests/clients/over_grpc.py` uses gRPC. Two more
 //! programs use Rust's `etcd-client` and Go's `clientv3`.
 //!
-//! The Python and Rust libraries are installed from their package registries into `target/clients`.
-//! `etcd-client` needs protoc and its include files. `clientv3` comes from Debian's `golang-etcd-server-dev`.
+//! `scripts/test-programs.sh` builds the programs and installs the Python libraries beforehand, because a
+//! compiler would disturb the tests that depend on timing.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::sync::Mutex;
 
 use crate::support::cluster::Cluster;
-use crate::support::programs::require;
 
-/// The Python packages that the scripts use.
-const LIBRARIES: [&str; 2] = ["etcd3gw==2.7.0", "aetcd==1.0.0"];
 /// Overall timeout for a client program.
 const LIMIT: Duration = Duration::from_secs(180);
 
-/// Runs a build or installation step, which must succeed.
-fn prepare(command: &mut Command) {
-    let output = command.stdin(Stdio::null()).output().unwrap();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{command:?}: {stderr}");
-}
-
-/// Builds the program in `tests/clients/rust`.
-fn rust_client() -> Command {
-    let (source, target) = directories("rust");
-    let mut build = Command::new(require("cargo"));
-    build
-        .args(["build", "--locked", "--quiet"])
-        .current_dir(source)
-        .env("PROTOC", require("protoc"))
-        .env("CARGO_TARGET_DIR", &target);
-    prepare(&mut build);
-    Command::new(target.join("debug/over-rust"))
-}
-
-/// Returns the source directory and the build directory for a language.
-fn directories(language: &str) -> (PathBuf, PathBuf) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    (
-        root.join("tests/clients").join(language),
-        root.join("target/clients").join(language),
-    )
-}
-
-/// Builds the program in `tests/clients/go`.
-fn go_client() -> Command {
-    const LIBRARIES: &str = "/usr/share/gocode";
+fn program(name: &str) -> PathBuf {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("target/programs")
+        .join(name);
     assert!(
-        Path::new(LIBRARIES).join("src/go.etcd.io/etcd/clientv3").exists(),
-        "this test needs Debian's golang-etcd-server-dev"
+        path.exists(),
+        "this test needs {}: build it with `scripts/test-programs.sh clients`",
+        path.display()
     );
-    let (source, target) = directories("go");
-    let mut build = Command::new(require("go"));
-    build
-        .args(["build", "-o"])
-        .args([target.join("over-go"), source.join("main.go")]);
-    build
-        .envs([("GO111MODULE", "off"), ("GOPATH", LIBRARIES)])
-        .env("GOCACHE", target.join("cache"));
-    prepare(&mut build);
-    Command::new(target.join("over-go"))
+    path
 }
 
 /// Returns a Python interpreter that has the client libraries installed.
-pub async fn python() -> PathBuf {
-    // The first test to get here creates the virtual environment.
-    static SETUP: Mutex<()> = Mutex::const_new(());
-    let _guard = SETUP.lock().await;
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/clients");
-    let python = dir.join("bin/python");
-    let import = Command::new(&python)
-        .args(["-c", "import etcd3gw, aetcd"])
-        .output();
-    if !import.is_ok_and(|output| output.status.success()) {
-        prepare(Command::new(require("python3")).args(["-m", "venv"]).arg(&dir));
-        prepare(
-            Command::new(&python)
-                .args(["-m", "pip", "install", "-q", "--no-input", "--timeout", "20"])
-                .args(LIBRARIES),
-        );
-    }
-    python
+pub fn python() -> PathBuf {
+    program("python/bin/python")
 }
 
 async fn run_python(script: &str) {
-    let python = python().await;
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/clients")
         .join(script);
-    let mut command = Command::new(python);
+    let mut command = Command::new(python());
     command.arg(path);
     run(script, command).await;
 }
@@ -139,25 +82,25 @@ async fn run(script: &str, command: Command) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs python3 and pip"]
+#[ignore = "needs the client programs"]
 async fn etcd3gw_survives_a_leader_kill_over_the_gateway() {
     run_python("over_json.py").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs python3 and pip"]
+#[ignore = "needs the client programs"]
 async fn aetcd_survives_a_leader_kill_over_grpc() {
     run_python("over_grpc.py").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs cargo and protoc"]
+#[ignore = "needs the client programs"]
 async fn etcd_client_survives_a_leader_kill() {
-    run("etcd-client", tokio::task::block_in_place(rust_client)).await;
+    run("etcd-client", Command::new(program("over-rust"))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs go and golang-etcd-server-dev"]
+#[ignore = "needs the client programs"]
 async fn clientv3_survives_a_leader_kill() {
-    run("clientv3", tokio::task::block_in_place(go_client)).await;
+    run("clientv3", Command::new(program("over-go"))).await;
 }

@@ -157,7 +157,7 @@ async fn lock_has_one_holder_under_member_faults() {
 #[ignore = "needs etcdctl and Python"]
 async fn lock_shared_with_etcd_clients_has_one_holder_under_member_faults() {
     let etcdctl = require("etcdctl");
-    let mut python = Command::new(python().await);
+    let mut python = Command::new(python());
     python
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/clients/locks.py"))
         .stdin(Stdio::null())

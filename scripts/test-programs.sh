@@ -1,0 +1,85 @@
+#!/usr/bin/env bash
+# Builds the programs that the extended tests run, so that no test compiles anything:
+#
+#   scripts/test-programs.sh clients           target/programs/{over-rust,over-go,python}, from tests/clients
+#   scripts/test-programs.sh previous COMMIT   target/programs/pontoon-previous, from Git history
+#
+# Each program is a link into a cache outside the clone, $XDG_CACHE_HOME/pontoon or ~/.cache/pontoon. Entries are named
+# after their inputs, so the cache can be shared between clones, and deleted at any time.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/pontoon
+python_libraries=(etcd3gw==2.7.0 aetcd==1.0.0)
+
+mkdir -p "$cache" target/programs
+cache=$(realpath "$cache")
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+# cached NAME BUILD INPUTS: runs `BUILD PATH` unless the cache has the result, and links to it.
+cached() {
+    local name=$1 build=$2 entry
+    entry=$cache/$name-$(sha256sum <<<"$(uname -m) $3 $(declare -f "$build")" | cut -c 1-16)
+    (
+        flock 9
+        # An interrupted build leaves no marker, and is repeated.
+        if [ -e "$entry/complete" ] && [ -e "$entry/$name" ]; then
+            echo "$name: found in $cache"
+        else
+            rm -rf "$entry"
+            mkdir "$entry"
+            "$build" "$entry/$name"
+        fi
+        touch "$entry/complete"
+        # Drop the versions that no clone has used for a month.
+        find "$cache" -path "$cache/$name-*/complete" -mtime +30 -printf '%h\0' | xargs -0r rm -rf
+    ) 9>"$cache/$name.lock"
+    ln -sfn "$entry/$name" "target/programs/$name"
+}
+
+rust_client() {
+    cargo build --locked --quiet --manifest-path tests/clients/rust/Cargo.toml --target-dir "$work/rust"
+    cp "$work/rust/debug/over-rust" "$1"
+}
+
+# clientv3 comes from Debian's golang-etcd-server-dev.
+go_client() {
+    GO111MODULE=off GOPATH=/usr/share/gocode GOCACHE=$work/go go build -o "$1" tests/clients/go/main.go
+}
+
+python_client() {
+    python3 -m venv "$1"
+    "$1/bin/pip" install -q --no-input --disable-pip-version-check "${python_libraries[@]}"
+}
+
+# Shares the target directory, to reuse the dependencies. That replaces target/debug/pontoon until the next build.
+previous_release() {
+    local version
+    git archive "$commit" | tar -x -C "$work"
+    cargo build --locked --manifest-path "$work/Cargo.toml" --target-dir target --bin pontoon \
+        --config profile.dev.package.pontoon.debug=false
+    mv target/debug/pontoon "$1"
+    # Cargo distinguishes the two source trees only by their versions.
+    version=$(sed -n 's/^version = "\(.*\)"/\1/p' "$work/Cargo.toml")
+    if grep -qxF "version = \"$version\"" Cargo.toml || [[ $("$1" --version) != *" $version"* ]]; then
+        echo "$commit must have an earlier version than this tree: raise the version in Cargo.toml" >&2
+        return 1
+    fi
+}
+
+case "${1:-} $#" in
+"clients 1")
+    cached python python_client "${python_libraries[*]} $(python3 -c 'import sys; print(sys.executable, sys.version)')"
+    cached over-go go_client "$(cat tests/clients/go/main.go && dpkg-query -W golang-etcd-server-dev)"
+    cached over-rust rust_client "$(cat tests/clients/rust/{Cargo.toml,Cargo.lock,src/*.rs})"
+    ;;
+"previous 2")
+    commit=$(git rev-parse --verify --quiet "$2^{commit}") ||
+        { echo "commit $2 is not in this clone: run git fetch --unshallow" >&2 && exit 1; }
+    cached pontoon-previous previous_release "$commit"
+    ;;
+*)
+    echo "usage: $0 clients | previous COMMIT" >&2
+    exit 2
+    ;;
+esac
