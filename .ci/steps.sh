@@ -1,0 +1,83 @@
+# shellcheck shell=bash
+# Runs named steps, in sequence or concurrently, and reports them in one table. A failed step stops no other step.
+
+# begin DIRECTORY: starts a run that keeps each step's log and result in DIRECTORY.
+begin() {
+    steps=$1
+    rm -rf "$steps"
+    mkdir -p "$steps"
+    : >"$steps/order"
+    trap interrupt INT TERM HUP
+}
+
+# step NAME COMMAND...: runs the command, and prints its output when it has finished.
+step() {
+    local name=$1 started=$SECONDS result=passed status=0
+    shift
+    # This stays the result if the step is killed.
+    record "$name" unfinished "$started" -
+    echo "... $name: $*"
+    # Bash starts background commands with SIGINT ignored, and the tests' children would inherit that.
+    timeout --kill-after=30 "${step_timeout:-30m}" env --default-signal "$@" </dev/null >"$steps/$name.log" 2>&1 &
+    echo $! >"$steps/$name.pid"
+    wait $! || status=$?
+    rm "$steps/$name.pid"
+    case $status in
+    0) ;;
+    124) result="TIMED-OUT" ;;
+    *) result=FAILED ;;
+    esac
+    record "$name" "$result" "$started" $((SECONDS - started))
+    {
+        flock 9
+        echo "=== $name"
+        cat "$steps/$name.log"
+        echo "--- $name: $result after $((SECONDS - started)) s"
+    } 9>"$steps/lock"
+}
+
+# step_after "NAME..." NAME COMMAND...: runs the step only if the steps that produce its inputs have passed.
+step_after() {
+    local needed
+    for needed in $1; do
+        passed "$needed" || { skip "$2" "needs $needed" && return; }
+    done
+    step "${@:2}"
+}
+
+# skip NAME REASON
+skip() { record "$1" skipped - - "$2"; }
+
+passed() { grep -qs '^passed ' "$steps/$1.result"; }
+
+# record NAME RESULT START SECONDS [REMARK]
+record() {
+    [ -e "$steps/$1.result" ] || echo "$1" >>"$steps/order"
+    echo "${*:2}" >"$steps/$1.result"
+}
+
+# Prints the table, and fails unless every step passed or was skipped.
+summary() {
+    local name result start seconds remark status=0 row='%-16s %-10s %6s %8s  %s\n'
+    # shellcheck disable=SC2059
+    printf "\n$row" step result start seconds ''
+    while read -r name; do
+        read -r result start seconds remark <"$steps/$name.result"
+        if [ "$result" != passed ] && [ "$result" != skipped ]; then
+            status=1
+            remark="see $steps/$name.log"
+        fi
+        # shellcheck disable=SC2059
+        printf "$row" "$name" "$result" "$start" "$seconds" "$remark"
+    done <"$steps/order"
+    echo "$([ "$status" = 0 ] && echo passed || echo FAILED) in $((SECONDS / 60)) min $((SECONDS % 60)) s"
+    return "$status"
+}
+
+# `timeout` passes the signal on to the step's process group.
+interrupt() {
+    trap '' INT TERM HUP
+    { jobs -p && cat "$steps"/*.pid; } 2>/dev/null | xargs -r kill 2>/dev/null || true
+    summary || true
+    exit 130
+}

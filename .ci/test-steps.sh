@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Checks that steps.sh continues after a failure, and never reports a failed, hung or killed step as a pass.
+set -euo pipefail
+cd "$(dirname "$0")"
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+
+# expect STATUS RESULTS SCRIPT
+expect() {
+    local status=0 results
+    bash -euo pipefail -c "source steps.sh; begin $work/steps; $3; wait; summary" >"$work/output" 2>&1 || status=$?
+    results=$(awk '/^step +result/ { table = 1; next } table && $2 != "in" { print $1, $2 }' "$work/output" | xargs)
+    if [ "$status: $results" != "$1: $2" ]; then
+        echo "$3: expected \"$1: $2\", but found \"$status: $results\""
+        cat "$work/output"
+        exit 1
+    fi
+}
+
+expect 0 'a passed b passed c skipped' 'step a true; step_after a b true; skip c unchanged'
+expect 1 'a FAILED b passed c skipped' 'step a false; step b true; step_after "b a" c true'
+expect 1 'a passed b FAILED' 'step a true; (step b false) & :'
+expect 1 'a TIMED-OUT' 'step_timeout=0.1; step a sleep 60'
+# shellcheck disable=SC2016
+expect 130 'a unfinished' 'step a sh -c "kill $$"; step b true'
+echo "the step runner reports every failure"
