@@ -2,12 +2,12 @@
 //! links in all documents.
 //!
 //! The word after `sh` in a block's opening fence is its kind: a third-party program that the block needs, or
-//! one of [`ELSEWHERE`]. Blocks that need a program run only in the ignored tests, so no other block may
-//! depend on them.
+//! one of [`ELSEWHERE`]. Blocks that need a program run only in the ignored tests.
 //!
-//! The blocks in README.md run in sequence against the cluster that the first one starts. Every other page
-//! starts its own members, and runs in one shell. A `text` block directly after a shell block is its expected
-//! output, in which `…` matches anything.
+//! The blocks in README.md run in sequence against the cluster that the first one starts. Those that need a
+//! program run separately, so they and the others must not depend on each other. Every other page starts its
+//! own members, and runs in one shell. A `text` block directly after a shell block is its expected output, in
+//! which `…` matches anything.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -87,12 +87,10 @@ impl Block {
     }
 }
 
-/// Returns the blocks to run. With `with_programs`, fails if a program that one of them needs is missing.
-fn runnable_blocks(document: &Path, with_programs: bool) -> Vec<Block> {
+/// Returns the selected blocks that can run here. Fails if a program that one of them needs is missing.
+fn runnable_blocks(document: &Path, is_selected: impl Fn(&Block) -> bool) -> Vec<Block> {
     let mut blocks = parse_blocks(document);
-    blocks.retain(|block| {
-        !ELSEWHERE.contains(&block.kind.as_str()) && (with_programs || block.program().is_none())
-    });
+    blocks.retain(|block| !ELSEWHERE.contains(&block.kind.as_str()) && is_selected(block));
     for program in blocks.iter().filter_map(Block::program) {
         require(program);
     }
@@ -175,21 +173,25 @@ fn start(dir: &Path, ports: &Ports, block: &str) -> Cluster {
     }
 }
 
-/// Runs the README's blocks, with or without those that need a third-party program.
-async fn follow_readme(with_programs: bool) {
+/// Starts the README's cluster, runs the selected blocks against it, and returns their kinds.
+async fn follow_readme(is_selected: impl Fn(&Block) -> bool) -> Vec<String> {
     let _ports = PORTS.lock().await;
     let _machine = machine().await;
     let ports = Ports::choose();
     let dir = memory_dir();
-    let mut cluster = None;
-    let mut has_failed_over = false;
-    for Block { kind, text, .. } in runnable_blocks(&root().join("README.md"), with_programs) {
+    let readme = root().join("README.md");
+    let starts_cluster = |block: &Block| block.text.starts_with("cargo run");
+    let _cluster = start(
+        dir.path(),
+        &ports,
+        &runnable_blocks(&readme, starts_cluster)[0].text,
+    );
+    let mut kinds = Vec::new();
+    for Block { kind, text, .. } in
+        runnable_blocks(&readme, |block| !starts_cluster(block) && is_selected(block))
+    {
         let expected = match kind.as_str() {
             "" if text == "cargo test" => continue,
-            "" if text.starts_with("cargo run") => {
-                cluster = Some(start(dir.path(), &ports, &text));
-                continue;
-            }
             "" => "OK\nhello\nworld\n",
             "break" => "OK\nhello\nstill here\n",
             "undo" => "1\nREVISION",
@@ -208,23 +210,22 @@ async fn follow_readme(with_programs: bool) {
             kind != "undo" || stdout.ends_with("Reverted 1 key at revision 4\n"),
             "{stdout}"
         );
-        has_failed_over |= kind == "break";
+        kinds.push(kind);
     }
-    assert!(
-        cluster.is_some() && has_failed_over,
-        "the README lacks the cluster or the failover block"
-    );
+    kinds
 }
 
 #[tokio::test]
 async fn readme_shell_blocks_produce_the_expected_output() {
-    follow_readme(false).await;
+    let kinds = follow_readme(|block| block.program().is_none()).await;
+    assert_eq!(kinds, ["", "undo", "break"]);
 }
 
 #[tokio::test]
 #[ignore = "needs etcdctl and curl"]
 async fn readme_blocks_with_other_programs_produce_the_expected_output() {
-    follow_readme(true).await;
+    let kinds = follow_readme(|block| block.program().is_some()).await;
+    assert_eq!(kinds, ["etcdctl", "curl"]);
 }
 
 /// Block kinds that need more than a shell: root and a running systemd, containers, or Kubernetes.
@@ -404,25 +405,12 @@ fn pages() -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
+#[ignore = "needs etcd, etcdctl, curl, openssl and ssh-keygen"]
 async fn manual_pages_produce_the_documented_output() {
     let _ports = PORTS.lock().await;
     let _machine = machine().await;
     for page in pages() {
-        follow(&page, &runnable_blocks(&page, false));
-    }
-}
-
-#[tokio::test]
-#[ignore = "needs etcd, etcdctl, curl, openssl and ssh-keygen"]
-async fn manual_pages_with_other_programs_produce_the_documented_output() {
-    let _ports = PORTS.lock().await;
-    let _machine = machine().await;
-    for page in pages() {
-        let blocks = runnable_blocks(&page, true);
-        if blocks.iter().any(|block| block.program().is_some()) {
-            follow(&page, &blocks);
-        }
+        follow(&page, &runnable_blocks(&page, |_| true));
     }
 }
 
