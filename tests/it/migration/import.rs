@@ -17,6 +17,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::etcd::Etcd;
+use crate::support::from_env;
 use crate::support::process::{await_exit, freeze, kill_and_reap, signal, spawn_logged, tail, wait_for};
 use crate::support::rpc::{Client, Request, Response, channel, everything, op, put_request};
 
@@ -299,8 +300,8 @@ async fn write_randomly(endpoint: &str, seed: u64) {
 #[ignore = "needs etcd"]
 async fn import_catches_up_with_a_source_that_keeps_writing() {
     let migration = Migration::from_etcd().await;
-    let seed = rand::random::<u32>().into();
-    println!("seed {seed}");
+    let seed = from_env("PONTOON_SEED", 1);
+    println!("PONTOON_SEED={seed}");
     migration.grant(LEASE, 600).await;
     migration.create_descending("queue").await;
     let writers = (seed..seed + 8).map(|seed| write_randomly(&migration.from, seed));
