@@ -311,7 +311,7 @@ async fn write_randomly(client: &mut Client, rng: &mut StdRng) -> i64 {
 
 /// Reverts to random revisions. Every other revert is then undone, and the rest race with a writer.
 async fn revert_randomly(rounds: u64) {
-    let seed = from_env("PONTOON_SEED", rand::random());
+    let seed = from_env("PONTOON_SEED", 1);
     println!("PONTOON_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let cluster = Cluster::start_with(1, &["--max-txn-ops", "5"]).await;

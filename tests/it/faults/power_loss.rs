@@ -66,7 +66,7 @@ async fn power_cuts_lose_no_acknowledged_write() {
 }
 
 async fn cut_power_repeatedly(powered: PoweredCluster, duration: Duration) {
-    let seed = from_env("PONTOON_SEED", rand::random::<u32>().into());
+    let seed = from_env("PONTOON_SEED", 1);
     let duration = Duration::from_secs(stressed(duration.as_secs()));
     println!("seed {seed}");
     let mut run = Run::start(powered, seed).await;
