@@ -2,8 +2,7 @@
 //!
 //! Every member has a data directory, a log file and a fault-injecting proxy in front of its peer port. Its
 //! peers connect to the proxy's address. Dropping the cluster kills its processes, and prints the end of each
-//! member's log if the test is failing. Clusters are mostly idle, so several run at a time. A
-//! timing-sensitive test takes the whole machine.
+//! member's log if the test is failing. Clusters are mostly idle, so several run at a time.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
@@ -15,6 +14,7 @@ use pontoon::pb::etcdserverpb::{MemberListRequest, MemberListResponse, StatusReq
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::http;
 use super::memory::memory_dir;
 /// Timeout for a cluster to become ready or a member to restart. It is generous because machines may be busy.
 pub use super::process::PATIENCE;
@@ -307,6 +307,26 @@ impl Cluster {
             client.status(StatusRequest::default()),
         );
         answer.await.ok()?.ok().map(tonic::Response::into_inner)
+    }
+
+    /// Returns a counter or gauge from a member's `/metrics`. `name` includes the labels.
+    pub async fn metric(&self, member: usize, name: &str) -> u64 {
+        let page = http::get(&self.members[member].client_url, "/metrics")
+            .await
+            .text();
+        let mut samples = page.lines().filter_map(|line| line.rsplit_once(' '));
+        let sample = samples.find(|(found, _)| *found == name);
+        let (_, value) = sample.unwrap_or_else(|| panic!("there is no metric {name}"));
+        value.parse().unwrap()
+    }
+
+    /// Waits until a member's counter or gauge has this value.
+    pub async fn await_metric(&self, member: usize, name: &str, value: u64) {
+        let what = format!("{name} of {} to be {value}", self.members[member].name);
+        wait_for(PATIENCE, &what, || async {
+            (self.metric(member, name).await == value).then_some(())
+        })
+        .await;
     }
 
     /// Returns the member list from one member.
