@@ -5,21 +5,9 @@
 
 use std::time::Duration;
 
-use super::{SLOW_TIMERS, await_status, grant_lease, library_client, put_through_each, term};
+use super::{SLOW_TIMERS, await_links, grant_lease, library_client, put_through_each, term};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::proxy::Link;
-
-/// Waits until every member has exchanged probes with every other one.
-async fn await_links(cluster: &Cluster) {
-    for member in 0..cluster.members.len() {
-        await_status(cluster, member, "links in both directions", |status| {
-            let links = status["links"].as_object().unwrap();
-            let is_up = |link: &serde_json::Value| link["up"] == true && link["inbound"] == true;
-            links.len() == cluster.members.len() - 1 && links.values().all(is_up)
-        })
-        .await;
-    }
-}
 
 /// Kills the leader. A write, a read and a lease renewal on each survivor must then succeed without a retry.
 async fn kill_leader(cluster: &mut Cluster) -> usize {

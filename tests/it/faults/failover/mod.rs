@@ -4,13 +4,14 @@ mod crash_detection;
 mod sick_leader;
 mod sick_machine;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::LeaseGrantRequest;
 use tokio::task::JoinHandle;
+use tonic::Code;
 
 use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::http;
+use crate::support::http::{self, Http};
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 use crate::support::rpc::{Request, Response, everything, put_request};
@@ -19,9 +20,8 @@ use crate::support::workload::get;
 /// The number of keys written during a leader failure.
 const KEYS: usize = 40;
 
-/// Puts through any member that responds, and returns the time until the put was acknowledged.
-async fn put_somewhere(cluster: &Cluster, key: &str, value: &str) -> Duration {
-    let start = Instant::now();
+/// Puts through any member that responds.
+async fn put_somewhere(cluster: &Cluster, key: &str, value: &str) {
     wait_for(PATIENCE, "a put to be acknowledged", || async {
         for member in 0..cluster.members.len() {
             let put = async { cluster.client(member).put(key, value).await };
@@ -34,7 +34,6 @@ async fn put_somewhere(cluster: &Cluster, key: &str, value: &str) -> Duration {
         None
     })
     .await;
-    start.elapsed()
 }
 
 async fn term(cluster: &Cluster, member: usize) -> u64 {
@@ -61,6 +60,18 @@ async fn await_status(
         is_met(&own["figures"]).then_some(())
     })
     .await;
+}
+
+/// Waits until every member has exchanged probes with every other one.
+async fn await_links(cluster: &Cluster) {
+    for member in 0..cluster.members.len() {
+        await_status(cluster, member, "links in both directions", |status| {
+            let links = status["links"].as_object().unwrap();
+            let is_up = |link: &serde_json::Value| link["up"] == true && link["inbound"] == true;
+            links.len() == cluster.members.len() - 1 && links.values().all(is_up)
+        })
+        .await;
+    }
 }
 
 async fn grant_lease(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
@@ -161,10 +172,9 @@ async fn members_agree_on_the_member_list() {
     }
 }
 
-/// The slowest timers allowed.
+/// The slowest timers allowed. The election timeout exceeds `PATIENCE`, so a test fails if it has to wait
+/// for that timeout, and a busy machine cannot cause an election.
 const SLOW_TIMERS: [&str; 2] = ["--election-timeout=50000", "--heartbeat-interval=100"];
-/// The shortest election timeout after a start with `SLOW_TIMERS`: 0.35 times the configured value.
-const TIMER: Duration = Duration::from_millis(17_500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
@@ -176,9 +186,7 @@ async fn restarted_cluster_does_not_wait_for_the_election_timeout() {
         for _ in 0..starts {
             (0..size).for_each(|member| cluster.kill(member));
             (0..size).for_each(|member| cluster.spawn(member));
-            let gap = put_somewhere(&cluster, "after", "2").await;
-            println!("{size} members restarted: the next write was acknowledged after {gap:?}");
-            assert!(gap < TIMER, "{size} members: the gap was {gap:?}");
+            put_somewhere(&cluster, "after", "2").await;
         }
     }
 }
@@ -205,9 +213,7 @@ async fn killed_leader_is_replaced_and_catches_up() {
     let leader = cluster.leader().await;
     put_somewhere(&cluster, "before", "1").await;
     cluster.kill(leader);
-    let gap = put_somewhere(&cluster, "while it is gone", "2").await;
-    println!("killed the leader: the next write was acknowledged after {gap:?}");
-    assert!(gap < Duration::from_secs(10), "the gap was {gap:?}");
+    put_somewhere(&cluster, "while it is gone", "2").await;
     assert_ne!(cluster.leader().await, leader);
     cluster.restart(leader).await;
     await_local(&cluster, leader, "while it is gone", "2").await;
@@ -216,18 +222,28 @@ async fn killed_leader_is_replaced_and_catches_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_transfers_leadership_on_graceful_shutdown() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
+    put_through_each(&cluster).await;
     let leader = cluster.leader().await;
-    put_somewhere(&cluster, "before", "1").await;
-    let start = Instant::now();
+    let logged = Vec::from_iter(cluster.members.iter().map(|member| member.log().len()));
     let status = cluster.terminate(leader).await;
     assert_eq!(status.code(), Some(0), "a graceful shutdown must exit with 0");
-    println!("SIGTERM: the process exited after {:?}", start.elapsed());
-    let gap = put_somewhere(&cluster, "after", "2").await;
-    println!("the next write was acknowledged {gap:?} later");
+    put_somewhere(&cluster, "after", "2").await;
+
+    let successor = cluster.leader().await;
+    let new_log = |member: usize| cluster.members[member].log().split_off(logged[member]);
+    let name = &cluster.members[successor].name;
+    let transfer = format!("started leadership transfer to {name}: this member is shutting down");
     assert!(
-        gap < Duration::from_millis(900),
-        "leadership was not transferred: the gap was {gap:?}"
+        new_log(leader).contains(&transfer),
+        "the leader did not log {transfer:?}"
+    );
+    // Only the target of a transfer skips the pre-vote.
+    let log = new_log(successor);
+    let (before_election, _) = log.split_once("started election").expect("an election");
+    assert!(
+        !before_election.contains("started pre-vote"),
+        "{name} was elected without the transfer"
     );
     cluster.restart(leader).await;
     await_local(&cluster, leader, "after", "2").await;
@@ -298,39 +314,35 @@ async fn paused_leader_serves_no_stale_read() {
     let cluster = Cluster::start(3).await;
     put_somewhere(&cluster, "key", "old").await;
     let leader = cluster.leader().await;
-    // Connect before the pause, so that the request waits in the paused process's socket buffer.
-    let mut waiting = cluster.client(leader);
-    waiting.get("key").await.unwrap();
+    let mut connection = Http::connect(&cluster.members[leader].client_url).await;
+    let range = br#"{"key":"a2V5"}"#;
+    connection.ask("POST", "/v3/kv/range", &[], range).await;
+    assert_eq!(connection.answer().await.unwrap().status, 200);
+
     cluster.pause(leader);
-    let read = tokio::spawn(async move {
-        let answer = waiting
-            .call_within(Duration::from_secs(20), get("key", false))
-            .await;
-        answer.map(|answer| match answer {
-            Response::Range(range) => range.kvs.first().map(|kv| kv.value.clone()).unwrap_or_default(),
-            other => panic!("not a range: {other:?}"),
-        })
-    });
-    let others: Vec<usize> = (0..3).filter(|member| *member != leader).collect();
+    cluster.set_link(leader, Link::Hold);
     wait_for(PATIENCE, "the others to acknowledge a put", || async {
-        let put = async { cluster.client(others[0]).put("key", "new").await };
-        tokio::time::timeout(Duration::from_secs(3), put).await.ok()?.ok()
+        cluster.client((leader + 1) % 3).put("key", "new").await.ok()
     })
     .await;
+    // Otherwise a message with the new term could overtake the read, and hide a missing quorum check.
+    (0..3).for_each(|member| cluster.set_link(member, Link::Hold));
+    // The read begins after the put was acknowledged, and waits in the paused process's socket buffer.
+    connection.ask("POST", "/v3/kv/range", &[], range).await;
     cluster.resume(leader);
-    // The first read began before the put, so it may return "old". A read that begins now must not.
-    let fresh = cluster.client(leader).get("key").await;
-    if let Ok(found) = fresh {
-        assert_eq!(
-            found.as_deref(),
-            Some("new"),
-            "the resumed leader served a stale read"
-        );
-    }
-    if let Ok(value) = read.await.unwrap() {
-        assert!(value == "new" || value == "old", "{value:?}");
-    }
-    await_local(&cluster, leader, "key", "new").await;
+    let response = connection.answer().await.unwrap();
+    assert_eq!(
+        response.json()["code"],
+        Code::Unavailable as i32,
+        "the deposed leader must reject the read: {}",
+        response.text()
+    );
+
+    (0..3).for_each(|member| cluster.set_link(member, Link::Up));
+    let found = wait_for(PATIENCE, "the old leader to serve a read", || async {
+        cluster.client(leader).get("key").await.ok()
+    });
+    assert_eq!(found.await.as_deref(), Some("new"));
 }
 
 /// Puts through every member, so that all are connected and have a leader.
@@ -340,15 +352,13 @@ async fn put_through_each(cluster: &Cluster) {
     }
 }
 
-/// Puts `count` keys concurrently through both followers, with a timeout of five seconds each.
+/// Puts `count` keys concurrently through both followers, without retries.
 fn put_through_followers(cluster: &Cluster, leader: usize, count: usize) -> JoinHandle<()> {
     let puts = (0..count).map(|number| {
         let mut client = cluster.client((leader + 1 + number % 2) % 3);
         async move {
             let put = put_request(format!("key {number}").as_bytes(), b"once");
-            let answer = client
-                .call_within(Duration::from_secs(5), Request::Put(put))
-                .await;
+            let answer = client.call_within(PATIENCE, Request::Put(put)).await;
             answer.unwrap();
         }
     });
@@ -356,18 +366,6 @@ fn put_through_followers(cluster: &Cluster, leader: usize, count: usize) -> Join
     tokio::spawn(async {
         futures::future::join_all(puts).await;
     })
-}
-
-/// Waits until a member has `count` pending proposals.
-async fn await_proposals(cluster: &Cluster, member: usize, count: usize) {
-    wait_for(PATIENCE, "pending proposals", || async {
-        let page = http::get(&cluster.members[member].client_url, "/metrics")
-            .await
-            .text();
-        let pending = format!("etcd_server_proposals_pending {count}");
-        page.lines().any(|line| line == pending).then_some(())
-    })
-    .await;
 }
 
 /// Asserts that every key exists and was put exactly once.
@@ -400,13 +398,16 @@ async fn writes_forwarded_to_a_paused_leader_apply_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_forwarded_to_a_killed_leader_apply_once() {
-    let mut cluster = Cluster::start(3).await;
+    let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
+    await_links(&cluster).await;
     let leader = cluster.leader().await;
     put_through_each(&cluster).await;
     cluster.pause(leader);
     let puts = put_through_followers(&cluster, leader, KEYS);
     // The writes have reached the leader's sockets, or are about to.
-    await_proposals(&cluster, (leader + 1) % 3, KEYS / 2).await;
+    cluster
+        .await_metric((leader + 1) % 3, "etcd_server_proposals_pending", KEYS as u64 / 2)
+        .await;
     cluster.kill(leader);
     puts.await.unwrap();
     cluster.restart(leader).await;
@@ -448,23 +449,45 @@ async fn wiped_member_rejoins_under_a_new_id() {
     await_local(&cluster, wiped, "at last", "2 of 3").await;
 }
 
+/// With these timers, a write fails if it waits for the leader to give up on the follower.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn unreachable_follower_does_not_block_writes() {
-    let cluster = Cluster::start(3).await;
-    put_somewhere(&cluster, "key", "1").await;
+    let cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
+    let leader = cluster.leader().await;
+    let [unreachable, healthy] = [(leader + 1) % 3, (leader + 2) % 3];
     for link in [Link::Cut, Link::Hold] {
-        let follower = cluster.follower().await;
-        cluster.set_link(follower, link);
-        let deadline = Instant::now() + Duration::from_secs(4);
-        let mut worst = Duration::ZERO;
-        while Instant::now() < deadline {
-            worst = worst.max(put_somewhere(&cluster, "key", &format!("{link:?}")).await);
-            tokio::time::sleep(Duration::from_millis(20)).await;
+        put_through_each(&cluster).await;
+        cluster.set_link(unreachable, link);
+        let value = format!("{link:?}");
+        for member in [leader, healthy].repeat(20) {
+            let put = Request::Put(put_request(b"key", value.as_bytes()));
+            let response = cluster.client(member).call_within(PATIENCE, put).await;
+            response.unwrap_or_else(|status| panic!("{link:?}: a write failed: {status}"));
         }
-        println!("{link:?}: the slowest write took {worst:?}");
-        assert!(worst < Duration::from_secs(3), "{link:?}: a write took {worst:?}");
-        cluster.set_link(follower, Link::Up);
-        await_local(&cluster, follower, "key", &format!("{link:?}")).await;
+        assert_ne!(local(&cluster, unreachable, "key").await.as_ref(), Some(&value));
+        cluster.set_link(unreachable, Link::Up);
+        await_local(&cluster, unreachable, "key", &value).await;
+    }
+}
+
+/// The follower receives no heartbeats, but its own requests still reach the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn unreachable_follower_does_not_depose_the_leader() {
+    for link in [Link::Cut, Link::Hold] {
+        let cluster = Cluster::start_with(3, &["--election-timeout=3000"]).await;
+        put_through_each(&cluster).await;
+        let leader = cluster.leader().await;
+        let before = term(&cluster, leader).await;
+        let [unreachable, healthy] = [(leader + 1) % 3, (leader + 2) % 3];
+        cluster.set_link(unreachable, link);
+        let name = &cluster.members[unreachable].name;
+        let refusal = format!("{name} requested a pre-vote for term {}: refused", before + 1);
+        for member in [leader, healthy] {
+            cluster.await_logged(member, &refusal).await;
+        }
+        cluster.client(healthy).put("key", "value").await.unwrap();
+        assert_eq!(term(&cluster, healthy).await, before, "{link:?}");
     }
 }
