@@ -3,15 +3,15 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
+use pontoon::pb::etcdserverpb::DeleteRangeRequest;
 use pontoon::pb::mvccpb::KeyValue;
 use pontoon::pb::v3electionpb::election_client::ElectionClient;
 use pontoon::pb::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ResignRequest,
 };
 use pontoon::pb::v3lockpb::lock_client::LockClient;
-use pontoon::pb::v3lockpb::{LockRequest, UnlockRequest};
+use pontoon::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
@@ -21,6 +21,9 @@ use crate::support::leases::{Leases, attach};
 use crate::support::process::{kill_and_reap, signal, wait_for};
 use crate::support::programs::require;
 use crate::support::rpc::{Client, Request, Response, channel, everything};
+
+/// A request that waits in a queue has two watchers: on its own key, and on the key before it.
+const WATCHERS: &str = "etcd_debugging_mvcc_watcher_total";
 
 /// A client of one member, with its own lease.
 #[derive(Clone)]
@@ -45,13 +48,17 @@ impl Participant {
         Participant::at(endpoint, lease)
     }
 
-    /// Acquires the lock and returns the key that owns it.
-    async fn lock(&mut self, name: &str) -> Result<String, Status> {
+    async fn request_lock(&mut self, name: &str) -> Result<LockResponse, Status> {
         let request = LockRequest {
             name: name.as_bytes().to_vec().into(),
             lease: self.lease,
         };
-        let key = self.lock.lock(request).await?.into_inner().key;
+        Ok(self.lock.lock(request).await?.into_inner())
+    }
+
+    /// Acquires the lock and returns the key that owns it.
+    async fn lock(&mut self, name: &str) -> Result<String, Status> {
+        let key = self.request_lock(name).await?.key;
         Ok(String::from_utf8_lossy(&key).into_owned())
     }
 
@@ -143,6 +150,13 @@ async fn await_key(cluster: &Cluster, key: &str, exists: bool) {
         (found == exists).then_some(())
     })
     .await;
+}
+
+fn delete(key: &'static str) -> Request {
+    Request::Delete(DeleteRangeRequest {
+        key: key.into(),
+        ..DeleteRangeRequest::default()
+    })
 }
 
 async fn ended<T>(waiting: JoinHandle<Result<T, Status>>) -> Result<T, Status> {
@@ -299,6 +313,7 @@ async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
     let stopped = third.locking("job");
     await_key(&cluster, "job/c", true).await;
 
+    cluster.await_metric(paused, WATCHERS, 2).await;
     cluster.pause(paused);
     pending.abort();
     let elsewhere = |member: usize, lease| Participant::at(&cluster.members[member].client_url, lease);
@@ -308,8 +323,11 @@ async fn waiters_keep_their_position_when_their_member_pauses_or_stops() {
     assert_eq!(ended(retried).await.unwrap(), "job/b");
     cluster.resume(paused);
     cluster.await_serving(paused).await;
-    // Give the member time to clean up after the first request.
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    // The member proposes its cleanup when it drops the first request, so a later write is applied after it.
+    cluster.await_metric(paused, WATCHERS, 0).await;
+    let mut client = cluster.client(paused);
+    client.call(delete("no such key")).await.unwrap();
+    assert_eq!(keys(&mut client).await, ["job/b", "job/c"]);
     assert!(!stopped.is_finished(), "the lock has two holders");
 
     let mut third = elsewhere(other, 0xc);
@@ -489,7 +507,7 @@ async fn etcdctl_shares_lock_and_election_queues() {
     assert!(key.starts_with("job/"), "{key}");
     let waiting = participant.locking("job");
     await_key(&cluster, "job/a", true).await;
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    cluster.await_metric(0, WATCHERS, 2).await;
     assert!(!waiting.is_finished(), "the lock has two holders");
     owner.interrupt();
     assert_eq!(ended(waiting).await.unwrap(), "job/a");
@@ -525,20 +543,21 @@ async fn etcdctl_shares_lock_and_election_queues() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_key_under_the_prefix_joins_the_queue() {
     let cluster = Cluster::start(1).await;
-    let participant = Participant::with_lease(&cluster, 0, 0xa).await;
+    let mut participant = Participant::with_lease(&cluster, 0, 0xa).await;
     let mut client = cluster.client(0);
     client.call(Request::Put(attach("job/foreign", 0))).await.unwrap();
     // Modifying the head key does not release the lock. Only deleting it does.
-    let waiting = participant.locking("job");
-    await_key(&cluster, "job/a", true).await;
+    let waiting = tokio::spawn(async move { participant.request_lock("job").await });
+    cluster.await_metric(0, WATCHERS, 2).await;
     client.call(Request::Put(attach("job/foreign", 0))).await.unwrap();
     client.call(Request::Put(attach("job0", 0))).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(200)).await;
     assert!(!waiting.is_finished());
-    let delete = pontoon::pb::etcdserverpb::DeleteRangeRequest {
-        key: b"job/foreign".to_vec().into(),
-        ..Default::default()
-    };
-    client.call(Request::Delete(delete)).await.unwrap();
-    assert_eq!(ended(waiting).await.unwrap(), "job/a");
+    let deleted_at = client.call(delete("job/foreign")).await.unwrap().revision();
+    let granted = ended(waiting).await.unwrap();
+    assert_eq!(granted.key, "job/a");
+    assert_eq!(
+        granted.header.unwrap().revision,
+        deleted_at,
+        "the lock was granted too early"
+    );
 }

@@ -412,6 +412,22 @@ async fn unknown_tokens_do_not_block_other_requests() {
     }
 }
 
+/// Waits until a new token has expired on every member, and with it all idle tokens that are older.
+async fn await_token_expiry(cluster: &Cluster, ttl: Duration) {
+    let token = log_in(cluster, 0, "alice", "a").await.unwrap();
+    wait_for(PATIENCE, "a token to expire", || async {
+        // Each use renews the token, so the polling interval cannot be shorter.
+        tokio::time::sleep(ttl).await;
+        let reads = (0..cluster.members.len()).map(|member| get(cluster, member, Some(&token), "a"));
+        let reads = futures::future::join_all(reads).await;
+        let mut errors = reads.into_iter().map(Result::err);
+        errors
+            .all(|error| error.is_some_and(|status| status.message() == BAD_TOKEN))
+            .then_some(())
+    })
+    .await;
+}
+
 /// A client with a password keeps working, even in a call that outlives the token TTL.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn token_expiry_is_transparent_to_clients() {
@@ -440,8 +456,16 @@ async fn token_expiry_is_transparent_to_clients() {
     let leader = LeaderRequest { name: "b".into() };
     let mut observed = watcher.observe(leader).await.unwrap();
     let waiting = tokio::spawn(async move { waiter.lock(lock()).await });
-    // Longer than the TTL of an idle token.
-    tokio::time::sleep(Duration::from_millis(2500)).await;
+    wait_for(PATIENCE, "the waiter to join the queue", || async {
+        let queue = RangeRequest {
+            key: "a/".into(),
+            range_end: "a0".into(),
+            ..RangeRequest::default()
+        };
+        (owner.range(queue).await.unwrap().count == 2).then_some(())
+    })
+    .await;
+    await_token_expiry(&cluster, Duration::from_secs(1)).await;
     let mut watch = watcher.watch(watch("a9", "", 0)).await.unwrap();
     let put = PutRequest {
         key: "a9".into(),

@@ -126,7 +126,11 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     cluster.spawn(0);
     wait_for(PATIENCE, "the old member to start", || cluster.status(0)).await;
     assert_eq!(cluster_id(&cluster, 0).await, old);
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    wait_for(PATIENCE, "the new cluster to reject its vote request", || async {
+        let is_rejection = |line: &str| line.contains("vote from n3") && line.contains("request for");
+        cluster.members[0].log().lines().any(is_rejection).then_some(())
+    })
+    .await;
     client.put("key at last", "x").await.unwrap();
     assert_eq!(cluster.status(2).await.unwrap().raft_term, term);
     cluster.kill(0);
