@@ -359,12 +359,17 @@ async fn stream_survives_half_close_and_ends_on_shutdown() {
         client.put("a", value).await.unwrap();
         assert_eq!(stream.events(1).await[0].kv.as_ref().unwrap().value, value);
     }
-    let start = std::time::Instant::now();
     let (status, end) = tokio::join!(cluster.terminate(0), stream.next());
     assert!(status.success());
-    assert_eq!(end.unwrap_err().code(), Code::Unavailable);
+    let end = end.unwrap_err();
+    assert_eq!(
+        (end.code(), end.message()),
+        (Code::Unavailable, "etcdserver: server stopped")
+    );
     assert!(
-        start.elapsed() < Duration::from_secs(4),
+        !cluster.members[0]
+            .log()
+            .contains("aborted the requests still in flight"),
         "shutdown must close open streams instead of waiting for them"
     );
 }
