@@ -360,6 +360,7 @@ impl World {
             && self.members.iter().all(|member| member.check_files().is_ok()))
         {
             if self.now > limit {
+                self.members.iter().try_for_each(Member::check_files)?;
                 return Err(format!(
                     "the cluster did not settle within {RECOVERY_LIMIT:?} of the last fault"
                 ));
