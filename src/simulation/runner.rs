@@ -4,10 +4,10 @@
 //! `docs/internals/simulation.md` explains how to select the runs.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -16,7 +16,8 @@ use super::plan::{Clients, Omissions, Plan};
 use super::world::World;
 use crate::testing::injected_bugs::{InjectedBug, inject};
 
-/// Regression seeds, each with the bug that it found. They run every time.
+/// Regression seeds, each with the bug that it found. They run every time. Add each seed that
+/// fails in `just simulate`.
 const REGRESSION_SEEDS: [u64; 4] = [
     // After a partition, the leader kept trying to send a member entries that were already purged.
     2_886_188_303,
@@ -27,10 +28,10 @@ const REGRESSION_SEEDS: [u64; 4] = [
     // A write that was forwarded to a partitioned leader waited for its timeout after a snapshot install.
     1031,
 ];
-/// How long to try seeds by default.
-const DEFAULT_SECONDS: u64 = 10;
-/// A run normally takes seconds. A stalled run is killed after this time.
-const RUN_LIMIT: Duration = Duration::from_secs(120);
+/// The other seeds that run every time.
+const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;
+/// A stalled run is killed after this time. Most runs take seconds, but some take minutes on a busy machine.
+const RUN_LIMIT: Duration = Duration::from_secs(600);
 /// The number of seeds within which an injected bug must be found.
 const MAX_SEARCH: u64 = 200;
 /// No more seeds are tried after this many failures.
@@ -52,6 +53,7 @@ struct Run {
 }
 
 /// The outcome of a run.
+#[derive(Clone)]
 struct Outcome {
     has_passed: bool,
     trace: String,
@@ -175,37 +177,72 @@ impl Run {
     }
 }
 
-/// Runs seeds on all cores until `next` returns `None` or `max_failures` runs have failed. Returns the failed
-/// runs with their traces, and the summary lines of the runs that passed.
-fn run_all(
-    entropy: &Path,
-    max_failures: usize,
-    next: impl Fn() -> Option<Run> + Sync,
-) -> (Vec<(Run, Outcome)>, Vec<String>) {
-    let failed = Mutex::new(Vec::new());
-    let passed = Mutex::new(Vec::new());
-    let has_enough_failures = || failed.lock().unwrap().len() >= max_failures;
-    let work = || {
-        while let Some(run) = next().filter(|_| !has_enough_failures()) {
-            let outcome = run.execute(entropy);
-            if outcome.has_passed {
-                let summary = outcome.trace.lines().find(|line| line.starts_with("passed"));
-                let summary = summary.unwrap_or_default().to_string();
-                passed.lock().unwrap().push(summary);
-            } else {
-                // Print immediately, as the remaining runs may take another hour.
-                let bug = run
-                    .injected_bug
-                    .map(|fault| format!(" with {fault:?}"))
-                    .unwrap_or_default();
-                println!("seed {}{bug}: {}", run.seed, reason(&outcome));
-                failed.lock().unwrap().push((run, outcome));
+/// Returns the outcome of a seed with all its faults and no injected bug. The tests share these runs.
+fn plain_outcome(seed: u64, entropy: &Path) -> Outcome {
+    static OUTCOMES: Mutex<BTreeMap<u64, Arc<OnceLock<Outcome>>>> = Mutex::new(BTreeMap::new());
+    let outcome = OUTCOMES.lock().unwrap().entry(seed).or_default().clone();
+    outcome.get_or_init(|| Run::of(seed).execute(entropy)).clone()
+}
+
+/// Calls `work` for the items in order, on all cores, until it has returned `limit` results. The calls in
+/// progress still finish, so the first `limit` results do not depend on timing.
+fn filter_map_in_parallel<T, R: Send>(
+    items: impl Iterator<Item = T> + Send,
+    limit: usize,
+    work: impl Fn(T) -> Option<R> + Sync,
+) -> Vec<R> {
+    let items = Mutex::new(items.enumerate());
+    let results = Mutex::new(BTreeMap::new());
+    let next = || {
+        let has_enough = results.lock().unwrap().len() >= limit;
+        (!has_enough).then(|| items.lock().unwrap().next())?
+    };
+    let worker = || {
+        while let Some((position, item)) = next() {
+            if let Some(result) = work(item) {
+                results.lock().unwrap().insert(position, result);
             }
         }
     };
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    std::thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(work))));
-    (failed.into_inner().unwrap(), passed.into_inner().unwrap())
+    std::thread::scope(|scope| (0..cores).for_each(|_| drop(scope.spawn(worker))));
+    results.into_inner().unwrap().into_values().collect()
+}
+
+/// Runs the seeds, and panics with the smallest form of the first run that fails.
+fn assert_seeds_pass(
+    seeds: impl Iterator<Item = u64> + Send,
+    entropy: &Path,
+    execute: impl Fn(u64) -> Outcome + Sync,
+) {
+    let began = Instant::now();
+    let passed = Mutex::new(Vec::new());
+    let failed = filter_map_in_parallel(seeds, MAX_FAILURES, |seed| {
+        let outcome = execute(seed);
+        if outcome.has_passed {
+            let summary = outcome.trace.lines().find(|line| line.starts_with("passed"));
+            passed
+                .lock()
+                .unwrap()
+                .push(summary.unwrap_or_default().to_string());
+            return None;
+        }
+        // Print immediately, as the remaining runs may take another hour.
+        println!("seed {seed}: {}", reason(&outcome));
+        Some(seed)
+    });
+    let passed = passed.into_inner().unwrap();
+    println!("{} runs passed in {} s", passed.len(), began.elapsed().as_secs());
+    print_fault_coverage(&passed);
+    if let Some(seed) = failed.first() {
+        let smallest = Run::from_env(*seed).shrink(entropy);
+        panic!(
+            "{}\n\nto replay it: {}\nwith the fix, add the seeds {failed:?} to REGRESSION_SEEDS in {}",
+            smallest.execute(entropy).trace,
+            smallest.replay_command(),
+            file!()
+        );
+    }
 }
 
 /// A one-line reason for the failure.
@@ -235,12 +272,12 @@ fn print_fault_coverage(passed: &[String]) {
 fn one_seed_passes_all_checks() {
     if std::env::var_os("PONTOON_ENTROPY").is_none() {
         let (_dir, entropy) = entropy();
-        let outcome = Run::of(1).execute(&entropy);
+        let outcome = plain_outcome(1, &entropy);
         return assert!(outcome.has_passed, "{}", outcome.trace);
     }
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        println!("broken: {panic}");
+        println!("broken: {}", panic.to_string().replace('\n', " "));
         hook(panic);
         // A panic would abort a real member's process too.
         std::process::exit(101);
@@ -275,69 +312,144 @@ fn same_seed_gives_identical_trace() {
 #[ignore = "slow"]
 fn simulated_clusters_pass_all_checks() {
     let (_dir, entropy) = entropy();
-    let run = Run::from_env;
-    let first = number("PONTOON_SEED");
-    let seconds = number("PONTOON_SIMULATION_SECONDS");
-    if let (Some(seed), None) = (first, seconds) {
-        let outcome = run(seed).execute(&entropy);
-        println!("{}", outcome.trace);
-        assert!(outcome.has_passed, "seed {seed} fails");
-        return;
-    }
-    let seconds = seconds.unwrap_or(DEFAULT_SECONDS);
-    let began = Instant::now();
-    let taken = AtomicU64::new(0);
-    let start = first.unwrap_or(1);
-    let next = || {
-        let at = taken.fetch_add(1, Ordering::Relaxed);
-        let is_due = began.elapsed() < Duration::from_secs(seconds);
-        let again = REGRESSION_SEEDS.get(at as usize).filter(|_| first.is_none());
-        again.copied().or(is_due.then_some(start + at)).map(run)
-    };
-    let (failed, passed) = run_all(&entropy, MAX_FAILURES, next);
-    let took = began.elapsed().as_secs();
-    println!("{} runs passed in {took} s, from seed {start} on", passed.len());
-    print_fault_coverage(&passed);
-    if let Some((run, _)) = failed.into_iter().next() {
-        let smallest = run.shrink(&entropy);
-        panic!(
-            "{}\n\nto replay it: {}",
-            smallest.execute(&entropy).trace,
-            smallest.replay_command()
-        );
+    let execute = |seed| Run::from_env(seed).execute(&entropy);
+    match (number("PONTOON_SEED"), number("PONTOON_SIMULATION_SECONDS")) {
+        (None, None) => {
+            let seeds = REGRESSION_SEEDS.into_iter().chain(FIXED_SEEDS);
+            assert_seeds_pass(seeds, &entropy, |seed| plain_outcome(seed, &entropy));
+        }
+        (Some(seed), None) => {
+            let outcome = execute(seed);
+            println!("{}", outcome.trace);
+            assert!(outcome.has_passed, "seed {seed} fails");
+        }
+        (first, Some(seconds)) => {
+            let first = first.unwrap_or(1);
+            println!("searching from seed {first} on");
+            let end = Instant::now() + Duration::from_secs(seconds);
+            let seeds = (first..).take_while(|_| Instant::now() < end);
+            assert_seeds_pass(seeds, &entropy, execute);
+        }
     }
 }
 
-/// Each injected bug, and a seed that finds it.
-const FOUND_BY: [(InjectedBug, u64); 27] = [
-    (InjectedBug::LeaderRestore, 13),
-    (InjectedBug::ReadWithoutQuorum, 10),
-    (InjectedBug::ReadFromFollower, 1),
-    (InjectedBug::ReadBeforeApply, 5),
-    (InjectedBug::VoteNotSaved, 1),
-    (InjectedBug::AppendBeforeDisk, 7),
-    (InjectedBug::WriteRepeated, 5),
-    (InjectedBug::LeaseForgotten, 3),
-    (InjectedBug::LeaseCutShort, 9),
-    (InjectedBug::WatchSkipsSnapshot, 25),
-    (InjectedBug::WatchSkipsGap, 25),
-    (InjectedBug::LockForAll, 2),
-    (InjectedBug::WriteForAll, 14),
-    (InjectedBug::DamageIsEnd, 37),
-    (InjectedBug::DirNotSynced, 8),
-    (InjectedBug::LogNotSynced, 8),
-    (InjectedBug::SyncErrorIgnored, 20),
-    (InjectedBug::SnapshotNotSynced, 8),
-    (InjectedBug::IndexAfterData, 1),
-    (InjectedBug::StateTrusted, 13),
-    (InjectedBug::IdReused, 3),
-    (InjectedBug::GcTrustsRecordKeys, 15),
-    (InjectedBug::GcReadsDeadRecords, 15),
-    (InjectedBug::UnusedStateLeaks, 21),
-    (InjectedBug::LogPurgedInTransit, 21),
-    (InjectedBug::SickLeaderStays, 2),
-    (InjectedBug::StampFromOwnClock, 2),
+/// A check that can fail a run.
+#[derive(Debug, Clone, Copy)]
+enum Checker {
+    /// The clients' history is linearizable.
+    History,
+    /// All members apply the same entries and revisions.
+    Agreement,
+    Stamps,
+    /// The server's assertion that a granted vote is on disk.
+    DurableVote,
+    /// No member loses entries that it has acknowledged.
+    Rollback,
+    /// No member finds damage that was not injected.
+    Damage,
+    /// Members detect the bit flips that were injected.
+    BitFlip,
+    LateExpiry,
+    EarlyExpiry,
+    Watches,
+    Locks,
+    Permissions,
+    StateDirectories,
+    LogAfterSnapshot,
+    /// Healthy members serve during a lasting fault.
+    Progress,
+}
+
+impl Checker {
+    /// Whether the failure comes from this check. Some checks are assertions in the server's process, so the
+    /// message is all that identifies them.
+    fn has_reported(self, reason: &str) -> bool {
+        let messages: &[&str] = match self {
+            Checker::History => &[
+                "had ended before",
+                "the answer should have been",
+                "no client wrote revision",
+                "two writes have revision",
+                "none of these can follow",
+            ],
+            Checker::Agreement => &[
+                "but another member applied",
+                "but another member has [",
+                "the leader has",
+                "the leader's log ends before",
+            ],
+            Checker::Stamps => &["has stamp"],
+            Checker::DurableVote => &["was granted, but"],
+            Checker::Rollback => &["has seen it durable"],
+            Checker::Damage => &["found damaged data", "is corrupt", "has lost pointers"],
+            Checker::BitFlip => &["did not detect the flipped bit"],
+            Checker::LateExpiry => &["but never expired"],
+            Checker::EarlyExpiry => &["but expired at"],
+            Checker::Watches => &["do not produce its state"],
+            Checker::Locks => &["wrote before and after another holder"],
+            Checker::Permissions => &["contradicts"],
+            Checker::StateDirectories => &["should have one state directory"],
+            Checker::LogAfterSnapshot => &["but the sender's log begins at"],
+            Checker::Progress => &["acknowledged no write"],
+        };
+        messages.iter().any(|message| reason.contains(message))
+    }
+}
+
+/// Each injected bug, the check that must report it, and a seed with which it does.
+const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
+    (InjectedBug::LeaderRestore, Checker::History, 13),
+    (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
+    (InjectedBug::ReadFromFollower, Checker::History, 1),
+    (InjectedBug::ReadBeforeApply, Checker::History, 5),
+    (InjectedBug::VoteNotSaved, Checker::DurableVote, 1),
+    (InjectedBug::AppendBeforeDisk, Checker::History, 8),
+    (InjectedBug::WriteRepeated, Checker::History, 5),
+    (InjectedBug::LeaseForgotten, Checker::LateExpiry, 3),
+    (InjectedBug::LeaseCutShort, Checker::EarlyExpiry, 9),
+    (InjectedBug::WatchSkipsSnapshot, Checker::Watches, 25),
+    (InjectedBug::WatchSkipsGap, Checker::Watches, 25),
+    (InjectedBug::LockForAll, Checker::Locks, 2),
+    (InjectedBug::WriteForAll, Checker::Permissions, 14),
+    (InjectedBug::DamageIsEnd, Checker::BitFlip, 37),
+    (InjectedBug::DirNotSynced, Checker::Damage, 8),
+    (InjectedBug::LogNotSynced, Checker::Damage, 8),
+    (InjectedBug::SyncErrorIgnored, Checker::Damage, 20),
+    (InjectedBug::SnapshotNotSynced, Checker::Damage, 8),
+    (InjectedBug::IndexAfterData, Checker::Agreement, 1),
+    (InjectedBug::StateTrusted, Checker::Agreement, 13),
+    (InjectedBug::IdReused, Checker::Rollback, 3),
+    (InjectedBug::GcTrustsRecordKeys, Checker::Damage, 15),
+    (InjectedBug::GcReadsDeadRecords, Checker::Damage, 15),
+    (InjectedBug::UnusedStateLeaks, Checker::StateDirectories, 21),
+    (InjectedBug::LogPurgedInTransit, Checker::LogAfterSnapshot, 21),
+    (InjectedBug::SickLeaderStays, Checker::Progress, 2),
+    (InjectedBug::StampFromOwnClock, Checker::Stamps, 2),
 ];
+
+/// Whether `checker` fails the run with the bug. Panics if the seed fails without the bug too.
+fn is_found(bug: InjectedBug, checker: Checker, seed: u64, entropy: &Path) -> bool {
+    let run = Run {
+        injected_bug: Some(bug),
+        ..Run::of(seed)
+    };
+    let outcome = run.execute(entropy);
+    if outcome.has_passed {
+        return false;
+    }
+    let failure = reason(&outcome);
+    if !checker.has_reported(failure) {
+        println!("seed {seed} with {bug:?} failed, but not in the {checker:?} check: {failure}");
+        return false;
+    }
+    let control = plain_outcome(seed, entropy);
+    assert!(
+        control.has_passed,
+        "seed {seed} also fails without {bug:?}: {}",
+        reason(&control)
+    );
+    true
+}
 
 /// Any change to the server's timing changes what a seed does. So if a seed no longer finds its bug, the test
 /// searches for a new seed and prints it. Keeping [`FOUND_BY`] current only saves that search.
@@ -345,20 +457,17 @@ const FOUND_BY: [(InjectedBug, u64); 27] = [
 #[ignore = "slow"]
 fn injected_bugs_are_found() {
     let (_dir, entropy) = entropy();
-    let run = |injected_bug, seed| Run {
-        seed,
-        injected_bug: Some(injected_bug),
-        ..Run::default()
-    };
-    let runs = Mutex::new(FOUND_BY.map(|(fault, seed)| run(fault, seed)).into_iter());
-    let (failed, _) = run_all(&entropy, usize::MAX, || runs.lock().unwrap().next());
-    let is_missed = |fault: &InjectedBug| failed.iter().all(|(run, _)| run.injected_bug != Some(*fault));
-    for fault in InjectedBug::ALL.into_iter().filter(is_missed) {
-        let seed = AtomicU64::new(1);
-        let next = || Some(seed.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed <= MAX_SEARCH);
-        let (failed, _) = run_all(&entropy, 1, || next().map(|seed| run(fault, seed)));
-        let first = failed.iter().map(|(run, _)| run.seed).min();
-        let first = first.unwrap_or_else(|| panic!("{fault:?} is not found in {MAX_SEARCH} seeds"));
-        println!("update FOUND_BY: (InjectedBug::{fault:?}, {first}),");
+    assert_eq!(FOUND_BY.map(|(bug, ..)| bug), InjectedBug::ALL);
+    let missed = filter_map_in_parallel(FOUND_BY.into_iter(), usize::MAX, |(bug, checker, seed)| {
+        (!is_found(bug, checker, seed, &entropy)).then_some((bug, checker))
+    });
+    for (bug, checker) in missed {
+        let seeds = filter_map_in_parallel(1..=MAX_SEARCH, 1, |seed| {
+            is_found(bug, checker, seed, &entropy).then_some(seed)
+        });
+        let Some(seed) = seeds.first() else {
+            panic!("the {checker:?} check does not find {bug:?} in {MAX_SEARCH} seeds");
+        };
+        println!("update FOUND_BY: (InjectedBug::{bug:?}, Checker::{checker:?}, {seed}),");
     }
 }
