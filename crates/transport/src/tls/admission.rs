@@ -130,7 +130,7 @@ fn name_matches(name: &str, reverse_name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, KeyPair, SanType};
+    use rcgen::{CertificateParams, CustomExtension, DnType, KeyPair, SanType};
 
     use super::*;
 
@@ -188,6 +188,20 @@ mod tests {
             assert!(rules.check_name(Some(&certificate)).is_err(), "{names:?}");
         }
         assert!(rules.check_name(None).is_err());
+    }
+
+    #[test]
+    fn constructed_dns_name_matches_no_host() {
+        let rules = Admission {
+            hosts: strings(&["localhost"]),
+            ..Admission::default()
+        };
+        for (tag, is_accepted) in [(0x82, true), (0xa2, false)] {
+            let names = [&[0x30, 11, tag, 9], &b"localhost"[..]].concat();
+            let mut params = CertificateParams::default();
+            params.custom_extensions = vec![CustomExtension::from_oid_content(&[2, 5, 29, 17], names)];
+            assert_eq!(rules.check_name(Some(&signed(params))).is_ok(), is_accepted);
+        }
     }
 
     #[tokio::test]

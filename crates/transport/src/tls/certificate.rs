@@ -1,19 +1,16 @@
 //! Parses one X.509 certificate, and rejects the malformed ones that Go's `crypto/x509` rejects.
-//!
-//! `x509-parser` is lenient by design, so it may parse a certificate that etcd rejects.
 
-use std::collections::HashSet;
 use std::fmt;
 use std::net::IpAddr;
 
 use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, ServerName};
-use x509_parser::asn1_rs::{Any, FromDer, Tag};
-use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
-use x509_parser::x509::{AttributeTypeAndValue, X509Version};
 
-use super::refusal::{Refusal, refuse};
+use super::refusal::{Refusal, because};
+use super::x509::{
+    Extension, Extensions, Fields, GeneralName, INTEGER, KeySupport, Name, Reader, SEQUENCE, constructed,
+    primitive, read_algorithm,
+};
 
 /// Limits the untrusted text in an error.
 const MAX_SUBJECT_CHARS: usize = 200;
@@ -21,83 +18,88 @@ const MAX_SUBJECT_CHARS: usize = 200;
 /// A well-formed certificate, which is not necessarily trusted.
 pub struct Certificate<'a> {
     pub der: &'a [u8],
-    pub x509: X509Certificate<'a>,
+    /// The part that the signature covers.
+    pub signed: &'a [u8],
     /// The content of the signature's `AlgorithmIdentifier`.
     pub signature_algorithm: &'a [u8],
+    pub signature: &'a [u8],
+    /// 1, 2 or 3.
+    pub version: u64,
+    /// Big-endian, and not negative.
+    pub serial: &'a [u8],
+    pub issuer: Name<'a>,
+    pub subject: Name<'a>,
+    /// Seconds since the Unix epoch.
+    pub not_before: i64,
+    pub not_after: i64,
+    /// The `SubjectPublicKeyInfo`.
+    pub public_key: &'a [u8],
+    pub key_support: KeySupport,
+    pub extensions: Extensions<'a>,
 }
 
 impl<'a> Certificate<'a> {
     pub fn parse(der: &'a CertificateDer<'_>) -> Result<Self, Refusal> {
-        let Ok(([], x509)) = x509_parser::parse_x509_certificate(der) else {
-            return Err(CertificateError::BadEncoding);
-        };
-        let algorithm = signature_algorithm(der, x509.tbs_certificate.as_ref());
-        let certificate = Certificate {
+        let fields = Fields::split(der).ok_or(CertificateError::BadEncoding)?;
+        Certificate::decode(der, &fields).map_err(|defect| {
+            let subject = Name::decode(fields.subject);
+            let certificate = subject
+                .as_ref()
+                .map_or_else(|| "a certificate".to_string(), describe);
+            because(format!("{certificate} is malformed: {defect}; reissue it"))
+        })
+    }
+
+    fn decode(der: &'a [u8], fields: &Fields<'a>) -> Result<Self, String> {
+        let version = fields.version.map_or(Some(0), |bytes| {
+            Reader::all(bytes, |version| version.count(INTEGER))
+        });
+        let version = version
+            .filter(|version| *version < 3)
+            .ok_or("its version is invalid")?
+            + 1;
+        let serial =
+            Reader::all(fields.serial, Reader::integer).filter(|serial| matches!(serial, [0..=0x7f, ..]));
+        let (not_before, not_after) = fields.decode_validity().ok_or("its validity period is invalid")?;
+        let extensions = Reader::all(fields.optional, |optional| read_extensions(optional, version));
+        let extensions = Extensions::decode(&extensions.ok_or("its list of extensions is invalid")?);
+        Ok(Certificate {
             der,
-            signature_algorithm: algorithm.ok_or(CertificateError::BadEncoding)?,
-            x509,
-        };
-        match certificate.defect() {
-            Some(defect) => refuse!("{certificate} is malformed: {defect}; reissue it"),
-            None => Ok(certificate),
-        }
+            signed: fields.signed,
+            signature_algorithm: fields.algorithm,
+            signature: signature(fields).ok_or("its signature is inconsistent")?,
+            version,
+            serial: serial.ok_or("its serial number is negative or padded")?,
+            issuer: Name::decode(fields.issuer).ok_or("its issuer is invalid")?,
+            subject: Name::decode(fields.subject).ok_or("its subject is invalid")?,
+            not_before,
+            not_after,
+            public_key: fields.public_key,
+            key_support: KeySupport::decode(fields.public_key)
+                .ok_or("its public key is invalid, too large, or on an unsupported curve")?,
+            extensions: extensions.map_err(|bad| format!("extension {bad} is invalid or repeated"))?,
+        })
     }
 
-    fn defect(&self) -> Option<String> {
-        let x509 = &self.x509;
-        let is_version_valid = match x509.version() {
-            X509Version::V1 | X509Version::V2 => x509.extensions().is_empty(),
-            version => version == X509Version::V3,
-        };
-        if !is_version_valid {
-            return Some("its version is invalid".into());
-        }
-        if matches!(x509.raw_serial(), [] | [0x80..=0xff, ..] | [0, 0..=0x7f, ..]) {
-            return Some("its serial number is negative or padded".into());
-        }
-        if x509.signature != x509.signature_algorithm || x509.signature_value.unused_bits != 0 {
-            return Some("its signature is inconsistent".into());
-        }
-        let names = [x509.subject(), x509.issuer()];
-        let mut attributes = names.iter().flat_map(|name| name.iter_attributes());
-        if attributes.any(|attribute| decode(attribute).is_none()) {
-            return Some("its subject or issuer contains an invalid string".into());
-        }
-        let mut seen = HashSet::new();
-        let mut extensions = x509.extensions().iter();
-        let bad = extensions.find(|extension| !seen.insert(&extension.oid) || is_malformed(extension))?;
-        Some(format!("extension {} is invalid or repeated", bad.oid))
-    }
-
-    /// The parsed extensions. Each kind occurs at most once.
-    pub fn extensions(&self) -> impl Iterator<Item = &ParsedExtension<'a>> {
-        self.x509.extensions().iter().map(X509Extension::parsed_extension)
-    }
-
-    /// The common name. If the subject has several, Go uses the last, which is the most specific.
     pub fn common_name(&self) -> Option<String> {
-        self.x509.subject().iter_common_name().last().and_then(decode)
+        self.subject.common_name().map(str::to_string)
     }
 
     /// The subject alternative names.
     pub fn alternative_names(&self) -> &[GeneralName<'a>] {
-        let names = self.extensions().find_map(|extension| match extension {
-            ParsedExtension::SubjectAlternativeName(names) => Some(&names.general_names[..]),
-            _ => None,
-        });
-        names.unwrap_or_default()
+        &self.extensions.alternative_names
     }
 
     pub fn dns_names(&self) -> impl Iterator<Item = &'a str> {
         self.alternative_names().iter().filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some(*name),
+            GeneralName::Dns(name) => Some(*name),
             _ => None,
         })
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.alternative_names().iter().filter_map(|name| match name {
-            GeneralName::IPAddress(bytes) => address(bytes).map(|address| address.to_canonical()),
+            GeneralName::Ip(bytes) => address(bytes).map(|address| address.to_canonical()),
             _ => None,
         })
     }
@@ -121,10 +123,13 @@ impl<'a> Certificate<'a> {
 
 impl fmt::Display for Certificate<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let subject = self.x509.subject().to_string();
-        let subject: String = subject.chars().take(MAX_SUBJECT_CHARS).collect();
-        write!(f, "certificate {subject:?}")
+        f.write_str(&describe(&self.subject))
     }
+}
+
+fn describe(subject: &Name<'_>) -> String {
+    let subject: String = subject.to_string().chars().take(MAX_SUBJECT_CHARS).collect();
+    format!("certificate {subject:?}")
 }
 
 /// Whether a DNS name in a certificate, which may be a wildcard, matches a host.
@@ -135,91 +140,32 @@ pub fn matches_host(name: &str, host: &str) -> bool {
     }
 }
 
-/// Whether all labels are non-empty, printable ASCII.
-pub fn is_domain(name: &str) -> bool {
-    let is_label = |label: &str| !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_graphic());
-    name.split('.').all(is_label)
+/// None unless the algorithm next to the signature is the same as in the signed part.
+fn signature<'a>(fields: &Fields<'a>) -> Option<&'a [u8]> {
+    Reader::all(fields.algorithm, read_algorithm)?;
+    Reader::all(fields.signature, |reader| {
+        reader
+            .content(SEQUENCE)
+            .filter(|algorithm| *algorithm == fields.algorithm)?;
+        reader.bytes()
+    })
 }
 
-/// The host of `scheme://host/path`.
-pub fn uri_host(uri: &str) -> Option<String> {
-    let uri: http::Uri = uri.parse().ok()?;
-    let host = uri.scheme().and(uri.host())?;
-    is_domain(host).then(|| host.to_string())
-}
-
-/// Returns the raw signature algorithm, which follows the signed part. `x509-parser` does not keep its
-/// encoding.
-fn signature_algorithm<'a>(der: &'a [u8], signed: &[u8]) -> Option<&'a [u8]> {
-    let (_, certificate) = Any::from_der(der).ok()?;
-    let (_, algorithm) = Any::from_der(certificate.data.strip_prefix(signed)?).ok()?;
-    Some(algorithm.data)
+/// Reads the fields after the public key. Go would ignore the extensions of an older version.
+fn read_extensions<'a>(reader: &mut Reader<'a>, version: u64) -> Option<Vec<Extension<'a>>> {
+    for unique_id in [primitive(1), primitive(2)] {
+        reader.optional(unique_id, |id| Some(id.skip_rest()))?;
+    }
+    let extensions = reader
+        .optional(constructed(3), Extension::read_list)?
+        .unwrap_or_default();
+    (version == 3 || extensions.is_empty()).then_some(extensions)
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
     let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     let sixteen = || <[u8; 16]>::try_from(bytes).map(IpAddr::from);
     four.or_else(|_| sixteen()).ok()
-}
-
-/// The text of an attribute in a subject or issuer. None if it is invalid for its string type.
-fn decode(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
-    let bytes = attribute.as_slice();
-    let latin1 = || bytes.iter().copied().map(char::from).collect();
-    let is_printable = |byte: &u8| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte);
-    let is_numeric = |byte: &u8| byte.is_ascii_digit() || *byte == b' ';
-    match attribute.attr_value().tag() {
-        Tag::Utf8String => String::from_utf8(bytes.to_vec()).ok(),
-        Tag::PrintableString => bytes.iter().all(is_printable).then(latin1),
-        Tag::NumericString => bytes.iter().all(is_numeric).then(latin1),
-        Tag::Ia5String => bytes.is_ascii().then(latin1),
-        Tag::T61String => Some(latin1()),
-        Tag::BmpString => {
-            let (units, []) = bytes.strip_suffix(&[0, 0]).unwrap_or(bytes).as_chunks() else {
-                return None;
-            };
-            let units = units.iter().map(|unit| u16::from_be_bytes(*unit));
-            units.map(|unit| char::from_u32(unit.into())).collect()
-        }
-        _ => None,
-    }
-}
-
-/// Whether Go would fail to parse this extension. Go ignores the content of extensions that are not listed
-/// here.
-fn is_malformed(extension: &X509Extension<'_>) -> bool {
-    match extension.parsed_extension() {
-        ParsedExtension::ParseError { .. } => matches!(
-            extension.oid.as_bytes(),
-            // 2.5.29.x, and authority information access.
-            [0x55, 0x1d, 14 | 15 | 17 | 19 | 30..=33 | 35..=37 | 54] | [0x2b, 6, 1, 5, 5, 7, 1, 1]
-        ),
-        ParsedExtension::AuthorityKeyIdentifier(_)
-        | ParsedExtension::SubjectKeyIdentifier(_)
-        | ParsedExtension::AuthorityInfoAccess(_) => extension.critical,
-        ParsedExtension::SubjectAlternativeName(names) => !names.general_names.iter().all(is_valid_name),
-        ParsedExtension::NameConstraints(constraints) => !super::name_constraints::are_valid(constraints),
-        ParsedExtension::CertificatePolicies(policies) => {
-            let mut seen = HashSet::new();
-            !policies.iter().all(|policy| seen.insert(&policy.policy_id))
-        }
-        _ => false,
-    }
-}
-
-fn is_valid_name(name: &GeneralName<'_>) -> bool {
-    match name {
-        GeneralName::DNSName(name) | GeneralName::RFC822Name(name) => name.is_ascii(),
-        GeneralName::URI(uri) => {
-            let has_host = uri.contains("://") && !uri.contains(":///");
-            let is_text = uri.is_ascii() && !uri.contains(|c: char| c.is_ascii_control());
-            is_text && (!has_host || uri_host(uri).is_some())
-        }
-        GeneralName::IPAddress(bytes) => address(bytes).is_some(),
-        // An email address, DNS name or URI that is not even UTF-8.
-        GeneralName::Invalid(Tag(1 | 2 | 6), _) => false,
-        _ => true,
-    }
 }
 
 #[cfg(test)]

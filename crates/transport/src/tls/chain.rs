@@ -10,24 +10,24 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::Context;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer, UnixTime};
 use rustls::{CertificateError, DistinguishedName};
 use webpki::RawPublicKeyEntity;
-use x509_parser::extensions::{ParsedExtension, X509Extension};
-use x509_parser::oid_registry::OID_SIG_ED25519;
-use x509_parser::public_key::PublicKey;
 use x509_parser::time::ASN1Time;
-use x509_parser::x509::X509Version;
 
 use super::certificate::Certificate;
 use super::ecdsa::ALGORITHMS;
 use super::name_constraints;
 use super::refusal::{Refusal, refuse};
+use super::x509::{Fields, KeySupport};
 
 /// Go's limit. It bounds the work that an unauthenticated client can cause.
 const MAX_SIGNATURE_CHECKS: usize = 100;
-/// The object identifier 2.5.29.32.0.
-const ANY_POLICY: &[u8] = &[0x55, 0x1d, 32, 0];
+/// The object identifiers of extended key usages.
+const ANY_USAGE: &[u8] = &[0x55, 0x1d, 37, 0];
+const SERVER_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 1];
+const CLIENT_AUTH: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 3, 2];
 
 /// The side of the connection that presents a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +44,10 @@ impl Roots {
     /// Fails only if the subject is unreadable. Other defects are reported when a chain leads to the
     /// certificate.
     pub fn add(&mut self, der: CertificateDer<'static>) -> anyhow::Result<()> {
-        let (_, parsed) = x509_parser::parse_x509_certificate(&der)?;
-        let subject = parsed.subject().as_raw().to_vec();
+        let subject = Fields::split(&der)
+            .context("its encoding is not DER")?
+            .subject
+            .to_vec();
         self.0.entry(subject).or_default().push(der);
         Ok(())
     }
@@ -67,7 +69,7 @@ impl Roots {
         usage: Usage,
         now: UnixTime,
     ) -> Result<(), Refusal> {
-        let same_subject = self.with_subject(leaf.x509.subject().as_raw());
+        let same_subject = self.with_subject(leaf.subject.encoded);
         if same_subject.iter().any(|root| root.as_ref() == leaf.der) {
             return check_chain(&[leaf], usage, now);
         }
@@ -100,7 +102,7 @@ struct Search<'a> {
 impl Search<'_> {
     /// Whether `chain`, which starts at the leaf, can be extended to a valid one.
     fn completes(&mut self, chain: &[&Certificate<'_>]) -> bool {
-        let issuer = chain[chain.len() - 1].x509.issuer().as_raw();
+        let issuer = chain[chain.len() - 1].issuer.encoded;
         for root in self.roots.with_subject(issuer) {
             let Some(root) = self.record(Certificate::parse(root)) else {
                 continue;
@@ -113,7 +115,7 @@ impl Search<'_> {
             }
         }
         self.intermediates.iter().any(|ca| {
-            ca.x509.subject().as_raw() == issuer
+            ca.subject.encoded == issuer
                 && self.extends(chain, ca)
                 && self.completes(&[chain, &[ca]].concat())
         })
@@ -122,8 +124,8 @@ impl Search<'_> {
     /// Whether `ca` signed the last certificate of `chain`, and is not in the chain already.
     fn extends(&mut self, chain: &[&Certificate<'_>], ca: &Certificate<'_>) -> bool {
         let is_same = |other: &&Certificate<'_>| {
-            other.x509.subject().as_raw() == ca.x509.subject().as_raw()
-                && other.x509.public_key().raw == ca.x509.public_key().raw
+            other.subject.encoded == ca.subject.encoded
+                && other.public_key == ca.public_key
                 && other.alternative_names() == ca.alternative_names()
         };
         if self.signature_checks == MAX_SIGNATURE_CHECKS || chain.iter().any(is_same) {
@@ -146,30 +148,23 @@ fn is_signed_by(certificate: &Certificate<'_>, ca: &Certificate<'_>) -> Result<b
     let mut algorithms = ALGORITHMS.all.iter().filter(is_used).peekable();
     if algorithms.peek().is_none() {
         return refuse!(
-            "{certificate} has an unsupported signature algorithm, such as SHA-1 or MD5; reissue it with SHA-256"
+            "{certificate} has an unsupported signature algorithm, such as SHA-1 or MD5; \
+             reissue it with SHA-256"
         );
     }
-    let key = SubjectPublicKeyInfoDer::from(ca.x509.public_key().raw);
+    let key = SubjectPublicKeyInfoDer::from(ca.public_key);
     let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-    let message = certificate.x509.tbs_certificate.as_ref();
-    let signature = &certificate.x509.signature_value.data;
+    let message = certificate.signed;
+    let signature = certificate.signature;
     Ok(algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signature).is_ok()))
 }
 
 /// Reports an unsupported key explicitly. It would otherwise look like an invalid signature.
 fn check_key(certificate: &Certificate<'_>) -> Result<(), Refusal> {
-    let key = certificate.x509.public_key();
-    let is_supported = match key.parsed() {
-        Ok(PublicKey::RSA(rsa)) => {
-            (256..=1024).contains(&rsa.modulus.iter().skip_while(|byte| **byte == 0).count())
-        }
-        // An uncompressed point on P-256, P-384 or P-521.
-        Ok(PublicKey::EC(point)) => matches!(point.data().len(), 65 | 97 | 133),
-        _ => key.algorithm.algorithm == OID_SIG_ED25519,
-    };
-    if !is_supported {
+    if certificate.key_support == KeySupport::Unsupported {
         return refuse!(
-            "{certificate} has an unsupported key; reissue it with RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519"
+            "{certificate} has an unsupported key; \
+             reissue it with RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519"
         );
     }
     Ok(())
@@ -202,52 +197,44 @@ fn check_ca(
 ) -> Result<(), Refusal> {
     let issued = below[below.len() - 1];
     // Before version 3 there are no extensions, so only the CA file can declare such a certificate a CA.
-    let is_old_root = is_root && ca.x509.version() != X509Version::V3;
-    if !ca.x509.is_ca() && !is_old_root {
+    let is_old_root = is_root && ca.version < 3;
+    if !ca.extensions.is_ca && !is_old_root {
         return refuse!(
             "{issued} is signed by {ca}, which lacks basicConstraints CA:TRUE; have a CA issue it"
         );
     }
     if check_dates(ca, now).is_err() {
-        let validity = ca.x509.validity();
-        let from = validity.not_before;
-        let to = validity.not_after;
+        let date =
+            |seconds| ASN1Time::from_timestamp(seconds).map_or("?".to_string(), |time| time.to_string());
+        let from = date(ca.not_before);
+        let to = date(ca.not_after);
         return refuse!("CA {ca} is only valid from {from} to {to}; renew it, or correct the clock");
     }
-    for extension in ca.extensions() {
-        match extension {
-            ParsedExtension::KeyUsage(usage) if usage.flags != 0 && !usage.key_cert_sign() => {
-                return refuse!("CA {ca} lacks keyUsage keyCertSign; reissue it with that usage");
-            }
-            ParsedExtension::BasicConstraints(basic) => {
-                if let Some(limit) = basic
-                    .path_len_constraint
-                    .filter(|limit| below.len() - 1 > *limit as usize)
-                {
-                    return refuse!(
-                        "CA {ca} allows at most {limit} intermediate CAs below it; shorten the chain, or raise its pathlen"
-                    );
-                }
-            }
-            ParsedExtension::NameConstraints(constraints) => {
-                for certificate in below {
-                    name_constraints::check(ca, constraints, certificate)?;
-                }
-            }
-            _ => {}
+    let extensions = &ca.extensions;
+    if extensions.lacks_cert_sign {
+        return refuse!("CA {ca} lacks keyUsage keyCertSign; reissue it with that usage");
+    }
+    if let Some(limit) = extensions
+        .path_length
+        .filter(|limit| below.len() as u64 - 1 > *limit)
+    {
+        return refuse!(
+            "CA {ca} allows at most {limit} intermediate CAs below it; \
+             shorten the chain, or raise its pathlen"
+        );
+    }
+    if let Some(constraints) = &extensions.name_constraints {
+        for certificate in below {
+            name_constraints::check(ca, constraints, certificate)?;
         }
     }
     Ok(())
 }
 
 fn check_dates(certificate: &Certificate<'_>, time: UnixTime) -> Result<(), Refusal> {
-    let unix = |time: ASN1Time| {
-        let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
-        UnixTime::since_unix_epoch(Duration::from_secs(seconds))
-    };
-    let validity = certificate.x509.validity();
-    let not_before = unix(validity.not_before);
-    let not_after = unix(validity.not_after);
+    let unix = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(seconds).unwrap_or(0)));
+    let not_before = unix(certificate.not_before);
+    let not_after = unix(certificate.not_after);
     if time < not_before {
         return Err(CertificateError::NotValidYetContext { time, not_before });
     }
@@ -259,16 +246,13 @@ fn check_dates(certificate: &Certificate<'_>, time: UnixTime) -> Result<(), Refu
 
 /// A certificate without extended key usages allows every usage. A CA's usages restrict the whole chain.
 fn check_usage(certificate: &Certificate<'_>, usage: Usage) -> Result<(), Refusal> {
-    for extension in certificate.extensions() {
-        if let ParsedExtension::ExtendedKeyUsage(allowed) = extension {
-            let (is_allowed, name) = match usage {
-                Usage::Client => (allowed.client_auth, "clientAuth"),
-                Usage::Server => (allowed.server_auth, "serverAuth"),
-            };
-            if !is_allowed && !allowed.any {
-                return refuse!("{certificate} lacks extendedKeyUsage {name}; reissue it with that usage");
-            }
-        }
+    let (id, name) = match usage {
+        Usage::Client => (CLIENT_AUTH, "clientAuth"),
+        Usage::Server => (SERVER_AUTH, "serverAuth"),
+    };
+    let allowed = &certificate.extensions.usages;
+    if !allowed.is_empty() && !allowed.contains(&id) && !allowed.contains(&ANY_USAGE) {
+        return refuse!("{certificate} lacks extendedKeyUsage {name}; reissue it with that usage");
     }
     Ok(())
 }
@@ -276,16 +260,7 @@ fn check_usage(certificate: &Certificate<'_>, usage: Usage) -> Result<(), Refusa
 /// etcd requests no policy, so policies can invalidate a chain only through `requireExplicitPolicy` or a
 /// mapping of `anyPolicy`. Rejecting both avoids implementing the policy graph of RFC 5280.
 fn check_policies(certificate: &Certificate<'_>) -> Result<(), Refusal> {
-    let needs_graph = certificate.extensions().any(|extension| match extension {
-        ParsedExtension::PolicyConstraints(constraints) => constraints.require_explicit_policy.is_some(),
-        ParsedExtension::PolicyMappings(policies) => policies.mappings.iter().any(|mapping| {
-            [&mapping.issuer_domain_policy, &mapping.subject_domain_policy]
-                .iter()
-                .any(|policy| policy.as_bytes() == ANY_POLICY)
-        }),
-        _ => false,
-    });
-    if needs_graph {
+    if certificate.extensions.restricts_policies {
         return refuse!(
             "{certificate} has requireExplicitPolicy or maps anyPolicy, which is not supported; \
              reissue it without that extension, or add it to the trusted CA file"
@@ -295,32 +270,11 @@ fn check_policies(certificate: &Certificate<'_>) -> Result<(), Refusal> {
 }
 
 fn check_critical_extensions(certificate: &Certificate<'_>) -> Result<(), Refusal> {
-    let mut extensions = certificate.x509.extensions().iter();
-    match extensions.find(|extension| extension.critical && !is_supported(extension)) {
+    match certificate.extensions.unsupported {
         Some(extension) => refuse!(
-            "{certificate} has the unsupported critical extension {}; reissue it without that extension",
-            extension.oid
+            "{certificate} has the unsupported critical extension {extension}; \
+             reissue it without that extension"
         ),
         None => Ok(()),
-    }
-}
-
-fn is_supported(extension: &X509Extension<'_>) -> bool {
-    match extension.parsed_extension() {
-        ParsedExtension::SubjectAlternativeName(names) => {
-            names.general_names.iter().any(name_constraints::is_supported)
-        }
-        ParsedExtension::NameConstraints(constraints) => {
-            name_constraints::all(constraints).all(name_constraints::is_supported)
-        }
-        ParsedExtension::BasicConstraints(_)
-        | ParsedExtension::KeyUsage(_)
-        | ParsedExtension::ExtendedKeyUsage(_)
-        | ParsedExtension::CRLDistributionPoints(_)
-        | ParsedExtension::CertificatePolicies(_)
-        | ParsedExtension::PolicyConstraints(_)
-        | ParsedExtension::PolicyMappings(_)
-        | ParsedExtension::InhibitAnyPolicy(_) => true,
-        _ => false,
     }
 }

@@ -9,6 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::chain::Roots;
+use super::x509::Fields;
 
 /// The TLS files of one side of a connection. An empty path means that the file is not configured.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,8 +44,9 @@ impl Files {
     pub(crate) fn not_after(&self) -> anyhow::Result<i64> {
         let chain = self.chain()?;
         let context = || format!("{}: no certificate", self.cert.display());
-        let (_, parsed) = x509_parser::parse_x509_certificate(&chain[0]).with_context(context)?;
-        Ok(parsed.validity().not_after.timestamp())
+        let validity = Fields::split(&chain[0]).and_then(|fields| fields.decode_validity());
+        let (_, not_after) = validity.with_context(context)?;
+        Ok(not_after)
     }
 
     /// The private key.

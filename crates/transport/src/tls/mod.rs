@@ -19,6 +19,7 @@ pub mod protocol;
 mod refusal;
 mod revocation;
 mod verifier;
+mod x509;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

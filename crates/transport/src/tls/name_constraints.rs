@@ -7,47 +7,14 @@
 use std::mem::discriminant;
 use std::net::IpAddr;
 
-use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
-
-use super::certificate::{Certificate, is_domain, matches_host, uri_host};
+use super::certificate::Certificate;
 use super::refusal::{Refusal, refuse};
+use super::x509::{GeneralName, NameConstraints, is_domain, is_mailbox, uri};
 
 /// Go's limit on the number of names multiplied by the number of constraints.
 const MAX_COMPARISONS: usize = 250_000;
-
-/// Whether Go evaluates this kind of name. It ignores the others, unless they are critical.
-pub fn is_supported(name: &GeneralName<'_>) -> bool {
-    use GeneralName::{DNSName, IPAddress, RFC822Name, URI};
-    matches!(name, DNSName(_) | IPAddress(_) | RFC822Name(_) | URI(_))
-}
-
-/// The permitted and the excluded names.
-pub fn all<'a>(constraints: &'a NameConstraints<'a>) -> impl Iterator<Item = &'a GeneralName<'a>> {
-    bases(&constraints.permitted_subtrees).chain(bases(&constraints.excluded_subtrees))
-}
-
-fn bases<'a>(subtrees: &'a Option<Vec<GeneralSubtree<'a>>>) -> impl Iterator<Item = &'a GeneralName<'a>> {
-    subtrees.iter().flatten().map(|subtree| &subtree.base)
-}
-
-/// Whether the extension is well-formed.
-pub fn are_valid(constraints: &NameConstraints<'_>) -> bool {
-    let is_valid = |base: &GeneralName<'_>| match base {
-        GeneralName::DNSName(domain) | GeneralName::RFC822Name(domain) | GeneralName::URI(domain) => {
-            domain.is_empty() || is_domain(domain.strip_prefix('.').unwrap_or(domain))
-        }
-        GeneralName::IPAddress(range) => {
-            let mask = &range[range.len() / 2..];
-            let bits = mask
-                .iter()
-                .flat_map(|byte| (0..8).rev().map(move |bit| byte >> bit & 1));
-            matches!(range.len(), 8 | 32) && bits.is_sorted_by(|high, low| high >= low)
-        }
-        GeneralName::Invalid(..) => false,
-        _ => true,
-    };
-    all(constraints).next().is_some() && all(constraints).all(is_valid)
-}
+/// The prefix of an IPv4-mapped IPv6 address, such as `::ffff:127.0.0.1`.
+const MAPPED: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
 
 /// Checks the names of a certificate against the constraints of a CA above it.
 pub fn check(
@@ -56,22 +23,15 @@ pub fn check(
     certificate: &Certificate<'_>,
 ) -> Result<(), Refusal> {
     let names = certificate.alternative_names();
-    if names.len() * all(constraints).count() > MAX_COMPARISONS {
+    if names.len() * constraints.all().count() > MAX_COMPARISONS {
         return refuse!("{certificate} has too many names to check against CA {ca}; reissue it with fewer");
     }
-    if !all(constraints).any(is_supported) {
-        return Ok(());
-    }
-    for name in names.iter().filter(|name| is_supported(name)) {
+    for name in names.iter().filter(|name| name.is_supported()) {
         let is_same_kind = |base: &&GeneralName<'_>| discriminant(*base) == discriminant(name);
-        let permitted: Vec<_> = bases(&constraints.permitted_subtrees)
-            .filter(is_same_kind)
-            .collect();
-        let excluded: Vec<_> = bases(&constraints.excluded_subtrees)
-            .filter(is_same_kind)
-            .collect();
+        let permitted: Vec<_> = constraints.permitted.iter().filter(is_same_kind).collect();
+        let excluded: Vec<_> = constraints.excluded.iter().filter(is_same_kind).collect();
         let is_constrained = !permitted.is_empty() || !excluded.is_empty();
-        if is_constrained && matches!(name, GeneralName::RFC822Name(_) | GeneralName::URI(_)) {
+        if is_constrained && matches!(name, GeneralName::Email(_) | GeneralName::Uri(_)) {
             return refuse!(
                 "CA {ca} has email or URI name constraints, which are not supported; \
                  reissue {certificate} without email and URI names"
@@ -91,44 +51,59 @@ pub fn check(
 /// Below a constrained CA, Go requires every name except an IP address to contain a domain.
 fn is_comparable(name: &GeneralName<'_>) -> bool {
     match name {
-        GeneralName::DNSName(name) => is_domain(name),
-        GeneralName::RFC822Name(mailbox) => mailbox.split_once('@').is_some_and(|(local, domain)| {
-            is_domain(local) && is_domain(domain) && !local.contains(|c| "\"(),:;<>[\\]".contains(c))
-        }),
-        GeneralName::URI(uri) => {
-            uri_host(uri).is_some_and(|host| !host.starts_with('[') && host.parse::<IpAddr>().is_err())
-        }
+        GeneralName::Dns(name) => is_domain(name),
+        GeneralName::Email(mailbox) => is_mailbox(mailbox),
+        GeneralName::Uri(text) => uri::host(text)
+            .is_some_and(|host| is_domain(host) && !host.starts_with('[') && host.parse::<IpAddr>().is_err()),
         _ => true,
     }
 }
 
 fn contains(base: &GeneralName<'_>, name: &GeneralName<'_>) -> bool {
     match (base, name) {
-        (GeneralName::DNSName(domain), GeneralName::DNSName(name)) => {
+        (GeneralName::Dns(domain), GeneralName::Dns(name)) => {
             let domain = domain.to_ascii_lowercase();
             let name = name.to_ascii_lowercase();
             // A leading dot excludes the domain itself.
             let is_at_label = |rest: &str| rest.is_empty() || rest.ends_with('.') || domain.starts_with('.');
             domain.is_empty() || name.strip_suffix(&domain).is_some_and(is_at_label)
         }
-        (GeneralName::IPAddress(range), GeneralName::IPAddress(address)) => {
-            let (network, mask) = range.split_at(range.len() / 2);
-            network.len() == address.len()
-                && (0..mask.len()).all(|at| (network[at] ^ address[at]) & mask[at] == 0)
+        (GeneralName::Ip(range), GeneralName::Ip(address)) => {
+            // Go treats mapped addresses as a family of their own, so `::/0` does not permit them.
+            range.starts_with(MAPPED) == address.starts_with(MAPPED) && is_in_range(address, range)
         }
         _ => false,
     }
 }
 
-/// A wildcard is also excluded if it matches an excluded host.
+/// Whether the name may stand for anything that `base` excludes.
 fn overlaps(base: &GeneralName<'_>, name: &GeneralName<'_>) -> bool {
-    contains(base, name)
-        || matches!((base, name), (GeneralName::DNSName(host), GeneralName::DNSName(name)) if matches_host(name, host))
+    match (base, name) {
+        // As in Go, any first label that starts with `*` counts as a wildcard here.
+        (GeneralName::Dns(host), GeneralName::Dns(pattern)) if pattern.starts_with('*') => {
+            let parents = host.split_once('.').zip(pattern.split_once('.'));
+            contains(base, name)
+                || parents.is_some_and(|((_, one), (_, other))| one.eq_ignore_ascii_case(other))
+        }
+        // A mapped address is valid for its IPv4 address, so it must not evade an IPv4 range. In Go it does.
+        (GeneralName::Ip(range), GeneralName::Ip(address)) => {
+            is_in_range(address, range)
+                || address
+                    .strip_prefix(MAPPED)
+                    .is_some_and(|v4| is_in_range(v4, range))
+        }
+        _ => contains(base, name),
+    }
+}
+
+fn is_in_range(address: &[u8], range: &[u8]) -> bool {
+    let (network, mask) = range.split_at(range.len() / 2);
+    network.len() == address.len() && (0..mask.len()).all(|at| (network[at] ^ address[at]) & mask[at] == 0)
 }
 
 #[cfg(test)]
 mod tests {
-    use GeneralName::{DNSName, IPAddress};
+    use GeneralName::{Dns, Ip};
 
     use super::*;
 
@@ -143,25 +118,21 @@ mod tests {
             ("a.localhost", "*.localhost", false),
             ("", "localhost", true),
         ] {
-            assert_eq!(
-                contains(&DNSName(domain), &DNSName(name)),
-                expected,
-                "{domain} {name}"
-            );
+            assert_eq!(contains(&Dns(domain), &Dns(name)), expected, "{domain} {name}");
         }
     }
 
     #[test]
     fn wildcard_cannot_cover_an_excluded_host() {
-        assert!(overlaps(&DNSName("a.localhost"), &DNSName("*.localhost")));
-        assert!(!overlaps(&DNSName("a.b.localhost"), &DNSName("*.localhost")));
+        assert!(overlaps(&Dns("a.localhost"), &Dns("*.localhost")));
+        assert!(!overlaps(&Dns("a.b.localhost"), &Dns("*.localhost")));
     }
 
     #[test]
     fn addresses_match_within_their_family() {
-        let range = IPAddress(&[127, 0, 0, 0, 255, 255, 255, 254]);
-        assert!(contains(&range, &IPAddress(&[127, 0, 0, 1])));
-        assert!(!contains(&range, &IPAddress(&[127, 0, 0, 2])));
-        assert!(!contains(&IPAddress(&[0; 32]), &IPAddress(&[127, 0, 0, 1])));
+        let range = Ip(&[127, 0, 0, 0, 255, 255, 255, 254]);
+        assert!(contains(&range, &Ip(&[127, 0, 0, 1])));
+        assert!(!contains(&range, &Ip(&[127, 0, 0, 2])));
+        assert!(!contains(&Ip(&[0; 32]), &Ip(&[127, 0, 0, 1])));
     }
 }

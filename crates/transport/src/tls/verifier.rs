@@ -16,6 +16,7 @@ use super::ecdsa::ALGORITHMS;
 use super::files::{Files, Reloading, is_unset};
 use super::refusal::{Refusal, because};
 use super::revocation::Revoked;
+use super::x509::Fields;
 
 /// The CAs for connections without a CA file: the system's, or Mozilla's if the system has none, as in a
 /// minimal image.
@@ -217,7 +218,6 @@ fn verify_tls12(
 
 /// The public key in a certificate.
 pub fn public_key<'a>(certificate: &'a CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'a>, Error> {
-    let parsed = x509_parser::parse_x509_certificate(certificate);
-    let (_, parsed) = parsed.map_err(|_| CertificateError::BadEncoding)?;
-    Ok(parsed.tbs_certificate.subject_pki.raw.into())
+    let fields = Fields::split(certificate).ok_or(CertificateError::BadEncoding)?;
+    Ok(fields.public_key.into())
 }

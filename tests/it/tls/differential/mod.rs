@@ -2,13 +2,15 @@
 //! same clients, as the same users.
 //!
 //! Each variation is tried alone in each position, where its expected outcome is also checked, and then
-//! in random combinations.
+//! in random combinations. [`mutants`] covers the encoding errors that the variations don't list.
 
+mod mutants;
+mod mutation;
 mod variations;
 mod x509;
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
@@ -21,7 +23,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tonic::Code;
 
-use self::variations::{REVOKED_SERIAL, VARIATIONS, Variation};
+use self::variations::{PAIRS, REVOKED_SERIAL, VARIATIONS, Variation};
 use self::x509::{Fields, Key, crl, pem};
 use crate::support::cluster::{PATIENCE, machine};
 use crate::support::etcd::Etcd;
@@ -157,6 +159,15 @@ fn fixed_cases() -> Vec<Case> {
             cases.push(case);
         }
     }
+    for [leaf, ca] in PAIRS {
+        let mut case = Case::ordinary(3);
+        case.chain[0].push(leaf);
+        case.chain[1].push(ca);
+        if !ca.1.contains('+') {
+            case.expected = Some(Outcome::Refused);
+        }
+        cases.push(case);
+    }
     cases
 }
 
@@ -245,6 +256,10 @@ async fn outcomes(url: &str, root: &Files, clients: &[Files]) -> Vec<Outcome> {
     outcomes
 }
 
+fn etcd_binaries() -> BTreeSet<PathBuf> {
+    Etcd::find_all().iter().flat_map(std::fs::canonicalize).collect()
+}
+
 /// Returns the minor version of Go that an etcd binary was built with.
 fn go_version(etcd: &Path) -> u32 {
     let output = Command::new(etcd).arg("--version").output().unwrap();
@@ -292,7 +307,7 @@ fn write_files(dir: &Path, cases: &[Case], server: &Files) -> (Vec<String>, Vec<
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd and openssl"]
 async fn admission_and_user_match_etcd() {
-    let binaries: BTreeSet<_> = Etcd::find_all().iter().flat_map(std::fs::canonicalize).collect();
+    let binaries = etcd_binaries();
     let _machine = machine().await;
     let seed = from_env("PONTOON_SEED", 1);
     println!("seed {seed}");

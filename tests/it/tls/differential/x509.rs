@@ -89,7 +89,7 @@ impl Key {
         Key { kind, file }
     }
 
-    fn algorithm(&self, hash: &str) -> Vec<u8> {
+    pub fn algorithm(&self, hash: &str) -> Vec<u8> {
         let at = ["sha1", "sha256", "sha384", "sha512"]
             .iter()
             .position(|known| *known == hash);
@@ -144,11 +144,17 @@ pub struct Fields {
     /// Follows the attribute that makes the subject unique. Each entry is the content of one relative
     /// distinguished name.
     pub subject: Vec<Vec<u8>>,
+    /// Follows the last relative distinguished name.
+    pub subject_suffix: Vec<u8>,
     pub years: (u16, u16),
+    /// Replaces the first of `years` with this encoded time.
+    pub not_before: Option<Vec<u8>>,
     pub key: KeyType,
     /// The hash for this certificate's own signature.
     pub hash: &'static str,
     pub extensions: Vec<(&'static str, bool, Vec<u8>)>,
+    /// The encoded flag of extensions that are not critical, and of those that are.
+    pub critical_flags: [&'static [u8]; 2],
     /// Whether it is signed by a key other than its issuer's.
     pub is_forged: bool,
     /// Whether the name of its issuer is in upper case.
@@ -173,16 +179,26 @@ impl Fields {
     pub fn name(&self, unit: &str) -> Vec<u8> {
         let unit = sequence(&[&oid("2.5.4.11"), &der(UTF8, unit.as_bytes())]);
         let parts = std::iter::once(&unit).chain(&self.subject);
-        der(0x30, &parts.flat_map(|part| der(0x31, part)).collect::<Vec<_>>())
+        let parts: Vec<u8> = parts.flat_map(|part| der(0x31, part)).collect();
+        sequence(&[&parts, &self.subject_suffix])
     }
 
     pub fn issue(&self, subject: &[u8], key: &Key, issuer: &[u8], signer: &Key) -> Vec<u8> {
+        signer.sign(self.hash, &self.signed_part(subject, key, issuer, signer))
+    }
+
+    pub fn signed_part(&self, subject: &[u8], key: &Key, issuer: &[u8], signer: &Key) -> Vec<u8> {
         let extensions = self.extensions.iter().flat_map(|(id, is_critical, value)| {
-            sequence(&[&oid(id), if *is_critical { TRUE } else { &[] }, &der(4, value)])
+            sequence(&[
+                &oid(id),
+                self.critical_flags[usize::from(*is_critical)],
+                &der(4, value),
+            ])
         });
         let extensions: Vec<u8> = extensions.collect();
         let has_extensions = self.version == 3 && !extensions.is_empty();
-        let signed = sequence(&[
+        let not_before = self.not_before.clone().unwrap_or_else(|| new_year(self.years.0));
+        sequence(&[
             &if self.version == 1 {
                 Vec::new()
             } else {
@@ -191,7 +207,7 @@ impl Fields {
             &der(2, &self.serial),
             &signer.algorithm(self.hash),
             issuer,
-            &sequence(&[&new_year(self.years.0), &new_year(self.years.1)]),
+            &sequence(&[&not_before, &new_year(self.years.1)]),
             subject,
             &std::fs::read(key.file.with_extension("pub")).unwrap(),
             &if has_extensions {
@@ -199,8 +215,7 @@ impl Fields {
             } else {
                 Vec::new()
             },
-        ]);
-        signer.sign(self.hash, &signed)
+        ])
     }
 }
 
