@@ -488,7 +488,7 @@ pub const SETTINGS: &[Setting] = &[
         "host-whitelist",
         List,
         "*",
-        "Host names accepted in the Host header of HTTP requests, comma-separated",
+        "Host names accepted in the Host header of HTTP requests to the client port, comma-separated",
     )
     .zero_is_default(),
     served(

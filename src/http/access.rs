@@ -41,6 +41,15 @@ pub(super) fn is_host_allowed<B>(options: &HttpOptions, request: &Request<B>) ->
         .any(|allowed| allowed == "*" || allowed == name)
 }
 
+/// The options of a metrics port. As in etcd, the whitelist does not apply there: probes and Prometheus use
+/// the member's IP address, and the port serves no keys.
+pub(super) fn without_host_whitelist(options: HttpOptions) -> HttpOptions {
+    HttpOptions {
+        hosts: vec!["*".to_string()],
+        ..options
+    }
+}
+
 /// Adds the CORS headers, which control the pages that may read the response. `is_ours` means that the origin
 /// is a member's own web page.
 pub(super) fn add_cors_headers(

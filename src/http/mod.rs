@@ -15,9 +15,9 @@
 //! All reads and writes of data go through the gRPC services, in process. This module has no direct access to
 //! the store or to Raft.
 //!
-//! Before a request is routed, its `Host` is checked against `--host-whitelist`. Every response has CORS
-//! headers, as a member's web page also sends requests to the other members ([`access`]). While the member is
-//! starting, [`startup`] handles requests.
+//! Before a request to the client port is routed, its `Host` is checked against `--host-whitelist`. Every
+//! response has CORS headers, as a member's web page also sends requests to the other members ([`access`]).
+//! While the member is starting, [`startup`] handles requests.
 
 mod access;
 mod cluster_view;
@@ -42,7 +42,9 @@ use hyper::body::Incoming;
 use tonic::body::Body;
 use tower::Service as _;
 
-use self::access::{HOST_REFUSED, ORIGIN_REFUSED, add_cors_headers, host_of, is_host_allowed};
+use self::access::{
+    HOST_REFUSED, ORIGIN_REFUSED, add_cors_headers, host_of, is_host_allowed, without_host_whitelist,
+};
 use self::gateway::Gateway;
 use self::grpc::{CountedBody, CountedResponse, Grpc};
 use self::kv::KvEndpoint;
@@ -96,7 +98,7 @@ impl PortService {
     pub fn for_metrics(server: &Server, options: HttpOptions) -> PortService {
         let http = Http {
             server: server.clone(),
-            options,
+            options: without_host_whitelist(options),
             kv: None,
             gateway: None,
         };

@@ -19,7 +19,7 @@ use tokio::sync::SetOnce;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::access::{HOST_REFUSED, is_host_allowed};
+use super::access::{HOST_REFUSED, is_host_allowed, without_host_whitelist};
 use super::grpc::{self, CountedBody, CountedResponse};
 use super::response::text_response;
 use super::{PortService, health, is_grpc};
@@ -62,7 +62,7 @@ impl StartupResponder {
     pub fn for_metrics(options: HttpOptions, status: StartupStatus) -> Self {
         StartupResponder {
             is_for_clients: false,
-            ..StartupResponder::for_clients(options, status)
+            ..StartupResponder::for_clients(without_host_whitelist(options), status)
         }
     }
 

@@ -101,6 +101,34 @@ async fn health_endpoints_name_the_peers_missing_for_bootstrap() {
     assert_eq!(get(&url, "/metrics").await.status, 200);
 }
 
+/// The kubelet and Prometheus use a pod's IP address, which is not known in advance.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn host_whitelist_exempts_the_metrics_port() {
+    let mut cluster = Cluster::prepare(2, &[]).await;
+    let metrics = format!("http://127.0.0.1:{}", free_port());
+    let client = cluster.members[0].client_url.clone();
+    cluster.set_flags(&["--listen-metrics-urls", &metrics, "--host-whitelist=good.example"]);
+    cluster.spawn(0);
+    for url in [&metrics, &client] {
+        wait_for(PATIENCE, "the member to listen", || async {
+            TcpStream::connect(url.trim_start_matches("http://")).await.ok()
+        })
+        .await;
+    }
+    // The member is starting until its peer runs.
+    assert_eq!(get(&metrics, "/version").await.status, 200);
+    assert_eq!(get(&metrics, "/readyz").await.status, 503);
+    assert_eq!(get(&client, "/version").await.status, 421);
+
+    cluster.set_flags(&[]);
+    cluster.spawn(1);
+    cluster.await_ready().await;
+    for path in ["/livez", "/readyz", "/health", "/metrics"] {
+        assert_eq!(get(&metrics, path).await.status, 200, "{path}");
+        assert_eq!(get(&client, path).await.status, 421, "{path}");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kv_endpoint_reads_and_writes_without_json() {
     let cluster = Cluster::start(3).await;
