@@ -13,8 +13,10 @@ pub struct Tracing {
     pub address: String,
     /// `--distributed-tracing-service-name`.
     pub service_name: String,
-    /// `--distributed-tracing-instance-id`, or else the member's name.
-    pub instance_id: String,
+    /// `--distributed-tracing-instance-id`.
+    pub instance_id: Option<String>,
+    /// `--name`, the instance ID unless a flag or the environment sets one.
+    pub member_name: String,
     /// `--distributed-tracing-sampling-rate`: at most a million.
     pub samples_per_million: u32,
 }
@@ -23,14 +25,12 @@ impl Values {
     /// Validates the tracing settings. Returns `None` if tracing is off.
     pub(super) fn tracing(&self) -> anyhow::Result<Option<Tracing>> {
         let name = "distributed-tracing-address";
-        let instance_id = match self.get("distributed-tracing-instance-id") {
-            "" => self.get("name"),
-            id => id,
-        };
+        let instance_id = self.get("distributed-tracing-instance-id");
         let tracing = Tracing {
             address: collector_address(self.get(name)).with_context(|| self.label(name))?,
             service_name: self.get("distributed-tracing-service-name").to_string(),
-            instance_id: instance_id.to_string(),
+            instance_id: (!instance_id.is_empty()).then(|| instance_id.to_string()),
+            member_name: self.get("name").to_string(),
             samples_per_million: self.number("distributed-tracing-sampling-rate")?,
         };
         Ok(self.boolean("enable-distributed-tracing").then_some(tracing))
@@ -69,7 +69,8 @@ mod tests {
         let expected = Tracing {
             address: "localhost:4317".to_string(),
             service_name: "etcd".to_string(),
-            instance_id: "n1".to_string(),
+            instance_id: None,
+            member_name: "n1".to_string(),
             samples_per_million: 0,
         };
         assert_eq!(values.config().unwrap().tracing, Some(expected));

@@ -7,6 +7,7 @@
 //! The SDK's own batch processor is not used, because it reports failures only through the SDK's internal
 //! log, without a rate limit, and blocks its caller at shutdown.
 
+use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -23,7 +24,9 @@ use pontoon_transport::root_cause::root_cause;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
+use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status};
 
 /// Maximum spans waiting for export: a few megabytes. When the queue is full, new spans are dropped.
 const QUEUE_CAPACITY: usize = 8192;
@@ -51,7 +54,11 @@ pub struct Exporter {
 
 impl Exporter {
     /// Starts exporting to `address`, which is `host:port`. Returns the queue for the spans too.
-    pub fn start(address: &str, resource: &Resource) -> anyhow::Result<(Exporter, SpanQueue)> {
+    pub fn start(
+        address: &str,
+        headers: MetadataMap,
+        resource: &Resource,
+    ) -> anyhow::Result<(Exporter, SpanQueue)> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?.connect_timeout(EXPORT_TIMEOUT);
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -64,6 +71,7 @@ impl Exporter {
         let collector = Collector {
             address: address.to_string(),
             endpoint,
+            headers,
             client: None,
             resource: resource.into(),
             dropped: dropped.clone(),
@@ -127,6 +135,8 @@ impl SpanProcessor for SpanQueue {
 struct Collector {
     address: String,
     endpoint: Endpoint,
+    /// Sent with every batch. The values are secrets.
+    headers: MetadataMap,
     /// `None` after a failure, so that a connection to a host that has vanished is not used again.
     client: Option<TraceServiceClient<Channel>>,
     resource: ResourceAttributesWithSchema,
@@ -170,17 +180,27 @@ impl Collector {
     }
 
     async fn send(&mut self, batch: Vec<SpanData>) -> Result<(), String> {
-        let request = ExportTraceServiceRequest {
+        let mut request = Request::new(ExportTraceServiceRequest {
             resource_spans: group_spans_by_resource_and_scope(batch, &self.resource),
-        };
+        });
+        *request.metadata_mut() = self.headers.clone();
         let connect = || TraceServiceClient::new(self.endpoint.connect_lazy());
         let mut client = self.client.take().unwrap_or_else(connect);
         timeout(EXPORT_TIMEOUT, client.export(request))
             .await
             .map_err(|_| format!("no response within {EXPORT_TIMEOUT:?}"))?
-            .map_err(|status| root_cause(&status))?;
+            .map_err(|status| self.describe(&status))?;
         self.client = Some(client);
         Ok(())
+    }
+
+    /// The reason for a failed export. A collector's own message is omitted if it could quote a header.
+    fn describe(&self, status: &Status) -> String {
+        let is_from_collector = status.source().is_none();
+        if is_from_collector && !self.headers.is_empty() {
+            return format!("the collector returned {:?}", status.code());
+        }
+        root_cause(status)
     }
 
     /// Logs the number of lost spans, unless it is zero or the last line is recent.

@@ -7,6 +7,7 @@
 //! The spans of the phases are created with the OpenTelemetry tracer under that subscriber, because they need
 //! explicit timestamps: a request learns only from its reply when its entry was committed.
 
+mod environment;
 mod export;
 
 use std::collections::HashMap;
@@ -52,12 +53,8 @@ struct Inner {
 impl Tracer {
     /// Starts the export thread. It connects to the collector when it has spans to send.
     pub fn start(settings: &Tracing) -> anyhow::Result<Tracer> {
-        let resource = Resource::builder_empty()
-            .with_service_name(settings.service_name.clone())
-            .with_attribute(KeyValue::new("service.instance.id", settings.instance_id.clone()))
-            .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
-            .build();
-        let (exporter, queue) = Exporter::start(&settings.address, &resource)?;
+        let (exporter, queue) =
+            Exporter::start(&settings.address, environment::headers(), &resource(settings))?;
         let tracer = SdkTracerProvider::builder()
             // Sampling happens before a span is created, so that other requests pay for none.
             .with_sampler(Sampler::AlwaysOn)
@@ -118,6 +115,20 @@ impl Tracer {
     pub async fn flush(&self) {
         self.0.exporter.close().await;
     }
+}
+
+/// The attributes that describe this member. As in etcd, settings override the environment, and the service
+/// name is always set.
+fn resource(settings: &Tracing) -> Resource {
+    let instance_id = |id: &String| KeyValue::new("service.instance.id", id.clone());
+    // A later attribute replaces an earlier one.
+    Resource::builder_empty()
+        .with_attribute(instance_id(&settings.member_name))
+        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_attributes(environment::resource_attributes())
+        .with_attributes(settings.instance_id.as_ref().map(instance_id))
+        .with_service_name(settings.service_name.clone())
+        .build()
 }
 
 /// The subscriber that converts request spans.

@@ -15,6 +15,7 @@ use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value as Attribute;
 use serde_json::Value;
 use tokio::task::JoinSet;
+use tonic::metadata::MetadataMap;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
@@ -23,6 +24,9 @@ use crate::support::memory::memory_dir;
 use crate::support::process::{PATIENCE, Process, free_listener, free_port, wait_for};
 use crate::support::programs::require;
 use crate::support::proxy::Proxy;
+
+/// The in-process collector rejects an export with this header, and quotes the value in its error.
+pub const REJECTED_HEADER: &str = "expired-key";
 
 /// A span that a collector has received. IDs are hexadecimal.
 #[derive(Debug, Clone)]
@@ -39,6 +43,8 @@ pub struct Span {
     pub attributes: BTreeMap<String, String>,
     /// Every field of the span and its resource, for searching.
     pub text: String,
+    /// The headers of the export request. Only the in-process collector records them.
+    pub headers: MetadataMap,
 }
 
 pub struct Collector {
@@ -127,6 +133,10 @@ impl TraceService for Received {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
+        let headers = request.metadata().clone();
+        if let Some(key) = headers.get(REJECTED_HEADER) {
+            return Err(Status::unauthenticated(format!("{key:?} has expired")));
+        }
         let attribute = |pair: &KeyValue| match pair.value.clone().and_then(|value| value.value) {
             Some(Attribute::StringValue(text)) => (pair.key.clone(), text),
             Some(Attribute::IntValue(number)) => (pair.key.clone(), number.to_string()),
@@ -151,6 +161,7 @@ impl TraceService for Received {
                         .collect(),
                     text: format!("{resource:?} {span:?}"),
                     name: span.name,
+                    headers: headers.clone(),
                 }
             }));
         }
@@ -184,6 +195,7 @@ fn from_json(requests: &Value) -> Vec<Span> {
                 is_error: span["status"]["code"] == "STATUS_CODE_ERROR",
                 attributes: attributes.map(attribute).collect(),
                 text: format!("{resource} {span}"),
+                headers: MetadataMap::new(),
             });
         }
     }

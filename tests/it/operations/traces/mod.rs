@@ -1,6 +1,7 @@
 //! Distributed tracing: span trees, sampling, secrets, and collectors that fail.
 
 mod collector;
+mod environment;
 
 use std::time::{Duration, Instant};
 
