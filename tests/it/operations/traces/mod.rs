@@ -224,15 +224,11 @@ async fn check_collector_failures(collector: Collector, reads: usize) {
     collector.proxy.set(Link::Hold);
     cluster.client(0).put("key", "value").await.unwrap();
     drop(client);
-    let stopping = Instant::now();
     assert!(cluster.terminate(0).await.success());
-    // An export times out only after 5 s.
-    assert!(
-        stopping.elapsed() < Duration::from_secs(4),
-        "{:?}",
-        stopping.elapsed()
-    );
-    assert!(cluster.members[0].log().contains("dropped the last spans"));
+    // The member logs this only if it abandons an export. A shutdown that waited until the export timed out
+    // would not.
+    let abandoned = "dropped the last spans: the trace collector did not respond before shutdown";
+    assert_eq!(lines(&cluster, 0, abandoned).len(), 1);
     assert!(
         lines(&cluster, 0, "dropped spans").len() <= 2,
         "one line per minute"
