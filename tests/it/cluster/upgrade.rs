@@ -1,12 +1,13 @@
-//! Compatibility with the released version: its data directories open intact, and its members can be upgraded
-//! one at a time under load.
+//! Compatibility with earlier releases: the data directories of every release open intact, and members of the
+//! previous release can be upgraded one at a time under load.
 //!
 //! `tests/fixtures/data-dir-1-*.tar.gz` are format 1 data directories of a member `n1`, one shut down
 //! gracefully and one killed. They contain a snapshot followed by log entries, keys with two versions,
 //! deletes, a compaction at revision 40, a value of 100,000 bytes, a lease, a user and a role.
+//! `data-dir-0.2.0.tar.gz` has the same contents. 0.2.0 wrote it, with links and `state/` at the top level.
 //! `data-dir-1-keys.tar.gz` has feature level 3 and a user who has logged in with a public key.
 //! `data-dir-2-killed.tar.gz` has format 2, with stamps in its state, its snapshot and its log.
-//! `PONTOON_PREVIOUS` is the path of the earlier binary for the rolling upgrade.
+//! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.2.0.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,13 +22,13 @@ use crate::api::history::{all_changes, summaries};
 use crate::faults::crash::{assert_members_equal, await_progress, check_history};
 use crate::storage::backup::succeeds;
 use crate::storage::fixtures::unpack;
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::history::Tally;
 use crate::support::leases::Leases;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, Response, channel};
 use crate::support::workload::Workload;
-use crate::support::{from_env, stressed};
+use crate::support::{from_env, http, stressed};
 
 /// The revision of the format 1 fixtures.
 const REVISION: i64 = 214;
@@ -78,9 +79,32 @@ async fn assert_fixture_contents(cluster: &Cluster) {
     assert_eq!(&role.unwrap().into_inner().perm[0].key[..], b"key/");
 }
 
-/// Both with the stored applied state, and with the state rebuilt from the snapshot and log.
+async fn feature_level(cluster: &Cluster) -> Option<u32> {
+    let metrics = http::get(&cluster.members[0].client_url, "/metrics").await.text();
+    let mut lines = metrics.lines();
+    lines.find_map(|line| line.strip_prefix("pontoon_feature_level ")?.parse().ok())
+}
+
+/// Returns the feature level of a new cluster.
+async fn current_feature_level() -> u32 {
+    let cluster = Cluster::start(1).await;
+    wait_for(PATIENCE, "a raised feature level", || async {
+        feature_level(&cluster).await.filter(|level| *level > 1)
+    })
+    .await
+}
+
+async fn await_feature_level(cluster: &Cluster, level: u32) {
+    wait_for(PATIENCE, "the current feature level", || async {
+        (feature_level(cluster).await == Some(level)).then_some(())
+    })
+    .await;
+}
+
+/// A stopped cluster can skip releases. Both with the stored applied state, and without it.
 #[tokio::test]
-async fn format_1_data_directory_opens_intact() {
+async fn format_1_data_directory_opens_intact_and_reaches_the_current_feature_level() {
+    let level = current_feature_level().await;
     for fixture in ["data-dir-1-clean.tar.gz", "data-dir-1-killed.tar.gz"] {
         for is_rebuilt in [false, true] {
             println!("{fixture}, rebuilt: {is_rebuilt}");
@@ -92,6 +116,7 @@ async fn format_1_data_directory_opens_intact() {
             }
             cluster.restart(0).await;
             assert_fixture_contents(&cluster).await;
+            await_feature_level(&cluster, level).await;
             let revision = cluster.client(0).put("new", "value").await.unwrap();
             assert!(revision > REVISION, "{revision}");
             cluster.kill(0);
@@ -102,7 +127,32 @@ async fn format_1_data_directory_opens_intact() {
                 .iter()
                 .filter(|change| change.kv.as_ref().unwrap().mod_revision <= REVISION);
             assert!(old.clone().count() > 100 && old.all(|change| change.stamp.is_none()));
+            assert!(changes[0].stamp.is_some(), "the new write has no stamp");
         }
+    }
+}
+
+/// Both with the stored applied state, and without it.
+#[tokio::test]
+async fn data_directory_of_0_2_0_opens_intact() {
+    let level = current_feature_level().await;
+    for is_rebuilt in [false, true] {
+        let mut cluster = Cluster::prepare(1, &[]).await;
+        let data_dir = cluster.members[0].data_dir();
+        unpack("data-dir-0.2.0.tar.gz", &data_dir);
+        if is_rebuilt {
+            std::fs::remove_dir_all(data_dir.join("state")).unwrap();
+        }
+        cluster.restart(0).await;
+        assert_fixture_contents(&cluster).await;
+        await_feature_level(&cluster, level).await;
+        cluster.client(0).put("new", "value").await.unwrap();
+        cluster.kill(0);
+        cluster.restart(0).await;
+        assert_fixture_contents(&cluster).await;
+        assert_eq!(cluster.client(0).get("new").await.unwrap().unwrap(), "value");
+        let changes = all_changes(channel(&cluster.members[0].client_url), 0).await;
+        assert!(changes.len() > 100 && changes.iter().all(|change| change.stamp.is_some()));
     }
 }
 
@@ -223,65 +273,43 @@ fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-extended`")
 }
 
-/// Starts the previous release as `member`, and asserts that it exits with a message that contains `reason`.
-async fn assert_previous_release_refuses(cluster: &mut Cluster, member: usize, reason: &str) {
-    let logged = cluster.members[member].log().len();
-    cluster.members[member].binary = previous_release().into();
-    cluster.spawn(member);
-    assert!(!cluster.ends(member).await.success());
-    let log = &cluster.members[member].log()[logged..];
-    assert!(log.contains(reason) && !log.contains("corrupt"), "{log}");
-    cluster.members[member].binary = crate::support::cluster::BINARY.into();
-}
-
-/// Level 4 can reach a member in its data directory, in the log, or in a snapshot.
+/// Both releases have the same feature level, so each accepts the other's directories, backups and snapshots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the previous release"]
-async fn previous_release_refuses_stamped_data_with_a_clear_message() {
-    let mut cluster = Cluster::start_with(3, &["--snapshot-count", "100"]).await;
-    cluster.client(0).put("key", "value").await.unwrap();
-    cluster.terminate(2).await;
-    assert_previous_release_refuses(&mut cluster, 2, "has format 2").await;
-    cluster.restart(2).await;
+async fn previous_release_and_this_one_exchange_their_data() {
+    let previous = previous_release();
+    for [first, second] in [[BINARY, &previous], [&previous, BINARY]] {
+        let mut cluster = Cluster::prepare(1, &[]).await;
+        let mut expected = Vec::new();
+        for (revision, binary) in (2..).zip([first, second, first]) {
+            cluster.members[0].binary = binary.into();
+            cluster.restart(0).await;
+            cluster.client(0).put("key", "value").await.unwrap();
+            expected.push(format!("{revision} put key @127.0.0.1 Request"));
+            assert!(cluster.terminate(0).await.success());
+        }
+        cluster.restart(0).await;
+        let backup = cluster.dir().join("backup.db");
+        let backup = backup.to_str().unwrap();
+        let url = cluster.members[0].client_url.clone();
+        succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
+        cluster.kill(0);
+        cluster.wipe(0);
 
-    cluster.terminate(2).await;
-    cluster.wipe(2);
-    assert_previous_release_refuses(&mut cluster, 2, "newer version").await;
-    cluster.restart(2).await;
-    let history = all_changes(channel(&cluster.members[2].client_url), 0).await;
-    assert_eq!(summaries(&history), ["2 put key @127.0.0.1 Request"]);
-
-    let url = cluster.members[0].client_url.clone();
-    let backup = tempfile::NamedTempFile::new().unwrap();
-    let file = backup.path().to_str().unwrap();
-    succeeds(&["snapshot", "save", file, "--endpoints", &url]);
-    drop(cluster);
-    // A restored cluster has no log before its first snapshot, so a new member receives that snapshot.
-    let mut cluster = Cluster::prepare(1, &[]).await;
-    let dir = cluster.members[0].data_dir();
-    let name = &cluster.members[0].name;
-    succeeds(&[
-        "snapshot",
-        "restore",
-        file,
-        "--name",
-        name,
-        "--data-dir",
-        dir.to_str().unwrap(),
-    ]);
-    cluster.restart(0).await;
-    let joining = cluster.one_more().await;
-    let url = cluster.members[0].peer_url.clone();
-    cluster.set_finds(joining, &["--join", &url]);
-    cluster.members[joining].binary = previous_release().into();
-    cluster.spawn(joining);
-    let either_log = || cluster.members[0].log() + &cluster.members[joining].log();
-    let reason = "the snapshot has format 3";
-    wait_for(PATIENCE, reason, || async {
-        either_log().contains(reason).then_some(())
-    })
-    .await;
-    cluster.client(0).put("still", "serving").await.unwrap();
+        // A restored cluster has no log before its first snapshot, so a new member receives that snapshot.
+        let mut restore = std::process::Command::new(second);
+        restore.args(["snapshot", "restore", backup, "--name", "n1", "--data-dir"]);
+        let restored = restore.arg(cluster.members[0].data_dir()).output().unwrap();
+        assert!(restored.status.success(), "{restored:?}");
+        cluster.restart(0).await;
+        let joining = cluster.one_more().await;
+        let url = cluster.members[0].peer_url.clone();
+        cluster.set_finds(joining, &["--join", &url]);
+        cluster.members[joining].binary = second.into();
+        cluster.restart(joining).await;
+        let history = all_changes(channel(&cluster.members[joining].client_url), 0).await;
+        assert_eq!(summaries(&history), expected);
+    }
 }
 
 /// Upgrades two of three members, downgrades them, and then upgrades all three, while clients keep working.
@@ -298,8 +326,7 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     cluster.await_ready().await;
     let endpoints: Vec<String> = cluster.members.iter().map(|m| m.client_url.clone()).collect();
     let workload = Workload::start(&endpoints, 2, seed);
-    let current = crate::support::cluster::BINARY;
-    for (binary, count) in [(current, 2), (&previous, 2), (current, 3)] {
+    for (binary, count) in [(BINARY, 2), (&previous, 2), (BINARY, 3)] {
         for member in 0..count {
             let writes = Tally::of(&workload.recorder.operations()).writes;
             await_progress(&workload.recorder, writes).await;
@@ -315,16 +342,12 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
         }
     }
     let history = async |member: usize| all_changes(channel(&endpoints[member]), 0).await;
-    wait_for(PATIENCE, "a write with a stamp", || async {
-        history(0).await.remove(0).stamp
-    })
-    .await;
     let recorder = workload.finish().await;
     cluster.await_ready().await;
     let revision = check_history(&cluster.client(0), &recorder, seed).await;
     assert_members_equal(&cluster, revision).await;
     let expected = history(0).await;
-    assert!(expected.last().unwrap().stamp.is_none());
+    assert!(expected[0].stamp.is_some());
     for member in 1..3 {
         assert!(
             history(member).await == expected,
