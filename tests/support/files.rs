@@ -20,6 +20,13 @@ pub fn files_below(dir: &Path, extension: &str) -> Vec<PathBuf> {
     found
 }
 
+/// The engine directories in a member's `state` directory.
+pub fn engines(state: &Path) -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(state).unwrap().flatten();
+    let paths = entries.map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).collect()
+}
+
 /// Flips a bit in place, so that all hard links are affected. A file that is too short is left unchanged.
 pub fn flip_bit(path: &Path, offset: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();

@@ -37,7 +37,7 @@ pub struct Report {
 
 /// `pontoon recover`: turns a stopped member into a new cluster. With `dry_run` it changes nothing.
 pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
-    let data_dir = DataDir::open_offline(path)?;
+    let data_dir = DataDir::open_offline(path, dry_run)?;
     let member_id = data_dir.member_id()?;
     let old_cluster_id = data_dir.cluster_id()?;
     let is_marked = data_dir.is_removed();

@@ -9,8 +9,8 @@
 //! member/snap.etcd/, member/wal/     etcd's files, after a takeover
 //! ```
 //!
-//! Pontoon 0.1.0 put its files directly into `--data-dir`. They stay there, so that the member can be
-//! downgraded.
+//! Pontoon 0.1.0 put its files directly into `--data-dir`. They stay there. [`migration`] removes the links
+//! and the state that Pontoon 0.2.0 put there.
 //!
 //! A directory can end up with two members, for example if etcd ran between two starts of Pontoon. A Pontoon
 //! member that has no cluster yet is discarded, as it has neither voted nor accepted a write. Otherwise the
@@ -24,7 +24,8 @@ use anyhow::{Context, bail, ensure};
 use super::durable_fs::{DirLock, cannot_write, create_dir_durably, ignore_missing, remove_dir, sync_dir};
 use super::etcd_fence::{self, has_etcd_data};
 use super::member_file::{MemberFile, log_without_member};
-use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, restore, top_level, wal_dir};
+use super::migration::{self, TopLevel};
+use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, restore, wal_dir};
 use crate::backup::{Backup, etcd_wal};
 
 /// The directory of the member's own files, relative to `--data-dir`.
@@ -32,14 +33,14 @@ pub(super) const OWN_DIR: &str = "member/pontoon";
 
 /// Returns the directory of the member's own files, and creates it if necessary. If unfenced etcd data
 /// remains afterwards, that directory is empty. The caller must hold the [`DirLock`].
-pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
+pub(super) fn prepare(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<PathBuf> {
     let own = root.join(OWN_DIR);
-    top_level::reclaim_files(root, &own).with_context(|| cannot_write(root))?;
+    migration::run(root, wal_dir)?;
     if has_etcd_data(root) && own.exists() {
         ensure!(!has_cluster(&own)?, two_members_error(root));
         discard(&own).with_context(|| cannot_write(root))?;
     }
-    if has_top_level_member(root) {
+    if has_top_level_member(root)? {
         if !has_etcd_data(root) && !MemberFile::exists(&own) {
             return Ok(root.to_path_buf());
         }
@@ -54,13 +55,12 @@ pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
         discard(root).with_context(|| cannot_write(root))?;
         std::fs::remove_file(root.join("lock")).with_context(|| cannot_write(root))?;
     }
-    if !MemberFile::exists(&own) && !top_level::owns(root, "wal") && wal_dir::has_log(&root.join("wal")) {
+    if !MemberFile::exists(&own) && wal_dir::has_log(&root.join("wal")) {
         bail!(log_without_member(root));
     }
     let create = || {
         create_dir_durably(&root.join("member"))?;
-        create_dir_durably(&own)?;
-        top_level::remove_dangling_links(root)
+        create_dir_durably(&own)
     };
     create().with_context(|| format!("{}: check its permissions", cannot_write(root)))?;
     Ok(own)
@@ -69,15 +69,15 @@ pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
 /// Returns the directory of an existing member's own files, without changing anything.
 pub(super) fn find(root: &Path) -> anyhow::Result<PathBuf> {
     let own = root.join(OWN_DIR);
-    if has_top_level_member(root) {
+    if has_top_level_member(root)? {
         ensure!(!MemberFile::exists(&own), two_members(root));
         return Ok(root.to_path_buf());
     }
     if has_etcd_data(root) {
         ensure!(!has_cluster(&own)?, two_members_error(root));
         bail!(
-            "--data-dir {0} holds etcd's data: to start a new cluster from it, run\n  pontoon snapshot restore \
-             {0}/member/snap/db --skip-hash-check --data-dir NEW",
+            "--data-dir {0} holds etcd's data: to start a new cluster from it, run\n  pontoon snapshot \
+             restore {0}/member/snap/db --skip-hash-check --data-dir NEW",
             root.display()
         );
     }
@@ -95,8 +95,8 @@ pub(super) fn has_member(root: &Path) -> bool {
 }
 
 /// Whether Pontoon 0.1.0 created a member here, or started to.
-fn has_top_level_member(root: &Path) -> bool {
-    MemberFile::exists(root) && !top_level::owns(root, "member.toml") || root.join(RESTORE_MARKER).exists()
+fn has_top_level_member(root: &Path) -> anyhow::Result<bool> {
+    Ok(TopLevel::of(root)? == TopLevel::Member || root.join(RESTORE_MARKER).exists())
 }
 
 fn has_cluster(dir: &Path) -> anyhow::Result<bool> {

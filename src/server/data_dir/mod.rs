@@ -12,26 +12,28 @@
 //! spool/              backups being sent to clients
 //! wal/                the log; with `--wal-dir`, a link to that directory (see `wal_dir`)
 //! snapshots/          snapshot files
-//! state/<n>/          the applied state; may be a link (see `top_level`)
+//! state/<n>/          the applied state, which `history_id` ties to the log
 //! ```
 //!
 //! [`DataDir`] is the opened and locked directory. [`member_file`] reads and writes `member.toml`,
-//! [`running_marker`] decides whether the applied state can be trusted, and [`durable_fs`] makes directories
-//! durable. [`restore`] fills a new directory from a backup, and [`etcd_takeover`] fills one from etcd's
-//! files. [`etcd_fence`] prevents etcd from starting afterwards, and [`force_new_cluster`] turns an existing
-//! member into a new cluster.
+//! [`running_marker`] and [`history_id`] decide whether the applied state can be trusted, and [`durable_fs`]
+//! makes directories durable. [`restore`] fills a new directory from a backup, and [`etcd_takeover`] fills
+//! one from etcd's files. [`etcd_fence`] prevents etcd from starting afterwards, and [`force_new_cluster`]
+//! turns an existing member into a new cluster. [`migration`] converts the directories of Pontoon 0.2.0.
 
+mod duplicate;
 mod durable_fs;
 mod etcd_fence;
 pub mod etcd_takeover;
 pub mod force_new_cluster;
+mod history_id;
 mod layout;
 mod member_file;
+mod migration;
 pub mod restore;
 mod running_marker;
 #[cfg(test)]
 mod tests;
-mod top_level;
 mod wal_dir;
 
 use std::io;
@@ -79,7 +81,7 @@ impl DataDir {
             )
         })?;
         let mut lock = DirLock::acquire(root)?;
-        let path = layout::prepare(root)?;
+        let path = layout::prepare(root, wal_dir)?;
         lock.add_lock_file(&path)?;
         if path.join(RESTORE_MARKER).exists() {
             bail!(
@@ -107,12 +109,16 @@ impl DataDir {
         if let Some(dir) = wal_dir {
             wal_dir::link(root, &path, dir)?;
         }
-        top_level::update(root, &path, &member).with_context(|| cannot_write(root))?;
-        let (previous_exit, trust_state) = if is_new {
+        let (previous_exit, mut trust_state) = if is_new {
             (PreviousExit::First, true)
         } else {
             running_marker::last_run(&path)
         };
+        if path.join("state").exists() && !history_id::matches(&path) {
+            tracing::info!("ignored the applied state, which does not have the log's history id");
+            history_id::forget(&path).with_context(|| cannot_write(root))?;
+            trust_state = false;
+        }
         if trust_state {
             // Write the marker before touching the state, so that any later crash is detected.
             running_marker::write_opening(&path).with_context(|| cannot_write(root))?;
@@ -128,16 +134,20 @@ impl DataDir {
         })
     }
 
-    /// Opens the directory of a stopped member, regardless of its name, without changing it.
-    pub fn open_offline(root: &Path) -> anyhow::Result<DataDir> {
+    /// Opens the directory of a stopped member, regardless of its name.
+    pub fn open_offline(root: &Path, is_read_only: bool) -> anyhow::Result<DataDir> {
         let path = layout::find(root)?;
         let mut lock = DirLock::acquire(root)?;
+        if !is_read_only {
+            // Otherwise the changes would make the member differ from its duplicates.
+            migration::run(root, None)?;
+        }
         lock.add_lock_file(&path)?;
         Ok(DataDir {
             root: root.to_path_buf(),
             fence: Arc::new(EtcdFence::new(root, &path, None)),
             member: Arc::new(Mutex::new(MemberFile::read(&path)?)),
-            trust_state: running_marker::last_run(&path).1,
+            trust_state: false,
             previous_exit: PreviousExit::Clean,
             path,
             _lock: lock,
@@ -315,6 +325,7 @@ impl DataDir {
     pub fn mark_opened(&self) -> anyhow::Result<()> {
         let mut member = self.member();
         let mut mark = || {
+            history_id::renew(&self.path)?;
             running_marker::write(&self.path)?;
             if std::mem::replace(&mut member.has_log, true) {
                 Ok(())
@@ -336,7 +347,6 @@ impl DataDir {
     /// Records a clean shutdown: everything is closed and on disk.
     pub fn mark_clean(&self) -> io::Result<()> {
         running_marker::remove(&self.path)?;
-        sync_dir(&self.path)?;
-        top_level::remove_dangling_links(&self.root)
+        sync_dir(&self.path)
     }
 }

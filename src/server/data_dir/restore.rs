@@ -13,7 +13,7 @@ use bytes::Bytes;
 use super::durable_fs::{DirLock, create_dir_durably, sync_dir};
 use super::etcd_fence::EtcdFence;
 use super::member_file::{MemberFile, RestoreOrigin};
-use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, top_level, wal_dir};
+use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, migration, wal_dir};
 use crate::backup::Backup;
 use crate::backup::etcd_wal::{self, EtcdWal};
 use crate::raft::bootstrap_from_backup;
@@ -74,7 +74,7 @@ impl Restore {
         let root = &self.data_dir;
         create_dir_durably(root).with_context(|| format!("cannot use --data-dir {}", root.display()))?;
         let _lock = self.lock_empty_dir()?;
-        let dir = layout::prepare(root)?;
+        let dir = layout::prepare(root, self.wal_dir.as_deref())?;
         if let Some(wal) = &self.wal_dir {
             // Leave the directory empty, so that the command can be repeated.
             wal_dir::link(root, &dir, wal).inspect_err(|_| {
@@ -108,7 +108,7 @@ impl Restore {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_empty = std::fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_none());
             ensure!(
-                is_empty || LEFTOVERS.contains(&name.as_str()) || top_level::owns(root, &name),
+                is_empty || LEFTOVERS.contains(&name.as_str()) || migration::is_leftover(root, &name),
                 "--data-dir {} is not empty: it contains {name}; a restore creates a new member, so move the \
                  old files away or choose another directory",
                 root.display()
@@ -132,8 +132,7 @@ impl DataDir {
         };
         let mut member = self.member();
         member.restored = Some(origin);
-        member.write(&self.path)?;
-        Ok(top_level::update(&self.root, &self.path, &member)?)
+        Ok(member.write(&self.path)?)
     }
 }
 

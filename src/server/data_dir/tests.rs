@@ -47,7 +47,7 @@ fn assigned_id_and_removal_survive_restart() {
     first.mark_opened().unwrap();
     assert!(first.has_log());
     first.assign_member_id(5, 77).unwrap();
-    assert!(!dir.path().join("wal").exists() && !first.has_log());
+    assert!(!first.join("wal").exists() && !first.has_log());
     assert!(!first.is_removed());
     first.mark_removed().unwrap();
     drop(first);
@@ -78,7 +78,7 @@ fn an_invalidated_state_is_not_trusted_and_the_directory_is_private() {
 fn newer_directory_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), "n1").unwrap());
-    let file = dir.path().join("member.toml");
+    let file = dir.path().join("member/pontoon/member.toml");
     let text = std::fs::read_to_string(&file)
         .unwrap()
         .replace("format = 1", "format = 9");
@@ -115,7 +115,7 @@ fn wal_dir_holds_the_log_of_one_member() {
     // mkfs creates this directory.
     std::fs::create_dir(disk.path().join("lost+found")).unwrap();
     drop(DataDir::open(dir.path(), "n1", Some(disk.path())).unwrap());
-    let segment = dir.path().join("wal/0000000000000001.wal");
+    let segment = dir.path().join("member/pontoon/wal/0000000000000001.wal");
     std::fs::write(&segment, "").unwrap();
     assert!(disk.path().join("0000000000000001.wal").exists());
     assert!(refusal(DataDir::open(dir.path(), "n1", Some(other.path()))).contains("this member's log is in"));
@@ -145,41 +145,16 @@ fn wal_dir_inside_the_data_directory_moves_with_it() {
     assert!(refusal(DataDir::open(dir.path(), "n1", Some(dir.path()))).contains("choose a subdirectory"));
 }
 
+/// The rebuilt state belongs to the log that replaced the original one.
 #[test]
-fn top_level_state_is_kept_only_for_the_member_directory_that_wrote_it() {
+fn interrupted_rebuild_is_not_trusted_with_the_original_log() {
     let dir = tempfile::tempdir().unwrap();
-    let [root, other] = ["root", "other"].map(|name| dir.path().join(name));
-    let has_state = |root: &Path| {
-        let member = open(root, "n1").unwrap();
-        let existed = root.join("state/1").exists();
-        std::fs::create_dir_all(member.join("state/1")).unwrap();
-        existed
-    };
-    assert_eq!(
-        [&root, &root, &other].map(|root| has_state(root)),
-        [false, true, false]
-    );
-    assert!(!root.join("state").is_symlink());
-    std::fs::remove_dir_all(root.join("member")).unwrap();
-    std::fs::rename(other.join("member"), root.join("member")).unwrap();
-    assert_eq!(
-        [&root, &root, &other].map(|root| has_state(root)),
-        [false, true, false]
-    );
-    open(&root, "n1").unwrap().assign_member_id(5, 77).unwrap();
-    assert!(!has_state(&root));
-}
-
-/// Pontoon 0.1.0 writes `member.toml` by a rename, which replaces the link.
-#[test]
-fn member_file_written_after_a_downgrade_is_used() {
-    let dir = tempfile::tempdir().unwrap();
-    let first = open(dir.path(), "n1").unwrap();
-    std::fs::create_dir(first.join("snapshots")).unwrap();
-    drop(first);
-    let mut member = MemberFile::read(dir.path()).unwrap();
-    member.removed = true;
-    member.write(dir.path()).unwrap();
-    let again = open(dir.path(), "n1").unwrap();
-    assert!(again.is_removed() && again.path().ends_with(layout::OWN_DIR));
+    let member = open(dir.path(), "n1").unwrap();
+    member.mark_opened().unwrap();
+    let [log, aside] = ["wal", "aside"].map(|name| member.join(name));
+    drop(member);
+    std::fs::rename(&log, &aside).unwrap();
+    assert!(!open(dir.path(), "n1").unwrap().trust_state());
+    std::fs::rename(&aside, &log).unwrap();
+    assert!(!open(dir.path(), "n1").unwrap().trust_state());
 }

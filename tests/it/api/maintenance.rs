@@ -16,6 +16,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::files::engines;
 use crate::support::process::{await_exit, kill_and_reap, spawn_logged, wait_for};
 use crate::support::programs::require;
 use crate::support::rpc::{Client, Request, channel, everything, put_request};
@@ -136,7 +137,7 @@ fn bytes_below(dir: &Path) -> u64 {
 }
 
 fn state_bytes(cluster: &Cluster, member: usize) -> u64 {
-    bytes_below(&cluster.members[member].data_dir().join("state"))
+    bytes_below(&cluster.members[member].data_dir().join("member/pontoon/state"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -326,19 +327,18 @@ async fn kill_during_defragmentation_loses_nothing() {
         let hash = hash_kv(&cluster, 0, 0).await.unwrap();
         let mut client = maintenance(&cluster, 0);
         let request = tokio::spawn(async move { client.defragment(DefragmentRequest::default()).await });
-        let state = cluster.members[0].data_dir().join("state");
-        let engines = || std::fs::read_dir(&state).map_or(0, Iterator::count);
+        let state = cluster.members[0].data_dir().join("member/pontoon/state");
         wait_for(PATIENCE, "the copy to begin or to end", || {
-            let seen = engines() > 1 || request.is_finished();
+            let seen = engines(&state).len() > 1 || request.is_finished();
             async move { seen.then_some(()) }
         })
         .await;
         tokio::time::sleep(Duration::from_millis(30 * round)).await;
         cluster.kill(0);
-        halfway += usize::from(engines() > 1);
+        halfway += usize::from(engines(&state).len() > 1);
         let _ = request.await;
         cluster.restart(0).await;
-        assert_eq!(engines(), 1, "the unused engine must be removed");
+        assert_eq!(engines(&state).len(), 1, "the unused engine must be removed");
         let again = hash_kv(&cluster, 0, hash.hash_revision).await.unwrap();
         assert_eq!(hash.hash, again.hash, "round {round}");
     }
@@ -457,9 +457,8 @@ async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
 /// Corrupts a value in a stopped member's files in a way that still lets them open.
 fn corrupt(cluster: &Cluster, member: usize, from: &[u8], to: &[u8]) {
     use pontoon::internals::{Batch, keys, open_engine};
-    let state = cluster.members[member].data_dir().join("state");
-    let engine = std::fs::read_dir(state).unwrap().next().unwrap().unwrap();
-    let engine = open_engine(&engine.path(), 1 << 20).unwrap();
+    let state = cluster.members[member].data_dir().join("member/pontoon/state");
+    let engine = open_engine(&engines(&state)[0], 1 << 20).unwrap();
     let mut batch = Batch::default();
     for pair in engine.scan(keys::blocks()) {
         let (key, value) = pair.unwrap();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::files::files_below;
+use crate::support::files::{engines, files_below};
 use crate::support::http;
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
@@ -56,7 +56,9 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
     cluster.set_link(behind, Link::Late(Duration::from_millis(600)));
     cluster.spawn(behind);
-    let snapshots = cluster.members[behind].data_dir().join("snapshots");
+    let snapshots = cluster.members[behind]
+        .data_dir()
+        .join("member/pontoon/snapshots");
     wait_for(PATIENCE, "the transfer to begin", || async {
         files_below(&snapshots, "new").pop()
     })
@@ -87,8 +89,7 @@ async fn log_is_kept_while_a_snapshot_is_in_transit() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_install_leaves_one_state_directory() {
     let (mut cluster, leader, behind) = start_with_member_behind().await;
-    let state = cluster.members[behind].data_dir().join("state");
-    let states = || std::fs::read_dir(&state).map_or(0, Iterator::count);
+    let state = cluster.members[behind].data_dir().join("member/pontoon/state");
     cluster.spawn(behind);
     cluster.await_logged(behind, "received a snapshot").await;
     cluster.kill(leader);
@@ -96,7 +97,7 @@ async fn interrupted_install_leaves_one_state_directory() {
 
     cluster.await_ready().await;
     wait_for(PATIENCE, "one state directory", || async {
-        (states() == 1).then_some(())
+        (engines(&state).len() == 1).then_some(())
     })
     .await;
 }

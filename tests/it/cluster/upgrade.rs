@@ -106,12 +106,12 @@ async fn await_feature_level(cluster: &Cluster, level: u32) {
 async fn format_1_data_directory_opens_intact_and_reaches_the_current_feature_level() {
     let level = current_feature_level().await;
     for fixture in ["data-dir-1-clean.tar.gz", "data-dir-1-killed.tar.gz"] {
-        for is_rebuilt in [false, true] {
-            println!("{fixture}, rebuilt: {is_rebuilt}");
+        for is_state_deleted in [false, true] {
+            println!("{fixture}, state deleted: {is_state_deleted}");
             let mut cluster = Cluster::prepare(1, &[]).await;
             let data_dir = cluster.members[0].data_dir();
             unpack(fixture, &data_dir);
-            if is_rebuilt {
+            if is_state_deleted {
                 std::fs::remove_dir_all(data_dir.join("state")).unwrap();
             }
             cluster.restart(0).await;
@@ -136,11 +136,11 @@ async fn format_1_data_directory_opens_intact_and_reaches_the_current_feature_le
 #[tokio::test]
 async fn data_directory_of_0_2_0_opens_intact() {
     let level = current_feature_level().await;
-    for is_rebuilt in [false, true] {
+    for is_state_deleted in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
         let data_dir = cluster.members[0].data_dir();
         unpack("data-dir-0.2.0.tar.gz", &data_dir);
-        if is_rebuilt {
+        if is_state_deleted {
             std::fs::remove_dir_all(data_dir.join("state")).unwrap();
         }
         cluster.restart(0).await;
@@ -156,14 +156,14 @@ async fn data_directory_of_0_2_0_opens_intact() {
     }
 }
 
-/// Both with the stored applied state, and with the state rebuilt from the snapshot and log.
+/// Both with the stored applied state, and without it.
 #[tokio::test]
 async fn format_2_data_directory_opens_with_its_history() {
-    for is_rebuilt in [false, true] {
+    for is_state_deleted in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
         let data_dir = cluster.members[0].data_dir();
         unpack("data-dir-2-killed.tar.gz", &data_dir);
-        if is_rebuilt {
+        if is_state_deleted {
             std::fs::remove_dir_all(data_dir.join("state")).unwrap();
         }
         cluster.restart(0).await;
@@ -181,14 +181,14 @@ async fn format_2_data_directory_opens_with_its_history() {
     }
 }
 
-/// Both with the stored applied state, and with the state rebuilt from the log.
+/// Both with the stored applied state, and without it.
 #[tokio::test]
 async fn user_public_keys_survive_an_upgrade() {
-    for is_rebuilt in [false, true] {
+    for is_state_deleted in [false, true] {
         let mut cluster = Cluster::prepare(1, &[]).await;
         let data_dir = cluster.members[0].data_dir();
         unpack("data-dir-1-keys.tar.gz", &data_dir);
-        if is_rebuilt {
+        if is_state_deleted {
             std::fs::remove_dir_all(data_dir.join("state")).unwrap();
         }
         cluster.spawn(0);
@@ -210,7 +210,11 @@ async fn user_public_keys_survive_an_upgrade() {
             .iter()
             .map(|key| (key.blob.len(), &key.comment[..]))
             .collect();
-        assert_eq!(found, [(51, "alice@example")], "rebuilt: {is_rebuilt}");
+        assert_eq!(
+            found,
+            [(51, "alice@example")],
+            "state deleted: {is_state_deleted}"
+        );
     }
 }
 
@@ -239,6 +243,9 @@ async fn damage_in_the_applied_state_costs_at_most_one_restart() {
         let mut cluster = Cluster::prepare(1, &[]).await;
         let data_dir = cluster.members[0].data_dir();
         unpack("data-dir-1-clean.tar.gz", &data_dir);
+        // The state of an earlier release is not even opened.
+        cluster.restart(0).await;
+        assert!(cluster.terminate(0).await.success());
         let file = sled_files(&data_dir.join("state")).pop().unwrap();
         let mut bytes = std::fs::read(&file).unwrap();
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();

@@ -1,6 +1,7 @@
-//! Data on disk: backups, repair and disk space.
+//! Data on disk: backups, copies, repair and disk space.
 
 pub mod backup;
+mod copies;
 pub mod fixtures;
 mod rebuild;
 mod repair;

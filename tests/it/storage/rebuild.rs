@@ -13,6 +13,7 @@ use crate::support::process::wait_for;
 use crate::support::rpc::{Request, op, put_request};
 
 const FLAGS: [&str; 2] = ["--snapshot-count", "20"];
+const STATE: &str = "member/pontoon/state";
 
 /// Large enough to be stored in a value file.
 fn value(letter: &str) -> String {
@@ -28,7 +29,7 @@ async fn take_snapshot(cluster: &Cluster) {
     for _ in 0..25 {
         cluster.client(0).put("small", "v").await.unwrap();
     }
-    let snapshots = cluster.members[0].data_dir().join("snapshots");
+    let snapshots = cluster.members[0].data_dir().join("member/pontoon/snapshots");
     wait_for(PATIENCE, "a snapshot", || async {
         files_below(&snapshots, "snapshot").pop()
     })
@@ -36,9 +37,9 @@ async fn take_snapshot(cluster: &Cluster) {
 }
 
 /// Starts the member and waits until it has garbage-collected the value files that it started with.
-async fn start_and_collect(cluster: &mut Cluster) {
+async fn start_and_collect(cluster: &mut Cluster, state: &str) {
     cluster.restart(0).await;
-    let state = cluster.members[0].data_dir().join("state");
+    let state = cluster.members[0].data_dir().join(state);
     wait_for(PATIENCE, "garbage collection", || async {
         (files_below(&state, "values").len() == 1).then_some(())
     })
@@ -68,9 +69,9 @@ async fn rebuild_after_compaction_starts() {
     cluster.client(0).compact(revision).await.unwrap();
     take_snapshot(&cluster).await;
     assert!(cluster.terminate(0).await.success());
-    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).unwrap();
+    std::fs::remove_dir_all(cluster.members[0].data_dir().join(STATE)).unwrap();
 
-    start_and_collect(&mut cluster).await;
+    start_and_collect(&mut cluster, STATE).await;
     assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
 }
 
@@ -78,7 +79,7 @@ async fn rebuild_after_compaction_starts() {
 async fn data_directory_stuck_under_0_1_0_starts() {
     let mut cluster = Cluster::prepare(1, &FLAGS).await;
     unpack("data-dir-1-stuck.tar.gz", &cluster.members[0].data_dir());
-    start_and_collect(&mut cluster).await;
+    start_and_collect(&mut cluster, "state").await;
     assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
 }
 
@@ -92,10 +93,10 @@ async fn damaged_dead_record_is_ignored() {
     take_snapshot(&cluster).await;
     assert!(cluster.terminate(0).await.success());
     // Corrupt the value length in the first record of each file.
-    for file in files_below(&cluster.members[0].data_dir().join("state"), "values") {
+    for file in files_below(&cluster.members[0].data_dir().join(STATE), "values") {
         flip_bit(&file, 7);
     }
 
-    start_and_collect(&mut cluster).await;
+    start_and_collect(&mut cluster, STATE).await;
     assert_values(&cluster, &[("k", "l")]).await;
 }

@@ -17,11 +17,14 @@ fn value() -> String {
 }
 
 fn value_files(cluster: &Cluster, member: usize, dir: &str) -> Vec<PathBuf> {
-    files_below(&cluster.members[member].data_dir().join(dir), "values")
+    let own = cluster.members[member].data_dir().join("member/pontoon");
+    files_below(&own.join(dir), "values")
 }
 
 fn snapshot_file(cluster: &Cluster, member: usize) -> PathBuf {
-    let dir = cluster.members[member].data_dir().join("snapshots");
+    let dir = cluster.members[member]
+        .data_dir()
+        .join("member/pontoon/snapshots");
     files_below(&dir, "snapshot").pop().unwrap()
 }
 
@@ -131,7 +134,7 @@ async fn two_damaged_members_repair_themselves_from_the_third() {
     }
     damage_value(&cluster, 0);
     flip_bit(&snapshot_file(&cluster, 1), 20);
-    std::fs::remove_dir_all(cluster.members[1].data_dir().join("state")).unwrap();
+    std::fs::remove_dir_all(cluster.members[1].data_dir().join("member/pontoon/state")).unwrap();
 
     for member in [0, 1] {
         cluster.spawn(member);
@@ -155,7 +158,7 @@ async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
 
     // The member can start from the new snapshot alone.
     assert!(cluster.terminate(0).await.success());
-    std::fs::remove_dir_all(cluster.members[0].data_dir().join("state")).unwrap();
+    std::fs::remove_dir_all(cluster.members[0].data_dir().join("member/pontoon/state")).unwrap();
     cluster.spawn(0);
     assert_serves_value(&cluster, 0).await;
 }

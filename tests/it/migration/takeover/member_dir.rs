@@ -54,15 +54,14 @@ async fn member_dir_carries_the_data_when_it_is_moved() {
     restart_serves(&mut site, "second").await;
 }
 
-/// Restores a backup with `tool`, both in place and through another directory.
+/// Restores a backup with `tool` over a new member, over a restored one, and through another directory.
 async fn check_restore_into_member_dir(mut site: Site, tool: &Path) {
     site.start_pontoon(0);
     site.put("k", "backed up").await;
     let file = site.save();
     let root = site.nodes[0].data_dir.clone();
     site.stop_all().await;
-    // etcd's tool needs an empty directory, and only a restored member has no links at the top level.
-    for (tool, into) in [(Path::new(BINARY), ""), (tool, ""), (tool, "new")] {
+    for into in ["", "", "new"] {
         site.start_pontoon(0);
         site.put("k", "spoiled").await;
         site.stop_all().await;
