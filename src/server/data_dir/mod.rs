@@ -106,6 +106,7 @@ impl DataDir {
         if member.has_cluster() {
             fence.raise().with_context(|| cannot_write(root))?;
         }
+        wal_dir::settle_duplicate(&path).with_context(|| cannot_write(root))?;
         if let Some(dir) = wal_dir {
             wal_dir::link(root, &path, dir)?;
         }

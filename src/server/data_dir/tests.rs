@@ -158,3 +158,22 @@ fn interrupted_rebuild_is_not_trusted_with_the_original_log() {
     std::fs::rename(&aside, &log).unwrap();
     assert!(!open(dir.path(), "n1").unwrap().trust_state());
 }
+
+#[test]
+fn crash_while_a_duplicate_log_is_replaced_keeps_the_log() {
+    for (is_linked, has_setting) in [(false, false), (false, true), (true, false), (true, true)] {
+        let [dir, disk] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let own = open(dir.path(), "n1").unwrap().path().to_path_buf();
+        let duplicate = own.join("wal.duplicate");
+        std::fs::create_dir(&duplicate).unwrap();
+        for log in [&duplicate, disk.path()] {
+            std::fs::write(log.join("0000000000000001.wal"), "entries").unwrap();
+        }
+        if is_linked {
+            std::os::unix::fs::symlink(disk.path(), own.join("wal")).unwrap();
+        }
+        DataDir::open(dir.path(), "n1", has_setting.then_some(disk.path())).unwrap();
+        assert!(wal_dir::has_log(&own.join("wal")) && !duplicate.exists());
+        assert_eq!(own.join("wal").is_symlink(), is_linked || has_setting);
+    }
+}

@@ -3,15 +3,22 @@
 //! The member's `wal` is a symlink to that directory, so later starts find the log with or without the
 //! setting. If the directory contains etcd's WAL from before a takeover, the log goes into a subdirectory,
 //! and etcd's files are kept.
+//!
+//! A copy that followed the symlink has a real directory in its place. If `--wal-dir` has the same log, that
+//! duplicate is replaced by the symlink again.
 
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
+use super::duplicate::is_duplicate;
 use super::durable_fs::{cannot_write, create_dir_durably, sync_dir};
 use crate::backup::etcd_wal;
 
 const SUBDIRECTORY: &str = "pontoon";
+/// A duplicate of the log, while the symlink takes its place.
+const DUPLICATE: &str = "wal.duplicate";
 
 /// Puts the log of the member in `own` into `wal_dir`, or checks that it is there.
 pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()> {
@@ -33,24 +40,55 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
     // `dir` may be the default location, in which case creating it has also created `link`.
     if link.exists() {
         let present = link.canonicalize().with_context(context)?;
+        if dir.canonicalize().is_ok_and(|dir| dir == present) {
+            return Ok(());
+        }
         ensure!(
-            dir.canonicalize().is_ok_and(|dir| dir == present),
-            "{0}: this member's log is in {1}; to move it, while the member is stopped:\n  mv {1} {2} && ln -sfn {2} {3}",
+            !link.is_symlink() && has_log(&link) && has_log(&dir),
+            "{0}: this member's log is in {1}; to move it, while the member is stopped:\n  mv {1} {2} && \
+             ln -sfn {2} {3}",
             context(),
             present.display(),
             dir.display(),
             link.display()
         );
-        return Ok(());
+        ensure!(
+            is_duplicate(&link, &dir).with_context(context)?,
+            "{}: it and {} hold different logs: start without --wal-dir to use the log that was copied with \
+             this member",
+            context(),
+            link.display()
+        );
+    } else {
+        ensure!(
+            !has_log(&dir),
+            "{}: it contains the log of another member: empty it, or choose another directory",
+            context()
+        );
     }
-    ensure!(
-        !has_log(&dir),
-        "{}: it contains the log of another member: empty it, or choose another directory",
-        context()
-    );
     let target = link_target(root, own, &dir).with_context(context)?;
-    let linked = std::os::unix::fs::symlink(target, &link).and_then(|()| sync_dir(own));
-    linked.with_context(|| cannot_write(root))
+    let replace = || {
+        if link.exists() {
+            std::fs::rename(&link, own.join(DUPLICATE))?;
+        }
+        std::os::unix::fs::symlink(target, &link)?;
+        sync_dir(own)?;
+        settle_duplicate(own)
+    };
+    replace().with_context(|| cannot_write(root))
+}
+
+/// Removes the duplicate that [`link()`] moved aside, or puts it back if a crash prevented the symlink.
+pub(super) fn settle_duplicate(own: &Path) -> io::Result<()> {
+    let [duplicate, link] = [DUPLICATE, "wal"].map(|name| own.join(name));
+    if !duplicate.exists() {
+        Ok(())
+    } else if link.is_symlink() {
+        std::fs::remove_dir_all(duplicate)
+    } else {
+        // If a crash undoes the rename, the next start repeats it.
+        std::fs::rename(duplicate, link)
+    }
 }
 
 /// The target is relative if it is inside the data directory, so that the data directory can be moved.

@@ -156,6 +156,25 @@ async fn copy_that_follows_links_starts() {
 }
 
 #[tokio::test]
+async fn copy_that_follows_the_link_to_wal_dir_starts() {
+    let mut cluster = prepare(None).await;
+    let data_dir = cluster.members[0].data_dir();
+    let wal_dir = data_dir.join("wal");
+    cluster.set_flags(&["--wal-dir", wal_dir.to_str().unwrap()]);
+    write(&mut cluster, "old").await;
+    let old = cluster.dir().join("old");
+    cp("-rL", &data_dir.join("member"), &old);
+    replace_with_copy(&cluster, "-rL");
+    assert_eq!(read(&mut cluster, "key").await, "old");
+
+    write(&mut cluster, "new").await;
+    replace(&data_dir.join("member"), &old);
+    assert_refused(&mut cluster, "hold different logs").await;
+    cluster.set_flags(&[]);
+    assert_eq!(read(&mut cluster, "key").await, "old");
+}
+
+#[tokio::test]
 async fn copy_that_follows_links_can_be_recovered() {
     let mut cluster = prepare(Some(DIRECTORY_OF_0_2_0)).await;
     replace_with_copy(&cluster, "-rL");
