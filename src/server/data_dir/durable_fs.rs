@@ -115,7 +115,23 @@ impl DirLock {
             .write(true)
             .open(dir.join("lock"));
         let file = file.with_context(|| format!("{}: check its permissions", cannot_write(&self.root)))?;
-        match file.try_lock() {
+        let locked = file.try_lock();
+        self.hold(file, locked)
+    }
+
+    /// Like [`DirLock::add_lock_file`], but writes nothing, so that it works on a read-only file system.
+    pub fn share_lock_file(&mut self, dir: &Path) -> anyhow::Result<()> {
+        let file = match File::open(dir.join("lock")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            file => file.context("cannot lock --data-dir")?,
+        };
+        // On NFS, an exclusive lock needs a file that is open for writing.
+        let locked = file.try_lock_shared();
+        self.hold(file, locked)
+    }
+
+    fn hold(&mut self, file: File, locked: Result<(), TryLockError>) -> anyhow::Result<()> {
+        match locked {
             Ok(()) => self.files.push(file),
             Err(TryLockError::WouldBlock) => bail!(self.in_use()),
             Err(TryLockError::Error(error)) => return Err(error).context("cannot lock --data-dir"),

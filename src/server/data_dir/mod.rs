@@ -139,11 +139,13 @@ impl DataDir {
     pub fn open_offline(root: &Path, is_read_only: bool) -> anyhow::Result<DataDir> {
         let path = layout::find(root)?;
         let mut lock = DirLock::acquire(root)?;
-        if !is_read_only {
+        if is_read_only {
+            lock.share_lock_file(&path)?;
+        } else {
             // Otherwise the changes would make the member differ from its duplicates.
             migration::run(root, None)?;
+            lock.add_lock_file(&path)?;
         }
-        lock.add_lock_file(&path)?;
         Ok(DataDir {
             root: root.to_path_buf(),
             fence: Arc::new(EtcdFence::new(root, &path, None)),

@@ -6,7 +6,8 @@ use std::process::Command;
 
 use super::backup::succeeds;
 use super::fixtures::unpack;
-use crate::support::cluster::Cluster;
+use crate::support::cluster::{BINARY, Cluster};
+use crate::support::small_disk::SmallDisk;
 
 const DIRECTORY_OF_0_1_0: &str = "data-dir-1-clean.tar.gz";
 const DIRECTORY_OF_0_2_0: &str = "data-dir-0.2.0.tar.gz";
@@ -227,4 +228,19 @@ async fn copy_of_the_links_without_their_targets_is_refused() {
     assert_refused(&mut cluster, "is an incomplete copy").await;
     fs::rename(member, data_dir.join("member")).unwrap();
     assert_eq!(read(&mut cluster, "key/001").await, "second 1");
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn recover_dry_run_works_on_a_read_only_mount() {
+    let disk = SmallDisk::new("64m");
+    let data_dir = disk.path().join("data");
+    unpack(DIRECTORY_OF_0_2_0, &data_dir);
+    let mut remount = Command::new("mount");
+    remount.args(["-o", "remount,ro"]).arg(disk.path());
+    assert!(remount.status().unwrap().success());
+    let mut recover = Command::new(BINARY);
+    recover.args(["recover", "--dry-run", "--data-dir"]).arg(data_dir);
+    let output = recover.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
