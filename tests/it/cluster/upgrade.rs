@@ -5,6 +5,7 @@
 //! gracefully and one killed. They contain a snapshot followed by log entries, keys with two versions,
 //! deletes, a compaction at revision 40, a value of 100,000 bytes, a lease, a user and a role.
 //! `data-dir-0.2.0.tar.gz` has the same contents. 0.2.0 wrote it, with links and `state/` at the top level.
+//! `data-dir-history-id.tar.gz` is that directory after a start of 0.3.0, which added a history ID.
 //! `data-dir-1-keys.tar.gz` has feature level 3 and a user who has logged in with a public key.
 //! `data-dir-2-killed.tar.gz` has format 2, with stamps in its state, its snapshot and its log.
 //! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.2.0.
@@ -154,6 +155,15 @@ async fn data_directory_of_0_2_0_opens_intact() {
         let changes = all_changes(channel(&cluster.members[0].client_url), 0).await;
         assert!(changes.len() > 100 && changes.iter().all(|change| change.stamp.is_some()));
     }
+}
+
+#[tokio::test]
+async fn data_directory_with_a_history_id_opens_without_a_rebuild() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    unpack("data-dir-history-id.tar.gz", &cluster.members[0].data_dir());
+    cluster.restart(0).await;
+    assert_fixture_contents(&cluster).await;
+    assert!(!cluster.members[0].log().contains("rebuilding"));
 }
 
 /// Both with the stored applied state, and without it.
