@@ -147,6 +147,16 @@ impl DirLock {
     }
 }
 
+/// Closing is not enough: a child process shares the lock from its fork until its exec.
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        for file in &self.files {
+            // If this fails, closing the file still releases the lock.
+            let _ = file.unlock();
+        }
+    }
+}
+
 pub(super) fn cannot_write(path: &Path) -> String {
     format!("cannot write to --data-dir {}", path.display())
 }
