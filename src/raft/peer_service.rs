@@ -162,10 +162,6 @@ impl Peer for PeerService {
         if !is_ours && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
-        let is_me = |expected: &peer::Target| is_ours && expected.member_id == self.identity.member_id();
-        if let Some(expected) = request.expected.filter(is_me) {
-            check_target(&self.replica, Some(expected))?;
-        }
         let replica = self.replica.clone();
         let removed = self.run_in_background(async move { is_ours && update_addresses(&replica, &request) });
         Ok(Response::new(peer::IdentifyReply {
@@ -200,12 +196,11 @@ impl Peer for PeerService {
                         // The leader backs off before it retries.
                         return Err(Status::unavailable("this member's disk is full"));
                     }
-                    let reply = handle_append(replica.raft().clone(), request).await?;
-                    Ok(reply.map(|reply| with_position(reply, &replica)))
+                    let reply = append_reply(append(replica.raft(), request).await?);
+                    Ok(with_position(reply, &replica))
                 }
             })
-            .buffered(MAX_CONCURRENT)
-            .filter_map(|reply| ready(reply.transpose()));
+            .buffered(MAX_CONCURRENT);
         Ok(Response::new(Box::pin(replies)))
     }
 
@@ -252,7 +247,6 @@ impl Peer for PeerService {
         let vote = self.replica.vote()?;
         Ok(Response::new(peer::ConfirmVoteReply {
             vote: vote.as_ref().map(to_wire_vote),
-            knows_leader: self.replica.knows_leader(),
             disk_is_low: self.replica.disk_space() != DiskSpace::Enough,
         }))
     }
@@ -443,17 +437,6 @@ impl Peer for PeerService {
     }
 }
 
-/// Passes a request of an append stream to Raft when it is first polled. A quiet request, which older
-/// versions send, gets a response only if it is rejected.
-pub(crate) async fn handle_append(
-    raft: Raft,
-    request: peer::AppendRequest,
-) -> Result<Option<peer::AppendReply>, Status> {
-    let is_quiet = request.quiet;
-    let result = append(&raft, request).await?;
-    Ok((!is_quiet || result.is_err()).then(|| append_reply(result)))
-}
-
 /// Passes a heartbeat to Raft. openraft responds only when all earlier appends are durable, so slow disks
 /// would make a healthy leader lose its quorum. But a heartbeat confirms nothing except the vote, which is
 /// known without the disk.
@@ -475,6 +458,7 @@ async fn heartbeat(
     }
 }
 
+/// Passes a request to Raft when it is first polled.
 async fn append(raft: &Raft, request: peer::AppendRequest) -> Result<StreamAppendResult<Types>, Status> {
     let request = append_request(request)?;
     let prev = request.prev_log_id;

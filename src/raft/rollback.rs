@@ -88,7 +88,7 @@ impl PeerPositions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a peer's position. Version 0.1.0 does not report one.
+    /// Records a peer's position.
     pub fn record(&self, id: u64, reported: Option<DiskPosition>) {
         let Some(reported) = reported else { return };
         let mut positions = self.lock();

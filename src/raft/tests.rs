@@ -2,7 +2,6 @@
 //! stores; the other files test clusters in one process, on simulated disks and a simulated network.
 
 mod append_coalescing;
-mod appends;
 mod cluster;
 mod crash;
 mod failure;

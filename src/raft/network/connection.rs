@@ -380,7 +380,6 @@ fn append_request(request: AppendEntriesRequest<Types>, target: Option<peer::Tar
         prev: request.prev_log_id.as_ref().map(to_wire_log_id),
         entries,
         committed: request.leader_commit.as_ref().map(to_wire_log_id),
-        quiet: false,
     }
 }
 

@@ -1,7 +1,6 @@
 //! Counts traffic between members: bytes in each direction and failed requests, per peer.
 //!
-//! A header identifies the sender of a request. Requests from older versions lack the header and are not
-//! counted. Bodies are wrapped, and counting costs one addition per frame.
+//! A header identifies the sender of a request. Bodies are wrapped, and counting costs one addition per frame.
 
 use std::future::Future;
 use std::pin::Pin;

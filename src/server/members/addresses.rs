@@ -108,7 +108,6 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
         cluster_id: replica.identity().cluster_id(),
         member_id: me,
         peer_urls: peer_urls.clone(),
-        expected: None,
     };
     let mut responses: FuturesUnordered<_> =
         urls.iter().map(|url| identify(replica, url, &request)).collect();

@@ -34,8 +34,6 @@ pub struct Link {
     round_trips: VecDeque<Duration>,
     /// The peer's last report, and when it arrived.
     report: Option<(Instant, HealthReport)>,
-    /// The peer runs 0.1.0, which sends no probes.
-    is_legacy: bool,
 }
 
 impl Link {
@@ -53,17 +51,15 @@ impl Link {
             down_at: now,
             round_trips: VecDeque::with_capacity(LOSS_WINDOW),
             report: None,
-            is_legacy: false,
         }
     }
 
     /// Records a reply. `round_trip` is `None` if either member is short of CPU time.
-    pub fn record_reply(&mut self, now: Instant, round_trip: Option<Duration>, report: Option<HealthReport>) {
+    pub fn record_reply(&mut self, now: Instant, round_trip: Option<Duration>, report: HealthReport) {
         self.responded_at = Some(now);
         self.outbound_closed_at = None;
         self.failed_dials = 0;
-        self.is_legacy = report.is_none();
-        self.report = report.map(|report| (now, report));
+        self.report = Some((now, report));
         let Some(round_trip) = round_trip else {
             // The other late replies probably had the same cause, unnoticed. Keep only the baseline.
             let baseline = self.round_trips.iter().copied().min();
@@ -155,7 +151,7 @@ impl Link {
     /// This member's report on the link.
     pub fn assess(&mut self, peer: u64, now: Instant) -> LinkReport {
         let outbound = self.is_recent(self.responded_at, now);
-        let inbound = self.is_recent(self.probed_at, now) || (self.is_legacy && outbound);
+        let inbound = self.is_recent(self.probed_at, now);
         if !(outbound && inbound) {
             self.down_at = now;
         }
@@ -201,7 +197,7 @@ mod tests {
     /// A link that works in both directions, and the number of its inbound stream.
     fn connected(now: Instant) -> (Link, u64) {
         let mut link = Link::new(TIMING, now);
-        link.record_reply(now, Some(MS), Some(HealthReport::default()));
+        link.record_reply(now, Some(MS), HealthReport::default());
         let stream = link.open_inbound();
         link.record_probe(now, HealthReport::default());
         (link, stream)
@@ -216,7 +212,7 @@ mod tests {
         assert_eq!(link.crashed_at(), None, "the peer's own connection is open");
         link.close_inbound(now, stream);
         assert_eq!(link.crashed_at(), Some(now));
-        link.record_reply(now, None, Some(HealthReport::default()));
+        link.record_reply(now, None, HealthReport::default());
         assert_eq!(link.crashed_at(), None);
     }
 
@@ -254,10 +250,10 @@ mod tests {
         let now = Instant::now();
         let (mut link, _) = connected(now);
         for round_trip in [200, 1, 200, 1, 200].map(|ms| Some(ms * MS)) {
-            link.record_reply(now, round_trip, Some(HealthReport::default()));
+            link.record_reply(now, round_trip, HealthReport::default());
         }
         assert_eq!(link.assess(2, now).loss_percent, 9);
-        link.record_reply(now, None, Some(HealthReport::default()));
+        link.record_reply(now, None, HealthReport::default());
         assert_eq!(link.assess(2, now).loss_percent, 0);
         assert_eq!(link.min_round_trip(), MS);
     }
@@ -268,11 +264,7 @@ mod tests {
             let now = Instant::now();
             let mut link = Link::new(TIMING, now);
             for probe in 0..64 {
-                link.record_reply(
-                    now,
-                    Some(round_trip_ms(probe) * MS),
-                    Some(HealthReport::default()),
-                );
+                link.record_reply(now, Some(round_trip_ms(probe) * MS), HealthReport::default());
             }
             link.assess(2, now).loss_percent
         };

@@ -8,36 +8,31 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use pontoon_proto::pb::pontoon::peer::{ConfirmVoteRequest, HealthReport, ProbeReply, ProbeRequest};
+use pontoon_proto::pb::pontoon::peer::{HealthReport, ProbeReply, ProbeRequest};
 use pontoon_transport::peer_channel::is_connect_error;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_stream::wrappers::IntervalStream;
 use tonic::{Code, Status};
 
 use super::link::Link;
 use crate::raft::Node;
-use crate::raft::network::{ChannelKind, with_timeout};
+use crate::raft::network::ChannelKind;
 use crate::raft::replica::Replica;
-
-/// Pings to a member of 0.1.0 before the next attempt to probe it, as it may have been upgraded.
-const LEGACY_PINGS: usize = 50;
 
 /// Probes `peer` until the task is aborted.
 pub(super) async fn run(replica: Replica, peer: u64, node: Node) {
     let health = replica.health();
     let mut links_changed = health.links_changed();
     let mut pause = Duration::ZERO;
+    let mut has_warned = false;
     loop {
         let url = replica.peers().url(peer, &node);
         let began = Instant::now();
-        let error = match stream_probes(&replica, peer, &node).await {
-            error if error.code() == Code::Unimplemented => match ping_legacy(&replica, peer, &node).await {
-                Ok(()) => continue,
-                Err(error) => error,
-            },
-            error => error,
-        };
+        let error = stream_probes(&replica, peer, &node).await;
+        if error.code() == Code::Unimplemented && !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!(member = %node, "a member does not support probes: if it runs 0.1.0, upgrade it");
+        }
         let now = Instant::now();
         let responded_at = health.with_link(peer, |link| {
             link.record_outbound_failure(now, is_connect_error(&error));
@@ -86,7 +81,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node) -> Status {
             let round_trip = opened
                 .elapsed()
                 .saturating_sub(Duration::from_micros(reply.sent_micros));
-            record_reply(replica, peer, round_trip, Some(reply.report.unwrap_or_default()));
+            record_reply(replica, peer, round_trip, reply.report.unwrap_or_default());
         }
         Ok(())
     };
@@ -96,25 +91,10 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node) -> Status {
         .unwrap_or_else(|| Status::unavailable("the connection was closed"))
 }
 
-/// Checks that a member of 0.1.0 responds, with a request that it supports.
-async fn ping_legacy(replica: &Replica, peer: u64, node: &Node) -> Result<(), Status> {
-    for _ in 0..LEGACY_PINGS {
-        let began = Instant::now();
-        let request = ConfirmVoteRequest {
-            target: Some(replica.peers().target(peer)),
-        };
-        let mut client = replica.peers().client(peer, node, ChannelKind::Control)?;
-        with_timeout(replica.timing().election, client.confirm_vote(request)).await?;
-        record_reply(replica, peer, began.elapsed(), None);
-        sleep(replica.timing().heartbeat).await;
-    }
-    Ok(())
-}
-
-fn record_reply(replica: &Replica, peer: u64, round_trip: Duration, report: Option<HealthReport>) {
+fn record_reply(replica: &Replica, peer: u64, round_trip: Duration, report: HealthReport) {
     let now = Instant::now();
     let health = replica.health();
-    let is_busy = health.is_busy() || report.as_ref().is_none_or(|report| report.is_busy);
+    let is_busy = health.is_busy() || report.is_busy;
     let sample = (!is_busy).then_some(round_trip);
     health.with_link(peer, |link| link.record_reply(now, sample, report));
     replica.peers().record_response(peer, now, Ok(()));

@@ -1,13 +1,12 @@
 //! The current leader, elections, and leadership transfers.
 //!
 //! openraft derives the leader from this member's vote, even if that leader is long gone or from before a
-//! restart. So "is there a leader?" has three answers here:
+//! restart. So "is there a leader?" has two answers here:
 //!
 //! | | |
 //! |---|---|
 //! | [`Replica::leader`] | the leader according to the vote: where to send a request |
-//! | [`Replica::knows_leader`] | this member is the leader, or the leader contacted it within an election timeout |
-//! | [`Replica::has_quorum_contact`] | the same, but a leader also needs responses from a majority |
+//! | [`Replica::has_quorum_contact`] | recent contact with the leader, or with a majority on the leader |
 //!
 //! | file | |
 //! |---|---|
@@ -206,17 +205,6 @@ impl Replica {
             .unhealthy_leader()
             .is_some_and(|unhealthy| unhealthy.leader == leader);
         self.last_quorum_ack().filter(|_| !is_unhealthy_leader)
-    }
-
-    /// Whether this member is the leader, even a partitioned one, or a leader contacted it within an election
-    /// timeout and it has not voted for a candidate since. This must be cheap, as other members request it on
-    /// every read.
-    pub fn knows_leader(&self) -> bool {
-        let is_recent = |ago| ago < self.inner.timing.election;
-        self.leader_id().is_some_and(|leader| {
-            leader.node_id == self.inner.identity.member_id()
-                || self.since_leader_contact().is_some_and(is_recent)
-        })
     }
 
     /// Whether this member had contact with its leader within an election timeout, or with a majority if it
