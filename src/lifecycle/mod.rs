@@ -4,6 +4,7 @@
 //! `http` nor `api`. [`ports`] owns the client and metrics ports, and [`triggers`] detects when to shut down.
 
 mod ports;
+mod rolled_back;
 mod triggers;
 
 use std::sync::Arc;
@@ -104,8 +105,8 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     if let Some(rollback) = replica.rollback().detected() {
         data_dir
             .mark_rolled_back()
-            .context("cannot mark --data-dir as an older copy")?;
-        return Err(rolled_back(&config).context(rollback.to_string()));
+            .context("cannot mark --data-dir as rolled back")?;
+        return Err(rolled_back::detected(&config, &replica, rollback));
     }
     let (ended, damage) = match outcome {
         Ok(reason) => {
@@ -167,7 +168,7 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     let data_dir = open_data_dir(config)?;
     force_new_cluster::run_at_start(&data_dir, config.force_new_cluster)?;
     if data_dir.is_rolled_back() {
-        return Err(rolled_back(config));
+        return Err(rolled_back::marked(config));
     }
     let certificates = Certificates::open(config, &config.data_dir)?;
     let status = StartupStatus::default();
@@ -328,7 +329,7 @@ async fn enter_cluster(
         tracing::warn!(
             is_read_replica = server.replica().is_read_replica(),
             "ignored --read-replica, because a member keeps the role with which it joined; to change it, \
-             remove the member and empty its --data-dir"
+             remove the member and move its --data-dir aside"
         );
     }
     data_dir
@@ -401,13 +402,4 @@ fn removed(config: &Config, id: u64) -> Removed {
         id,
         data_dir: config.data_dir.clone(),
     }
-}
-
-fn rolled_back(config: &Config) -> anyhow::Error {
-    anyhow::anyhow!(
-        "--data-dir {} is an older copy of this member's data, such as a VM snapshot. The member may have \
-         forgotten votes and acknowledged writes, so it must not resume. Empty the directory and start it \
-         again: it rejoins under a new id. If no majority is left, see `pontoon recover --help`",
-        config.data_dir.display()
-    )
 }

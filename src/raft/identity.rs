@@ -108,6 +108,7 @@ impl Identity {
             cluster_id: self.cluster_id(),
             member_id,
             seen: None,
+            sender: self.member_id,
         }
     }
 

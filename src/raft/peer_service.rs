@@ -127,11 +127,7 @@ impl PeerService {
 /// than it has.
 fn check_target(replica: &Replica, target: Option<peer::Target>) -> Result<(), Status> {
     replica.identity().check(target)?;
-    let checked = replica.rollback().check(target.and_then(|target| target.seen));
-    checked.map_err(|rollback| {
-        replica.failure().report(rollback.to_string());
-        Status::failed_precondition("its data directory was restored from an older copy")
-    })
+    replica.check_seen(&target.unwrap_or_default())
 }
 
 /// Updates the addresses of a member of this cluster from its request. Returns whether it was removed.
@@ -196,7 +192,7 @@ impl Peer for PeerService {
                         // The leader backs off before it retries.
                         return Err(Status::unavailable("this member's disk is full"));
                     }
-                    let reply = append_reply(append(replica.raft(), request).await?);
+                    let reply = append_reply(append(&replica, request).await?);
                     Ok(with_position(reply, &replica))
                 }
             })
@@ -275,6 +271,8 @@ impl Peer for PeerService {
         let (head, first) = SnapshotStore::receive_head(&mut chunks).await?;
         check_target(&self.replica, head.target)?;
         let vote = wire_vote(head.vote)?;
+        self.replica
+            .check_leader(&vote, head.last.map(from_wire_log_id).into_iter())?;
         let began = Instant::now();
         let received = self.replica.snapshots().receive(&head, first, &mut chunks).await;
         self.replica.record_snapshot_received(
@@ -447,7 +445,7 @@ async fn heartbeat(
     let leader = wire_vote(request.vote)?.leader_id;
     let prev = request.prev.map(from_wire_log_id);
     let has_entries = !request.entries.is_empty();
-    let mut response = std::pin::pin!(append(replica.raft(), request));
+    let mut response = std::pin::pin!(append(replica, request));
     if let Ok(response) = timeout(replica.timing().heartbeat / 4, &mut response).await {
         return response;
     }
@@ -459,11 +457,16 @@ async fn heartbeat(
 }
 
 /// Passes a request to Raft when it is first polled.
-async fn append(raft: &Raft, request: peer::AppendRequest) -> Result<StreamAppendResult<Types>, Status> {
+async fn append(
+    replica: &Replica,
+    request: peer::AppendRequest,
+) -> Result<StreamAppendResult<Types>, Status> {
     let request = append_request(request)?;
     let prev = request.prev_log_id;
     let last = request.entries.last().map(|entry| entry.log_id).or(prev);
-    let response = raft.append_entries(request).await.map_err(stopping)?;
+    let log_ids = request.entries.iter().map(|entry| entry.log_id);
+    replica.check_leader(&request.vote, prev.into_iter().chain(log_ids))?;
+    let response = replica.raft().append_entries(request).await.map_err(stopping)?;
     Ok(response.into_stream_result(prev, last))
 }
 

@@ -54,8 +54,11 @@ pub struct LogStore {
     appended: watch::Sender<u64>,
     backlog: Backlog,
     vote_write: watch::Sender<Option<VoteWrite>>,
-    /// For assertions: the last vote that this run has synced, and the snapshots that cover what is purged.
+    /// The last vote that this run has synced.
     durable_vote: Arc<Mutex<Option<Vote>>>,
+    /// The highest log id that this run has synced.
+    durable_entry: Arc<Mutex<Option<LogId>>>,
+    /// For assertions: the snapshots that cover what is purged.
     snapshots: Option<Arc<SnapshotStore>>,
 }
 
@@ -68,6 +71,7 @@ impl LogStore {
             backlog: Backlog::default(),
             vote_write: watch::Sender::new(None),
             durable_vote: Arc::default(),
+            durable_entry: Arc::default(),
             snapshots: None,
         }
     }
@@ -82,12 +86,27 @@ impl LogStore {
 
     /// Asserts that this vote or a later one is on disk, before a response relies on it.
     pub fn assert_durable(&self, granted: &Vote) {
-        let synced = *self.durable_vote.lock().unwrap_or_else(PoisonError::into_inner);
-        let durable = synced.or_else(|| self.vote().ok().flatten());
+        let durable = self.synced_vote().or_else(|| self.vote().ok().flatten());
         assert!(
             durable.is_some_and(|durable| durable.leader_id >= granted.leader_id),
             "vote {granted} was granted, but {durable:?} is on disk"
         );
+    }
+
+    /// The last vote that this run has synced.
+    pub fn synced_vote(&self) -> Option<Vote> {
+        *self.durable_vote.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The highest log id that this run has synced. A later leader may have truncated that entry.
+    pub fn synced_entry(&self) -> Option<LogId> {
+        *self.durable_entry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The last entry that is known to be committed.
+    pub fn committed(&self) -> io::Result<Option<LogId>> {
+        let committed = self.wal.state().committed;
+        committed.map(|mark| decode_log_id(&mark)).transpose()
     }
 
     /// The index of the last appended entry; 0 before the first append of this run.
@@ -318,11 +337,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        self.wal
-            .state()
-            .committed
-            .map(|mark| decode_log_id(&mark))
-            .transpose()
+        self.committed()
     }
 
     async fn append<I>(&mut self, entries: I, mut callback: IOFlushed<Types>) -> io::Result<()>
@@ -330,23 +345,31 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        let mut last = None;
         let entries: Vec<(u64, Bytes)> = entries
             .into_iter()
-            .map(|mut entry| (entry.index(), entry.encoded()))
+            .map(|mut entry| {
+                last = Some(entry.log_id);
+                (entry.index(), entry.encoded())
+            })
             .collect();
-        let last = entries.last().map(|(index, _)| *index);
         if is_injected(InjectedBug::AppendBeforeDisk) {
             std::mem::replace(&mut callback, IOFlushed::noop()).io_completed(Ok(()));
         }
         let backlog = self.backlog.clone();
         backlog.push(entries.iter().map(|(_, bytes)| bytes.len()).sum());
-        let appended = move |result| {
+        let durable_entry = self.durable_entry.clone();
+        let appended = move |result: io::Result<()>| {
             backlog.pop();
+            if result.is_ok() {
+                let mut durable = durable_entry.lock().unwrap_or_else(PoisonError::into_inner);
+                *durable = last.max(*durable);
+            }
             callback.io_completed(result);
         };
         self.wal.append(entries, Box::new(appended));
         if let Some(last) = last {
-            self.appended.send_replace(last);
+            self.appended.send_replace(last.index);
         }
         Ok(())
     }

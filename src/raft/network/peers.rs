@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
@@ -61,6 +62,8 @@ pub struct Peers {
     pub(super) vote_events: VoteEventRecorder,
     pub(super) voter_logs: VoterLogs,
     positions: PeerPositions,
+    /// See [`Peers::set_voter`].
+    is_voter: AtomicBool,
     pub(super) timing: Timing,
     tls: Option<Arc<ClientTls>>,
     /// Maps a peer URL to the address to dial instead.
@@ -99,6 +102,7 @@ impl Peers {
             vote_events: VoteEventRecorder::default(),
             voter_logs: VoterLogs::default(),
             positions: PeerPositions::default(),
+            is_voter: AtomicBool::new(false),
             timing,
             tls,
             dial_overrides: BTreeMap::new(),
@@ -133,6 +137,18 @@ impl Peers {
     /// Records the durable log position that member `id` reported.
     pub fn record_position(&self, id: u64, position: Option<peer::DiskPosition>) {
         self.positions.record(id, position);
+    }
+
+    /// The latest position that member `id` has reported.
+    pub fn position(&self, id: u64) -> Option<peer::DiskPosition> {
+        self.positions.get(id)
+    }
+
+    /// Sets whether this member is a voter. Only a voter's requests carry the position of their receiver,
+    /// which can stop that member. The sender decides, because a receiver that was rolled back has an
+    /// outdated membership.
+    pub fn set_voter(&self, is_voter: bool) {
+        self.is_voter.store(is_voter, Ordering::Relaxed);
     }
 
     /// Records whether the member `id` responded to a request.
@@ -333,7 +349,9 @@ impl Peers {
     /// The target of a request to `id`.
     pub fn target(&self, id: u64) -> peer::Target {
         peer::Target {
-            seen: self.positions.get(id),
+            seen: self
+                .position(id)
+                .filter(|_| self.is_voter.load(Ordering::Relaxed)),
             ..self.identity.target(id)
         }
     }

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`open`] | recovers the log and the applied state from disk |
 //! | `scrub`, [`repair`] | find damage on disk, and replace a damaged snapshot |
+//! | `rollback` | stops this member if it or the voters were restored from an older copy |
 //! | `leadership` | the current leader, elections, leadership transfers |
 //! | `health` | health reports of all members |
 //! | `membership` | membership changes through Raft |
@@ -27,6 +28,7 @@ mod membership;
 pub mod open;
 mod peer_rpc;
 pub mod repair;
+mod rollback;
 mod scrub;
 
 use std::collections::BTreeMap;
@@ -240,6 +242,7 @@ impl Replica {
         } = recovery
             .await
             .map_err(|error| OpenError::State(error.to_string()))??;
+        let rollback = RollbackCheck::new(log.clone())?;
         let reader = state.reader();
         let (applied_tx, applied) = watch::channel(0);
         let (members_tx, members) = watch::channel(());
@@ -282,7 +285,7 @@ impl Replica {
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
         let inner = Inner {
             raft,
-            rollback: RollbackCheck::new(wal.clone()),
+            rollback,
             wal,
             log,
             peers,

@@ -65,7 +65,6 @@ use bytes::Bytes;
 pub use self::index::LogState;
 use self::index::{Index, RecordLocation};
 use self::io_thread::{IoThread, Job};
-pub use self::record::LogPosition;
 use self::record::Record;
 use self::segment_files::segment_name;
 use super::fs::Fs;
@@ -111,8 +110,9 @@ impl Default for WalOptions {
 pub enum WalError {
     /// Acknowledged data is corrupt. The member must neither serve nor vote.
     #[error(
-        "the log is corrupt: {what} ({file}, offset {offset}); do not delete anything by hand: replace this \
-         member with one that has an empty data directory, which then catches up from the others"
+        "the log is corrupt: {what} ({file}, offset {offset}); do not delete anything by hand. If the other \
+         members have a quorum, move the data directory aside and start this member again: it then catches \
+         up from them"
     )]
     Corrupt { file: String, offset: u64, what: String },
     /// The log was written by a newer version.
@@ -305,16 +305,6 @@ impl Wal {
     /// Bytes of the entries that are in memory.
     pub fn cached_bytes(&self) -> usize {
         self.shared.lock().cached_bytes
-    }
-
-    /// The durable end of the log. It is updated before the callbacks of a batch run, and never decreases.
-    pub fn durable_end(&self) -> LogPosition {
-        self.shared.lock().durable_end
-    }
-
-    /// The end of the log as recovered at startup.
-    pub fn recovered_end(&self) -> LogPosition {
-        self.shared.lock().recovered_end
     }
 
     pub fn bytes_written(&self) -> u64 {

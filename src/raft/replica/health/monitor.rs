@@ -64,6 +64,7 @@ pub async fn run(replica: Replica) {
     loop {
         let now = Instant::now();
         monitor.record_tick(now);
+        monitor.replica.peers().set_voter(monitor.replica.is_voter());
         monitor.probe_members(now);
         let lag = monitor.update_report(now);
         let cluster = monitor.replica.cluster_health();

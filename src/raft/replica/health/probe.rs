@@ -77,7 +77,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node) -> Status {
         let mut client = replica.peers().client(peer, node, ChannelKind::Control)?;
         let mut replies = client.probe(probes).await?.into_inner();
         while let Some(reply) = replies.message().await? {
-            replica.peers().record_position(peer, reply.position);
+            replica.record_probed_position(peer, &reply)?;
             let round_trip = opened
                 .elapsed()
                 .saturating_sub(Duration::from_micros(reply.sent_micros));
@@ -133,6 +133,7 @@ impl InboundProbes {
             report: Some(health.report()),
             position: Some(self.replica.rollback().position()),
             sent_micros: probe.sent_micros,
+            recovered: Some(self.replica.rollback().recovered()),
         }
     }
 }

@@ -194,7 +194,7 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
         ),
         Error::MemberIsReadReplica => (
             "The member joined with --read-replica, and keeps that role.",
-            "Remove the member, empty its data directory, and start it with --join but without \
+            "Remove the member, move its data directory aside, and start it with --join but without \
              --read-replica.",
         ),
         Error::NoSpace => (
@@ -282,8 +282,9 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
         Error::Corrupt => (
             "Members have different data at the same revision: a disk or memory failed, or files were \
              edited manually.",
-            "Run pontoon endpoint hashkv --cluster to find the member that differs. Stop it, empty its data \
-             directory, restart it, and run pontoon alarm disarm. If no majority agrees, restore a backup.",
+            "Run pontoon endpoint hashkv --cluster to find the member that differs. Stop it, move its data \
+             directory aside, restart it, and run pontoon alarm disarm. If no majority agrees, restore a \
+             backup.",
         ),
     }
 }

@@ -122,6 +122,17 @@ pub(super) const STARTUP: &[Other] = &[
         grpc: "none",
         meaning: "The member has lost votes or writes that it acknowledged, so it must not resume.",
         cause: "Its data directory was restored from a VM snapshot or a file copy.",
-        next: "Empty the data directory and start the member again. It rejoins under a new id.",
+        next: "If the other members have a quorum, move the data directory aside and start the member again. \
+               Otherwise see docs/operating/members.md.",
+    },
+    Other {
+        code: "voters-rolled-back",
+        texts: &["has writes that the voters have lost, because"],
+        grpc: "none",
+        meaning: "A read replica or learner has writes that the voters no longer have, so it cannot follow \
+                  them.",
+        cause: "The voters were restored from an older copy, and this member was not.",
+        next: "Move the data directory aside, keep it, and start the member again. It rejoins with the \
+               voters' data.",
     },
 ];

@@ -1,0 +1,46 @@
+//! The errors of a member that stops after a rollback ([`crate::raft::rollback`]).
+//!
+//! The member has not seen a healthy majority that has its data, so no error advises deleting anything.
+
+use anyhow::anyhow;
+
+use crate::config::Config;
+use crate::raft::replica::Replica;
+use crate::raft::rollback::{Rollback, Side};
+
+const REJOIN: &str = "If the other members have a quorum, move the directory aside and start this member \
+                      again: it rejoins under a new id. Otherwise keep the directory, and see `pontoon \
+                      recover --help`. To roll back a whole cluster, stop all members before you restore \
+                      any of them";
+
+/// The error of the run that detects the rollback.
+pub(super) fn detected(config: &Config, replica: &Replica, rollback: &Rollback) -> anyhow::Error {
+    let members = replica.reader().members();
+    let describe = |id: &u64| match members.iter().find(|member| member.id == *id) {
+        Some(member) => format!("{} ({id:x})", member.name),
+        None => format!("member {id:x}"),
+    };
+    let witnesses = Vec::from_iter(rollback.witnesses.iter().map(describe)).join(" and ");
+    let evidence = &rollback.evidence;
+    let dir = config.data_dir.display();
+    match rollback.side {
+        Side::Own => anyhow!(
+            "--data-dir {dir} is an older copy of this member's data, such as a VM snapshot: according to \
+             {witnesses}, {evidence}. A member that has lost votes or writes must not resume. {REJOIN}"
+        ),
+        Side::Voters => anyhow!(
+            "--data-dir {dir} has writes that the voters have lost, because they were restored from an older \
+             copy: according to {witnesses}, {evidence}. No other member may have these writes, so move the \
+             directory aside and keep it. Then start this member again: it rejoins with the voters' data"
+        ),
+    }
+}
+
+/// The error of every later start. The directory records only that there was a rollback.
+pub(super) fn marked(config: &Config) -> anyhow::Error {
+    anyhow!(
+        "--data-dir {} is an older copy of this member's data, or has writes that the voters have lost; the \
+         run that detected this logged the details. {REJOIN}",
+        config.data_dir.display()
+    )
+}
