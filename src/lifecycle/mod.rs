@@ -7,6 +7,7 @@ mod ports;
 mod rolled_back;
 mod triggers;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ use crate::server::kubernetes::Pod;
 use crate::server::listen::bind::{BoundListener, Socket, bind};
 use crate::server::listen::certificates::Certificates;
 use crate::server::maintenance::{corruption, feature_level};
-use crate::server::members::addresses::{AdvertisedPeers, track_peers};
+use crate::server::members::addresses::{AdvertisedPeers, Exclusion, track_peers};
 use crate::server::resources::fd_limit;
 use crate::server::wiring::Member;
 use crate::server::{Restart, Server, background, listen, service_manager, wiring};
@@ -87,9 +88,13 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         primary_lessor,
     );
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
+    // Before this member announces or publishes its addresses.
+    if let Some(original) = replica.find_original(&bootstrap.peer_urls).await {
+        bail!(copy_of(&config.data_dir, &original));
+    }
     let shutdown = ShutdownSignal {
         signals: signals.clone(),
-        removed: track_removal(replica.clone(), &bootstrap),
+        removed: track_removal(replica.clone(), &bootstrap, config.data_dir.clone()),
         replica: replica.clone(),
         pod: bootstrap.pod.clone(),
     };
@@ -262,7 +267,8 @@ fn serve_peers(
 }
 
 /// Tracks the other members' addresses while the process runs. The channel signals this member's removal.
-fn track_removal(replica: Replica, bootstrap: &BootstrapConfig) -> watch::Receiver<bool> {
+/// A member that turns out to be a copy fails.
+fn track_removal(replica: Replica, bootstrap: &BootstrapConfig, data_dir: PathBuf) -> watch::Receiver<bool> {
     let own_addresses = AdvertisedPeers {
         peer_info: bootstrap.peer_info.clone(),
         peer_urls: bootstrap.peer_urls.clone(),
@@ -270,8 +276,16 @@ fn track_removal(replica: Replica, bootstrap: &BootstrapConfig) -> watch::Receiv
     };
     let (removed_tx, removed) = watch::channel(false);
     tokio::spawn(async move {
-        track_peers(&replica, &own_addresses).await;
-        removed_tx.send_replace(true);
+        match track_peers(&replica, &own_addresses).await {
+            Exclusion::Removed => {
+                removed_tx.send_replace(true);
+            }
+            Exclusion::CopyOf(original) => {
+                replica.failure().report(copy_of(&data_dir, &original));
+                // A closed channel would count as a removal.
+                removed_tx.closed().await;
+            }
+        }
     });
     removed
 }
@@ -402,4 +416,13 @@ fn removed(config: &Config, id: u64) -> Removed {
         id,
         data_dir: config.data_dir.clone(),
     }
+}
+
+fn copy_of(data_dir: &Path, original: &str) -> String {
+    let dir = data_dir.display();
+    format!(
+        "--data-dir {dir} is a copy of a member that is still running at {original}. To move that member, \
+         stop it first and copy its directory again. To start an independent store from this copy, run \
+         `pontoon recover --data-dir {dir}`, start this member, and add the other members with --join"
+    )
 }

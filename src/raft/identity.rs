@@ -28,6 +28,7 @@ pub type Persist = Box<dyn Fn(u64) -> io::Result<()> + Send + Sync>;
 /// Validates and addresses peer requests.
 pub struct Identity {
     member_id: u64,
+    run: u64,
     cluster_id: AtomicU64,
     adopt_lock: Mutex<()>,
     persist: Persist,
@@ -40,6 +41,7 @@ impl Identity {
     pub fn new(member_id: u64, cluster_id: u64, persist: Persist) -> Self {
         Identity {
             member_id,
+            run: rand::random::<u64>().max(1),
             cluster_id: AtomicU64::new(cluster_id),
             adopt_lock: Mutex::default(),
             persist,
@@ -50,6 +52,11 @@ impl Identity {
     /// This member's id.
     pub fn member_id(&self) -> u64 {
         self.member_id
+    }
+
+    /// A random number that distinguishes this process from earlier runs of the member, and from its copies.
+    pub fn run(&self) -> u64 {
+        self.run
     }
 
     /// The cluster's id, 0 while there is none.
@@ -109,6 +116,7 @@ impl Identity {
             member_id,
             seen: None,
             sender: self.member_id,
+            sender_run: self.run,
         }
     }
 

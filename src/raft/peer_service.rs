@@ -59,6 +59,7 @@ impl PeerInfo {
             sought_by: identity.foreign_cluster_id(),
             feature_level: self.feature_level,
             position: None,
+            original_url: String::new(),
         }
     }
 }
@@ -123,23 +124,24 @@ impl PeerService {
     }
 }
 
-/// Refuses a request for another member or cluster. Stops this member if the sender has seen more of its log
-/// than it has.
+/// Refuses a request for another member or cluster, or from a copy of a running member. Stops this member if
+/// the sender has seen more of its log than it has.
 fn check_target(replica: &Replica, target: Option<peer::Target>) -> Result<(), Status> {
     replica.identity().check(target)?;
-    replica.check_seen(&target.unwrap_or_default())
+    let target = target.unwrap_or_default();
+    replica.check_sender(&target)?;
+    replica.check_seen(&target)
 }
 
-/// Updates the addresses of a member of this cluster from its request. Returns whether it was removed.
-fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) -> bool {
-    let reader = replica.reader();
-    let is_other = request.member_id != replica.identity().member_id();
-    if is_other && reader.members().iter().any(|m| m.id == request.member_id) {
-        replica
-            .peers()
-            .set_addresses(request.member_id, &request.peer_urls);
+/// Updates the addresses of a member of this cluster from its request. If the sender is a copy of a running
+/// member, returns the URL of the original instead.
+async fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) -> Option<String> {
+    let id = request.member_id;
+    let is_member = replica.reader().members().iter().any(|member| member.id == id);
+    if !is_member || id == replica.identity().member_id() {
+        return None;
     }
-    reader.is_removed(request.member_id)
+    replica.move_member(id, request.run, &request.peer_urls).await
 }
 
 type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -159,9 +161,17 @@ impl Peer for PeerService {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
         }
         let replica = self.replica.clone();
-        let removed = self.run_in_background(async move { is_ours && update_addresses(&replica, &request) });
+        let checked = self.run_in_background(async move {
+            if !is_ours {
+                return (false, None);
+            }
+            let original_url = update_addresses(&replica, &request).await;
+            (replica.reader().is_removed(request.member_id), original_url)
+        });
+        let (removed, original_url) = checked.await?;
         Ok(Response::new(peer::IdentifyReply {
-            removed: removed.await?,
+            removed,
+            original_url: original_url.unwrap_or_default(),
             position: Some(self.replica.rollback().position()),
             ..self.info.reply(&self.identity)
         }))

@@ -69,14 +69,14 @@ pub struct RollbackCheck {
 
 impl RollbackCheck {
     /// `log` must not have changed since its recovery.
-    pub fn new(log: LogStore) -> io::Result<RollbackCheck> {
+    pub fn new(log: LogStore, run: u64) -> io::Result<RollbackCheck> {
         let recovered = Progress {
             vote: log.vote()?.map(|vote| vote.leader_id),
             last: log.last_log_id()?,
         };
         Ok(RollbackCheck {
             log,
-            run: rand::random(),
+            run,
             recovered,
             restored_peers: Mutex::default(),
             detected: OnceLock::new(),
@@ -232,7 +232,7 @@ mod tests {
             ..WalOptions::default()
         };
         let wal = Wal::open(Arc::new(fs), Path::new("/wal"), options).unwrap();
-        RollbackCheck::new(LogStore::new(wal)).unwrap()
+        RollbackCheck::new(LogStore::new(wal), rand::random()).unwrap()
     }
 
     async fn vote(check: &RollbackCheck, term: u64) {

@@ -277,6 +277,12 @@ impl Peers {
         channels.retain(|(url, _), _| addresses.values().any(|address| address.urls.contains(url)));
     }
 
+    /// The URLs that were last set for member `id`.
+    pub fn addresses(&self, id: u64) -> Option<Vec<String>> {
+        let addresses = self.addresses.read().unwrap_or_else(PoisonError::into_inner);
+        addresses.get(&id).map(|address| address.urls.clone())
+    }
+
     /// The URL in use for member `id`. Falls back to the URL of `node`, its entry in the Raft membership.
     pub fn url(&self, id: u64, node: &Node) -> String {
         let addresses = self.addresses.read().unwrap_or_else(PoisonError::into_inner);

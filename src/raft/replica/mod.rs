@@ -9,6 +9,7 @@
 //! | [`open`] | recovers the log and the applied state from disk |
 //! | `scrub`, [`repair`] | find damage on disk, and replace a damaged snapshot |
 //! | `rollback` | stops this member if it or the voters were restored from an older copy |
+//! | `duplicates` | keeps a copy of a running member out of the cluster |
 //! | `leadership` | the current leader, elections, leadership transfers |
 //! | `health` | health reports of all members |
 //! | `membership` | membership changes through Raft |
@@ -20,6 +21,7 @@
 
 mod checksum;
 mod disk_space;
+mod duplicates;
 mod health;
 mod housekeeping;
 mod leadership;
@@ -242,7 +244,7 @@ impl Replica {
         } = recovery
             .await
             .map_err(|error| OpenError::State(error.to_string()))??;
-        let rollback = RollbackCheck::new(log.clone())?;
+        let rollback = RollbackCheck::new(log.clone(), options.identity.run())?;
         let reader = state.reader();
         let (applied_tx, applied) = watch::channel(0);
         let (members_tx, members) = watch::channel(());

@@ -1,11 +1,13 @@
 //! Tracks the members' peer addresses. Each member publishes its peer URLs in its member record, and
-//! announces them directly when it is partitioned.
+//! announces them directly when it is partitioned. A copy of a running member cannot change that member's
+//! addresses ([`Replica::move_member`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer;
 
 use super::RESPONSE_TIMEOUT;
@@ -26,11 +28,19 @@ pub struct AdvertisedPeers {
     pub known_peer_urls: Vec<String>,
 }
 
-/// Keeps the members' addresses up to date. Returns when this member was removed from the cluster.
-pub async fn track_peers(replica: &Replica, own_addresses: &AdvertisedPeers) {
+/// Why this process cannot be a member of its cluster.
+pub enum Exclusion {
+    /// The cluster removed this member.
+    Removed,
+    /// This process is a copy of the member that runs at this URL.
+    CopyOf(String),
+}
+
+/// Keeps the members' addresses up to date, for as long as this process is a member.
+pub async fn track_peers(replica: &Replica, own_addresses: &AdvertisedPeers) -> Exclusion {
     tokio::select! {
-        () = track_member_records(replica) => {}
-        () = rediscover_peers(replica, own_addresses) => {}
+        () = track_member_records(replica) => Exclusion::Removed,
+        exclusion = rediscover_peers(replica, own_addresses) => exclusion,
     }
 }
 
@@ -72,21 +82,20 @@ async fn track_member_records(replica: &Replica) {
     }
 }
 
-async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) {
+async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) -> Exclusion {
     loop {
         if replica.identity().cluster_id() != 0
             && !replica.has_quorum_contact()
-            && query_known_urls(replica, own_addresses).await
+            && let Some(exclusion) = query_known_urls(replica, own_addresses).await
         {
-            return;
+            return exclusion;
         }
         tokio::time::sleep(DISCOVERY_INTERVAL).await;
     }
 }
 
-/// Requests the identity of the member at each known address, and announces this member's URLs. Returns
-/// whether any peer reports that this member was removed.
-async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) -> bool {
+/// Requests the identity of the member at each known address, and announces this member's URLs.
+async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) -> Option<Exclusion> {
     let me = replica.identity().member_id();
     let records = replica.reader().members();
     let mut urls = own_addresses.known_peer_urls.clone();
@@ -108,32 +117,43 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
         cluster_id: replica.identity().cluster_id(),
         member_id: me,
         peer_urls: peer_urls.clone(),
+        run: replica.identity().run(),
     };
-    let mut responses: FuturesUnordered<_> =
-        urls.iter().map(|url| identify(replica, url, &request)).collect();
-    while let Some(response) = responses.next().await {
-        let Some((url, reply)) = response else { continue };
-        if reply.removed {
-            return true;
-        }
-        let known = records.iter().find(|record| record.id == reply.member_id);
-        if known.is_some_and(|record| reply.member_id != me && !record.peer_urls.contains(url)) {
-            replica
-                .peers()
-                .set_addresses(reply.member_id, std::slice::from_ref(url));
+    let mut responses: FuturesUnordered<_> = urls
+        .iter()
+        .map(|url| query_url(replica, url, &request, &records))
+        .collect();
+    while let Some(exclusion) = responses.next().await {
+        if exclusion.is_some() {
+            return exclusion;
         }
     }
-    false
+    None
 }
 
-async fn identify<'a>(
+/// Sends `request` to `url`, and uses that URL for the member there if it has moved.
+async fn query_url(
     replica: &Replica,
-    url: &'a String,
+    url: &String,
     request: &peer::IdentifyRequest,
-) -> Option<(&'a String, peer::IdentifyReply)> {
+    records: &[MemberRecord],
+) -> Option<Exclusion> {
     let mut client = replica.peers().client_at(url, ChannelKind::Control).ok()?;
-    let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request.clone()))
-        .await
-        .ok()?;
-    (reply.cluster_id == request.cluster_id).then_some((url, reply))
+    let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request.clone())).await;
+    let reply = reply
+        .ok()
+        .filter(|reply| reply.cluster_id == request.cluster_id)?;
+    if reply.removed {
+        return Some(Exclusion::Removed);
+    }
+    if !reply.original_url.is_empty() {
+        return Some(Exclusion::CopyOf(reply.original_url));
+    }
+    let id = reply.member_id;
+    let known = records.iter().find(|record| record.id == id);
+    if known.is_some_and(|record| id != request.member_id && !record.peer_urls.contains(url)) {
+        let run = reply.position.map_or(0, |position| position.run);
+        replica.move_member(id, run, std::slice::from_ref(url)).await;
+    }
+    None
 }

@@ -1,6 +1,7 @@
 //! Bootstrap, membership changes and replication.
 
 pub mod catch_up;
+mod clone;
 mod discovery;
 mod isolation;
 mod learner;

@@ -17,6 +17,8 @@ pub struct Link {
     created_at: Instant,
     /// When the peer last responded to a probe.
     responded_at: Option<Instant>,
+    /// The run that responds on the outbound stream, while that stream is open.
+    run: Option<u64>,
     /// When the outbound stream ended, unless the peer has responded since.
     outbound_closed_at: Option<Instant>,
     /// Failed attempts to reopen the outbound stream.
@@ -42,6 +44,7 @@ impl Link {
             timing,
             created_at: now,
             responded_at: None,
+            run: None,
             outbound_closed_at: None,
             failed_dials: 0,
             probed_at: None,
@@ -73,8 +76,18 @@ impl Link {
         self.round_trips.push_back(round_trip);
     }
 
+    /// Records the run that sent a reply.
+    pub fn record_run(&mut self, run: Option<u64>) {
+        self.run = run;
+    }
+
+    pub fn run(&self) -> Option<u64> {
+        self.run
+    }
+
     /// Records that the outbound stream ended, or could not be opened.
     pub fn record_outbound_failure(&mut self, now: Instant, is_connect_error: bool) {
+        self.run = None;
         if self.outbound_closed_at.is_some() {
             // Any other error may come from the old connection, so it takes two of them.
             self.failed_dials = self

@@ -19,7 +19,7 @@
 //! | `cluster` | compares the reports |
 //! | `monitor` | the task that updates the report, and acts on the comparison |
 //!
-//! Safety depends on none of this. A wrong conclusion costs one unnecessary election.
+//! Raft's safety depends on none of this. A wrong conclusion costs one unnecessary election.
 
 mod cluster;
 mod lag;
@@ -123,6 +123,11 @@ impl Health {
     /// From when `peer` counts as crashed, unless it responds before then.
     pub(super) fn crashed_at(&self, peer: u64) -> Option<Instant> {
         self.with_link(peer, |link| link.crashed_at())?
+    }
+
+    /// The run of `peer` that responds to probes, while the stream is open.
+    pub(super) fn probed_run(&self, peer: u64) -> Option<u64> {
+        self.with_link(peer, |link| link.run())?
     }
 
     /// The round-trip time to `peer`; zero if it is unknown.

@@ -78,6 +78,8 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node) -> Status {
         let mut replies = client.probe(probes).await?.into_inner();
         while let Some(reply) = replies.message().await? {
             replica.record_probed_position(peer, &reply)?;
+            let run = reply.position.map(|position| position.run);
+            replica.health().with_link(peer, |link| link.record_run(run));
             let round_trip = opened
                 .elapsed()
                 .saturating_sub(Duration::from_micros(reply.sent_micros));

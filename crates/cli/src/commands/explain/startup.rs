@@ -126,6 +126,19 @@ pub(super) const STARTUP: &[Other] = &[
                Otherwise see docs/operating/members.md.",
     },
     Other {
+        code: "member-copied",
+        texts: &[
+            "is a copy of a member that is still running",
+            "another process is running as member",
+        ],
+        grpc: "none",
+        meaning: "Two processes have the same member id. The cluster keeps the one at the member's known \
+                  address.",
+        cause: "A data directory, a volume or a VM was cloned, and the clone can reach the original cluster.",
+        next: "Run pontoon recover on one copy to make it an independent store; see \
+               docs/operating/backups.md.",
+    },
+    Other {
         code: "voters-rolled-back",
         texts: &["has writes that the voters have lost, because"],
         grpc: "none",
