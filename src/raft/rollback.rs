@@ -17,11 +17,14 @@
 //! This is what allows all voters to be restored together.
 //!
 //! **A learner or read replica stops no other member,** because the voters define the cluster's history. It
-//! stops itself if they have lost a part of the history that it follows. Either of these proves that:
+//! stops itself if they have lost a part of the history that it follows. Each of these proves that:
 //!
 //! * a quorum of the voters started with less than they had reported;
-//! * the leader sends an entry that excludes a committed one. This needs no reports, so it also works after a
-//!   restart. openraft would accept the request, and the member would diverge.
+//! * the leader is in an earlier term than it was before this member started;
+//! * the leader sends an entry that excludes a committed one. openraft would accept the request, and the
+//!   member would diverge.
+//!
+//! The last two need no reports, so they also work after a restart.
 
 mod progress;
 
@@ -31,7 +34,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use pontoon_proto::pb::pontoon::peer::{self, DiskPosition, Target};
 
-use self::progress::{Progress, excludes};
+use self::progress::{Progress, excludes, is_later_term_of};
 use super::log::log_store::LogStore;
 use super::read_index::is_quorum;
 use super::{LogId, Vote};
@@ -147,6 +150,10 @@ impl RollbackCheck {
 
     /// On a non-voter, checks the log ids in a request from `leader`.
     pub fn check_leader(&self, leader: &Vote, mut log_ids: impl Iterator<Item = LogId>) -> io::Result<()> {
+        if is_later_term_of(self.recovered.vote, leader.leader_id) {
+            let evidence = format!("the leader is back in term {}", leader.leader_id.term);
+            self.detect(Side::Voters, vec![leader.leader_id.node_id], evidence);
+        }
         // A deposed leader may lack committed entries. The vote is read last, so that it is at least that of
         // the leader which reported the commit.
         let Some(committed) = self.log.committed()? else {
@@ -164,6 +171,14 @@ impl RollbackCheck {
             self.detect(Side::Voters, vec![leader.leader_id.node_id], evidence);
         }
         Ok(())
+    }
+
+    /// Whether this member has followed the same leader in a later term. The request is then either delayed,
+    /// or from a restored leader. It must not be rejected with that vote: openraft would resume the later
+    /// term without an election.
+    pub fn has_later_vote_for(&self, leader: &Vote) -> io::Result<bool> {
+        let own = self.log.vote()?.map(|own| own.leader_id);
+        Ok(is_later_term_of(own, leader.leader_id))
     }
 
     fn detect(&self, side: Side, witnesses: Vec<u64>, evidence: String) {

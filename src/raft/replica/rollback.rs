@@ -24,10 +24,17 @@ impl Replica {
         leader: &Vote,
         log_ids: impl Iterator<Item = LogId>,
     ) -> Result<(), Status> {
-        if !self.is_voter() {
-            self.rollback().check_leader(leader, log_ids)?;
+        if self.is_voter() {
+            return Ok(());
         }
-        self.stop_after_rollback()
+        self.rollback().check_leader(leader, log_ids)?;
+        self.stop_after_rollback()?;
+        if self.rollback().has_later_vote_for(leader)? {
+            return Err(Status::failed_precondition(
+                "it has seen a later term of this leader",
+            ));
+        }
+        Ok(())
     }
 
     /// Records the position in a peer's reply to a probe.

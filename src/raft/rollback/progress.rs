@@ -78,6 +78,11 @@ pub(super) fn excludes(theirs: LogId, committed: LogId) -> bool {
         || (theirs.index >= committed.index && theirs.leader_id < committed.leader_id)
 }
 
+/// Whether `vote` is for the same member as `leader`, but in a later term.
+pub(super) fn is_later_term_of(vote: Option<LeaderId>, leader: LeaderId) -> bool {
+    vote.is_some_and(|vote| vote.node_id == leader.node_id && vote.term > leader.term)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -117,6 +122,13 @@ mod tests {
                 assert!(!is_loss(*before, *after), "{before:?}, then {after:?}");
             }
         }
+    }
+
+    #[test]
+    fn only_a_later_vote_for_the_same_member_is_its_later_term() {
+        let is_later = |term, member| is_later_term_of(Some(leader_id(term, member)), leader_id(3, 1));
+        assert!(is_later(4, 1));
+        assert!(!is_later(3, 1) && !is_later(2, 1) && !is_later(4, 2));
     }
 
     #[test]

@@ -191,6 +191,24 @@ async fn restarted_replica_stops_itself_if_the_leader_lacks_a_committed_entry() 
     assert_replica_stops_and_rejoins(&mut cluster, replica).await;
 }
 
+/// A rejection would hand the voter its own vote of a term that it has lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_replica_stops_itself_if_the_leader_is_in_an_earlier_term() {
+    let mut cluster = Cluster::start(1).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    let copy = take_copy(&mut cluster, 0).await;
+    cluster.kill(0);
+    cluster.restart(0).await;
+    cluster.await_ready().await;
+    cluster.client(replica).put("k", "mistake").await.unwrap();
+    assert!(cluster.terminate(replica).await.success());
+    cluster.kill(0);
+    restore(&cluster, 0, copy);
+    cluster.restart(0).await;
+    cluster.spawn(replica);
+    assert_replica_stops_and_rejoins(&mut cluster, replica).await;
+}
+
 /// The offset of the last sync record's payload, if no vote or entry follows that record.
 fn final_sync_record(segment: &[u8]) -> Option<usize> {
     const PAYLOAD: usize = 52;
