@@ -1,6 +1,7 @@
 //! Counts traffic between members: bytes in each direction and failed requests, per peer.
 //!
-//! A header identifies the sender of a request. Bodies are wrapped, and counting costs one addition per frame.
+//! A header identifies the sender of a request. Bodies are wrapped, and counting costs one addition per
+//! frame.
 
 use std::future::Future;
 use std::pin::Pin;
