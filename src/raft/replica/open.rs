@@ -8,6 +8,7 @@
 //!
 //! * the last shutdown was clean, or the process was killed and the machine has not rebooted since (the
 //!   caller decides this),
+//! * it has the log's history id (the caller checks this too),
 //! * the engine opens,
 //! * the state is not older than the snapshot, and
 //! * its last entry is in the log, or is the last entry of the snapshot.
@@ -165,7 +166,9 @@ pub(super) fn open_existing(
         return Ok(None);
     }
     if !options.trust_state {
-        tracing::warn!("unclean shutdown: rebuilding the applied state from snapshot and log");
+        tracing::warn!(
+            "unclean shutdown or other history: rebuilding the applied state from snapshot and log"
+        );
         return Ok(None);
     }
     // Use the newest complete engine. After a crash during defragmentation, the newest one is incomplete.

@@ -522,7 +522,7 @@ async fn watch_survives_a_snapshot_install() {
     cluster.set_link(lagging, Link::Up);
     assert_receives_all(&mut stream, last).await;
     // Confirm that the member installed a snapshot, which is loaded into a new engine directory.
-    let state = cluster.members[lagging].data_dir().join("state");
+    let state = cluster.members[lagging].data_dir().join("member/pontoon/state");
     let engines: Vec<_> = std::fs::read_dir(state)
         .unwrap()
         .filter_map(|dir| dir.ok())
