@@ -3,13 +3,10 @@
 
 use std::time::Duration;
 
-use pontoon_proto::pb::etcdserverpb::MemberListRequest;
-use pontoon_proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::pb::pontoon::client::IdentifyRequest;
 use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
-use tonic::Code;
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::status::StartupReporter;
@@ -96,18 +93,9 @@ async fn fetch_peer_urls(peers: &Peers, client_url: &str) -> Vec<String> {
         return Vec::new();
     };
     let origin = channel.origin();
-    let mut client = DiscoveryClient::with_origin(channel.clone(), origin.clone());
+    let mut client = DiscoveryClient::with_origin(channel, origin);
     let own = with_timeout(RESPONSE_TIMEOUT, client.identify(IdentifyRequest {})).await;
-    match own {
-        Err(status) if status.code() == Code::Unimplemented => {}
-        own => return own.map(|own| own.peer_urls).unwrap_or_default(),
-    }
-    // Older versions lack the Discovery service, but list their members without authentication.
-    let list = MemberListRequest { linearizable: false };
-    let mut client = ClusterClient::with_origin(channel, origin);
-    let list = with_timeout(RESPONSE_TIMEOUT, client.member_list(list)).await;
-    let members = list.map(|list| list.members).unwrap_or_default();
-    members.into_iter().flat_map(|member| member.peer_ur_ls).collect()
+    own.map(|own| own.peer_urls).unwrap_or_default()
 }
 
 /// Sends the join request to the member at `url`, and then to the leader if that member redirects it.
