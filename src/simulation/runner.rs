@@ -380,7 +380,7 @@ impl Checker {
             ],
             Checker::Stamps => &["has stamp"],
             Checker::DurableVote => &["was granted, but"],
-            Checker::Rollback => &["has seen it durable"],
+            Checker::Rollback => &["on disk, but now has only"],
             Checker::Damage => &["found damaged data", "is corrupt", "has lost pointers"],
             Checker::BitFlip => &["did not detect the flipped bit"],
             Checker::LateExpiry => &["but never expired"],

@@ -442,5 +442,11 @@ fn is_repairable(error: &anyhow::Error) -> bool {
 /// Whether a member exited for a reason that no injected disk error explains.
 fn is_unexplained(error: &anyhow::Error) -> bool {
     let text = format!("{error:#}");
-    is_repairable(error) || text.contains("corrupt") || text.contains("older copy")
+    let messages = [
+        "corrupt",
+        "older copy",
+        "voters have lost",
+        "is a copy of a member",
+    ];
+    is_repairable(error) || messages.iter().any(|message| text.contains(message))
 }
