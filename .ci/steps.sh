@@ -77,7 +77,9 @@ summary() {
 # `timeout` passes the signal on to the step's process group.
 interrupt() {
     trap '' INT TERM HUP
-    { jobs -p && cat "$steps"/*.pid; } 2>/dev/null | xargs -r kill 2>/dev/null || true
+    # The background sequences go first, so that they start no further step.
+    # shellcheck disable=SC2046
+    kill $(jobs -p) $(cat "$steps"/*.pid 2>/dev/null) 2>/dev/null || true
     summary || true
     exit 130
 }

@@ -23,4 +23,7 @@ expect 1 'a passed b FAILED' 'step a true; (step b false) & :'
 expect 1 'a TIMED-OUT' 'step_timeout=0.1; step a sleep 60'
 # shellcheck disable=SC2016
 expect 130 'a unfinished' 'step a sh -c "kill $$"; step b true'
+# A sequence that outlived the run would keep the pipe open until it had run its second step.
+bash -c "source steps.sh; begin $work/steps; (step a sh -c \"kill \$\$; sleep 60\"; step b true) & wait" | cat >/dev/null || true
+[ ! -e "$work/steps/b.result" ] || { echo "a step started after the interruption" && exit 1; }
 echo "the step runner reports every failure"
