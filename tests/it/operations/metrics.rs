@@ -1,6 +1,7 @@
 //! `/metrics` uses etcd's metric names, and the values reflect the member's activity.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use pontoon::pb::etcdserverpb::cluster_client::ClusterClient;
 use pontoon::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -556,7 +557,9 @@ async fn snapshot_for_a_partitioned_member_is_delayed() {
     const ENTRIES: usize = 13_000;
     /// The number of failed heartbeats to wait for.
     const HEARTBEATS: f64 = 40.0;
-    let cluster = Cluster::start_with(3, &["--snapshot-count", "1000"]).await;
+    /// After each delay of this length, the leader attempts the transfer anyway.
+    const DELAY_SECONDS: u64 = 10;
+    let cluster = Cluster::start_with(3, &["--snapshot-count=1000", "--election-timeout=10000"]).await;
     let leader = cluster.leader().await;
     let behind = (leader + 1) % 3;
     cluster.set_link(behind, Link::Cut);
@@ -571,22 +574,40 @@ async fn snapshot_for_a_partitioned_member_is_delayed() {
             }
         }
     });
-    futures::future::join_all(writers).await;
-    let log_of_leader = || std::fs::read_to_string(cluster.members[leader].log_file()).unwrap();
-    let waits = "delayed a snapshot for an unreachable member";
-    wait_for(PATIENCE, "a snapshot to be delayed", || async {
-        log_of_leader().contains(waits).then_some(())
+    let delayed = "delayed a snapshot for an unreachable member";
+    let mut before_first_delay = Instant::now();
+    let mut is_delayed = || {
+        let now = Instant::now();
+        let is_logged = cluster.members[leader].log().contains(delayed);
+        if !is_logged {
+            before_first_delay = now;
+        }
+        is_logged
+    };
+    // The first delay usually begins before the writes end.
+    let mut writes = futures::future::join_all(writers);
+    while tokio::time::timeout(Duration::from_millis(200), &mut writes)
+        .await
+        .is_err()
+    {
+        is_delayed();
+    }
+    wait_for(PATIENCE, "a snapshot to be delayed", || {
+        std::future::ready(is_delayed().then_some(()))
     })
     .await;
     let failures = "etcd_server_heartbeat_send_failures_total";
     let before = page(&cluster, leader).await[failures];
     await_sample(&cluster, leader, failures, |now| now > before + HEARTBEATS).await;
-    let log = log_of_leader();
-    let tries = log.matches("sending a snapshot").count();
-    let waited = log.matches(waits).count();
-    println!("{HEARTBEATS} heartbeats later: {tries} attempts, {waited} delays");
-    // One attempt may be in flight when the partition starts, and the leader retries occasionally anyway.
-    assert!(tries <= 3 && waited <= 4, "{tries} attempts, {waited} delays");
+    let log = cluster.members[leader].log();
+    // A busy machine can only lengthen the delays, and so reduce the counts.
+    let expired = (before_first_delay.elapsed().as_secs() / DELAY_SECONDS) as usize;
+    let attempts = log.matches("sending a snapshot").count();
+    let delays = log.matches(delayed).count();
+    assert!(
+        attempts <= expired && delays <= expired + 1,
+        "{attempts} attempts and {delays} delays, but at most {expired} delays can have expired"
+    );
 
     cluster.set_link(behind, Link::Up);
     let sent = format!(
