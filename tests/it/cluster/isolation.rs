@@ -1,10 +1,10 @@
 //! Expensive requests and distant or dead members don't cause the leader to lose leadership or block other
 //! clients.
 
-use std::path::Path;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use pontoon::internals::free_bytes;
 use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::range_request::SortTarget;
@@ -23,11 +23,14 @@ use crate::support::leases::{Leases, attach};
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 use crate::support::rpc::{Client, Request, Response, channel, enable_auth, everything, op, put_request};
+use crate::support::small_disk::SmallDisk;
 use crate::support::watcher::{WatchStream, watch, watch_all};
 
 /// Enough keys that a range over them would occupy a worker thread for several heartbeat intervals.
 const KEYS: usize = 100_000;
 const PUTS_PER_TXN: usize = 100;
+/// Keeps a busy machine from causing elections and request timeouts.
+const LONG_TIMEOUT: &str = "--election-timeout=10000";
 
 async fn fill(client: &Client, keys: usize) {
     fill_with_lease(client, keys, 0).await;
@@ -66,7 +69,7 @@ async fn term(cluster: &Cluster) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn large_requests_do_not_trigger_an_election() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start_with(3, &[LONG_TIMEOUT]).await;
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader);
     let url = &cluster.members[leader].client_url;
@@ -74,10 +77,11 @@ async fn large_requests_do_not_trigger_an_election() {
     let before = term(&cluster).await;
 
     let range = r#"{"key":"AA==","range_end":"AA=="}"#;
-    let (gateway, lines) = tokio::join!(
+    let reads = futures::future::join(
         http::post(url, "/v3/kv/range", range),
-        http::get(url, "/kv/?prefix")
+        http::get(url, "/kv/?prefix"),
     );
+    let (gateway, lines) = assert_no_consensus_stall(&cluster, reads).await;
     let found = gateway.json();
     assert_eq!(found["count"], KEYS.to_string());
     assert_eq!(found["kvs"].as_array().map(Vec::len), Some(KEYS));
@@ -90,10 +94,14 @@ async fn large_requests_do_not_trigger_an_election() {
         ],
         ..TxnRequest::default()
     };
-    client.call(Request::Txn(txn)).await.unwrap();
-    client.call(delete_everything(true)).await.unwrap();
+    let writes = async {
+        client.call(Request::Txn(txn)).await.unwrap();
+        client.call(delete_everything(true)).await.unwrap();
+        // The followers may still be applying the delete.
+        cluster.await_ready().await;
+    };
+    assert_no_consensus_stall(&cluster, writes).await;
     assert_eq!(term(&cluster).await, before, "an election took place");
-    assert_eq!(consensus_stalls(url).await, 0);
 }
 
 fn delete_everything(prev_kv: bool) -> Request {
@@ -117,7 +125,7 @@ fn memory_mib(cluster: &Cluster, member: usize, field: &str) -> u64 {
 #[ignore = "slow"]
 async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
     const MEGABYTES: usize = 250;
-    let cluster = Cluster::start_with(3, &["--election-timeout", "3000"]).await;
+    let cluster = Cluster::start_with(3, &[LONG_TIMEOUT]).await;
     let leader = cluster.leader().await;
     let mut client = cluster.client(leader);
     let value = "v".repeat(1 << 20);
@@ -148,7 +156,7 @@ async fn leader_does_not_build_the_response_to_a_forwarded_delete() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_with_many_keys_does_not_stall_consensus() {
     const LEASE: i64 = 7;
-    let cluster = Cluster::start_with(1, &["--bcrypt-cost", "4"]).await;
+    let cluster = Cluster::start_with(1, &["--bcrypt-cost=4", LONG_TIMEOUT]).await;
     let url = &cluster.members[0].client_url;
     Leases::new(url).grant(LEASE, 3600).await.unwrap();
     fill_with_lease(&cluster.client(0), 40_000, LEASE).await;
@@ -165,20 +173,22 @@ async fn lease_with_many_keys_does_not_stall_consensus() {
         let mut kv = kv.clone();
         async move { kv.put(request).await.unwrap() }
     };
-    futures::future::join_all((0..200).map(put)).await;
+    assert_no_consensus_stall(&cluster, futures::future::join_all((0..200).map(put))).await;
     let revoke = format!(r#"{{"ID":{LEASE}}}"#);
     let headers = [("Authorization", token.as_str())];
-    // On a busy machine the request may time out before it is applied.
-    http::ask(url, "POST", "/v3/lease/revoke", &headers, revoke.as_bytes()).await;
     let count = br#"{"key":"AA==","range_end":"AA==","count_only":true}"#;
-    wait_for(PATIENCE, "the keys to be deleted", || async {
-        let left = http::ask(url, "POST", "/v3/kv/range", &headers, count)
-            .await
-            .json();
-        (left["header"].is_object() && left["count"].is_null()).then_some(())
-    })
-    .await;
-    assert_eq!(consensus_stalls(url).await, 0);
+    let revoke = async {
+        // On a busy machine the request may time out before it is applied.
+        http::ask(url, "POST", "/v3/lease/revoke", &headers, revoke.as_bytes()).await;
+        wait_for(PATIENCE, "the keys to be deleted", || async {
+            let left = http::ask(url, "POST", "/v3/kv/range", &headers, count)
+                .await
+                .json();
+            (left["header"].is_object() && left["count"].is_null()).then_some(())
+        })
+        .await;
+    };
+    assert_no_consensus_stall(&cluster, revoke).await;
 }
 
 /// Cargo only warns if the patch in `crates/base2histogram` stops matching, which would add 26 MiB.
@@ -219,7 +229,7 @@ async fn small_values_do_not_keep_large_log_entries_in_memory() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
-    let mut cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::start_with(1, &[LONG_TIMEOUT]).await;
     fill(&cluster.client(0), KEYS).await;
     // After a restart, the previous key-value pairs must be read from disk.
     cluster.terminate(0).await;
@@ -234,30 +244,21 @@ async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
         .await;
     cluster.client(0).call(delete_everything(false)).await.unwrap();
 
-    let began = Instant::now();
+    // The member's CPU time measures its progress with the events, however busy the machine is.
+    let began = cpu_time(&cluster, 0);
     let mut longest_wait = Duration::ZERO;
-    // The counter increases when the events are queued.
-    let is_queued = async || {
-        let metrics = http::get(url, "/metrics").await.text();
-        !metrics
-            .lines()
-            .any(|line| line == "etcd_debugging_mvcc_events_total 0")
-    };
-    let mut rounds = 0;
-    loop {
-        let round_began = Instant::now();
+    let mut is_queued = false;
+    while !is_queued {
+        let round_began = cpu_time(&cluster, 0);
         let mut other = WatchStream::open(url).await.unwrap();
         assert!(other.create(watch("other", "", 0)).await.created);
-        let is_last = is_queued().await;
-        (longest_wait, rounds) = (longest_wait.max(round_began.elapsed()), rounds + 1);
-        if is_last {
-            break;
-        }
+        is_queued = cluster.metric(0, "etcd_debugging_mvcc_events_total").await > 0;
+        longest_wait = longest_wait.max(cpu_time(&cluster, 0) - round_began);
     }
-    let total = began.elapsed();
+    let total = cpu_time(&cluster, 0) - began;
     assert!(
         longest_wait < total / 2,
-        "one of {rounds} watches waited {longest_wait:?} of {total:?}"
+        "a watch waited for {longest_wait:?} of {total:?} of CPU time"
     );
     let events = large.events(KEYS).await;
     assert!(
@@ -267,26 +268,59 @@ async fn watches_open_while_the_events_of_a_large_delete_are_prepared() {
     );
 }
 
-/// Returns how often a member's consensus thread was blocked for longer than an election timeout.
-async fn consensus_stalls(url: &str) -> u64 {
-    let metrics = http::get(url, "/metrics").await;
-    let bucket = |line: &str| -> Option<(f64, u64)> {
-        let (bound, count) = line
-            .strip_prefix("pontoon_consensus_delay_seconds_bucket{le=\"")?
-            .split_once("\"} ")?;
-        Some((bound.parse().ok()?, count.parse().ok()?))
+/// The CPU time that all threads of a member have used.
+fn cpu_time(cluster: &Cluster, member: usize) -> Duration {
+    let id = cluster.members[member].process_id().unwrap();
+    let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap();
+    let (_, after_name) = stat.rsplit_once(") ").unwrap();
+    // `utime` and `stime`, in hundredths of a second.
+    let times = after_name.split(' ').skip(11).take(2);
+    Duration::from_millis(times.map(|time| 10 * time.parse::<u64>().unwrap()).sum())
+}
+
+/// How often a member's consensus thread has gone to sleep. A timer wakes it every 50 ms, so the count stops
+/// only while it is stalled. Unlike `/metrics`, this needs no response from the member.
+fn consensus_sleeps(cluster: &Cluster, member: usize) -> u64 {
+    let id = cluster.members[member].process_id().unwrap();
+    let threads = std::fs::read_dir(format!("/proc/{id}/task")).unwrap();
+    let sleeps = threads.filter_map(|thread| {
+        let status = std::fs::read_to_string(thread.ok()?.path().join("status")).ok()?;
+        let mut fields = status.strip_prefix("Name:\tconsensus\n")?.lines();
+        let count = fields.find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
+        count.trim().parse::<u64>().ok()
+    });
+    sleeps.reduce(|a, b| a + b).expect("a consensus thread")
+}
+
+/// Runs `work`, and asserts that no member's consensus thread stalls meanwhile.
+///
+/// A stall is measured in the member's CPU time. That time advances if the consensus thread does the work
+/// itself or waits for another thread to do it, but not if the whole member waits for a busy machine.
+async fn assert_no_consensus_stall<T>(cluster: &Cluster, work: impl Future<Output = T>) -> T {
+    /// Half of the default election timeout.
+    const MAX_STALL: Duration = Duration::from_millis(500);
+    let monitor = async |member: usize| {
+        let mut last_sleeps = consensus_sleeps(cluster, member);
+        let mut unchanged_since = cpu_time(cluster, member);
+        loop {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            let stall = cpu_time(cluster, member) - unchanged_since;
+            let sleeps = consensus_sleeps(cluster, member);
+            if sleeps == last_sleeps {
+                assert!(
+                    stall < MAX_STALL,
+                    "consensus on member {member} stalled for {stall:?} of CPU time"
+                );
+            } else {
+                last_sleeps = sleeps;
+                unchanged_since = cpu_time(cluster, member);
+            }
+        }
     };
-    let buckets: Vec<_> = metrics
-        .text()
-        .lines()
-        .filter_map(bucket)
-        .filter(|(bound, _)| *bound >= 1.0)
-        .collect();
-    assert!(
-        buckets.len() > 1 && buckets[0].1 > 0,
-        "no delays were measured: {buckets:?}"
-    );
-    buckets[buckets.len() - 1].1 - buckets[0].1
+    tokio::select! {
+        output = work => output,
+        _ = futures::future::join_all((0..cluster.members.len()).map(monitor)) => unreachable!(),
+    }
 }
 
 /// Judging by its few keys, the range is a short read. The server retries it as a long read, and then as a
@@ -446,7 +480,10 @@ fn ranges_of(txn: TxnResponse) -> Vec<RangeResponse> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_attempts_to_a_dead_member_are_rate_limited() {
-    let mut cluster = Cluster::start(3).await;
+    const ATTEMPTS: u32 = 60;
+    /// The leader attempts ten heartbeats per second, and all other requests back off.
+    const MIN_AVERAGE_INTERVAL: Duration = Duration::from_millis(15);
+    let mut cluster = Cluster::start_with(3, &[LONG_TIMEOUT]).await;
     let gone = cluster.follower().await;
     cluster.kill(gone);
     let mut client = cluster.client(cluster.leader().await);
@@ -454,69 +491,114 @@ async fn connection_attempts_to_a_dead_member_are_rate_limited() {
         .listen_peer_url
         .trim_start_matches("http://")
         .to_string();
+    let began = Instant::now();
     let listener = wait_for(PATIENCE, "its port", || async {
         TcpListener::bind(&address).await.ok()
     })
     .await;
-    let mut calls = 0;
-    let end = Instant::now() + Duration::from_secs(3);
-    while Instant::now() < end {
-        client.put("key", "value").await.unwrap();
-        // Accept each connection and close it immediately.
-        while let Ok(Ok(_)) = tokio::time::timeout(Duration::from_millis(5), listener.accept()).await {
-            calls += 1;
+    let writes = async {
+        loop {
+            client.put("key", "value").await.unwrap();
         }
+    };
+    let attempts = async {
+        for _ in 0..ATTEMPTS {
+            drop(listener.accept().await.unwrap());
+        }
+    };
+    tokio::select! {
+        () = writes => {}
+        result = tokio::time::timeout(PATIENCE, attempts) => result.expect("the attempts stopped"),
     }
-    // Ten heartbeats per second, plus some attempts from the other member.
-    assert!((1..200).contains(&calls), "{calls} calls in 3 s");
+    // This is a lower bound, so a busy machine cannot violate it.
+    let took = began.elapsed();
+    assert!(
+        took > ATTEMPTS * MIN_AVERAGE_INTERVAL,
+        "{ATTEMPTS} attempts in {took:?}"
+    );
 }
 
+/// Returns how often the members' consensus timers fired more than 64 ms late.
+async fn late_timers(cluster: &Cluster) -> u64 {
+    let mut late = 0;
+    for member in 0..cluster.members.len() {
+        let page = http::get(&cluster.members[member].client_url, "/metrics")
+            .await
+            .text();
+        let bucket = |bound: &str| -> u64 {
+            let name = format!("pontoon_consensus_delay_seconds_bucket{{le=\"{bound}\"}} ");
+            let count = page.lines().find_map(|line| line.strip_prefix(&name));
+            count.unwrap().parse().unwrap()
+        };
+        late += bucket("+Inf") - bucket("0.064");
+    }
+    late
+}
+
+/// A round trip takes 80% of the election timeout, so a member that waits for a CPU is rightly presumed dead.
+/// The members are nearly idle, so late timers indicate a busy machine. Only then is the attempt repeated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn high_latency_does_not_trigger_an_election() {
+    /// Their round trips add up to ten election timeouts.
+    const WRITES: usize = 12;
     let cluster = Cluster::start_with(3, &["--election-timeout", "1000"]).await;
-    let mut client = cluster.client(cluster.leader().await);
-    client.put("key", "near").await.unwrap();
-    let before = term(&cluster).await;
-    for member in 0..3 {
-        cluster.set_link(member, Link::Late(Duration::from_millis(400)));
-    }
-    // Ten election timeouts.
-    let end = Instant::now() + Duration::from_secs(10);
-    while Instant::now() < end {
-        client.put("key", "far").await.unwrap();
-    }
-    assert_eq!(client.get("key").await.unwrap().as_deref(), Some("far"));
-    assert_eq!(term(&cluster).await, before, "an election took place");
+    wait_for(4 * PATIENCE, "an attempt without an election", || async {
+        (0..3).for_each(|member| cluster.set_link(member, Link::Up));
+        cluster.await_ready().await;
+        let late_before = late_timers(&cluster).await;
+        let mut client = cluster.client(cluster.leader().await);
+        let term_before = term(&cluster).await;
+        (0..3).for_each(|member| cluster.set_link(member, Link::Late(Duration::from_millis(400))));
+        let requests = async {
+            for _ in 0..WRITES {
+                client.put("key", "far").await?;
+            }
+            client.get("key").await
+        };
+        let read = requests.await.map_err(|status| status.to_string());
+        let outcome = (read, term(&cluster).await);
+        let expected = (Ok(Some("far".to_string())), term_before);
+        if outcome != expected && late_timers(&cluster).await > late_before {
+            println!("repeating an attempt on a busy machine: {outcome:?}");
+            return None;
+        }
+        assert_eq!(outcome, expected, "a request failed or an election took place");
+        Some(())
+    })
+    .await;
 }
 
-fn size_of(dir: &Path) -> u64 {
-    let entries = std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .filter_map(Result::ok);
-    let sizes = entries.map(|entry| match entry.metadata() {
-        Ok(found) if found.is_dir() => size_of(&entry.path()),
-        Ok(found) => found.len(),
-        Err(_) => 0,
-    });
-    sizes.sum()
-}
-
-/// Writes 500 MB to three keys. Compacted data is freed from the log too, even though the log has few entries
-/// and one member is not receiving any.
+/// Overwrites three keys. Compacted data is freed from the log too, even though the log has few entries and
+/// one member is not receiving any.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
+#[ignore = "needs root"]
 async fn disk_usage_stays_close_to_the_stored_data() {
-    let cluster = Cluster::start(3).await;
+    /// The limits on the log and on garbage are proportional to the volume. It can hold every write twice
+    /// without running low, which would free space by another mechanism.
+    const VOLUME_MIB: u64 = 256;
+    /// Each write goes to the log and to a value file, so either one exceeds the bound if it is never freed.
+    const WRITES: u64 = 100;
+    const MAX_USED_MIB: u64 = 64;
+    let mut cluster = Cluster::prepare(3, &[LONG_TIMEOUT]).await;
+    let size = format!("{VOLUME_MIB}m");
+    let disks = Vec::from_iter(
+        cluster
+            .members
+            .iter()
+            .map(|member| SmallDisk::at(&member.data_dir(), &size)),
+    );
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
     let leader = cluster.leader().await;
     let slow = cluster.follower().await;
     let mut client = cluster.client(leader);
     cluster.set_link(slow, Link::Hold);
-    let value = "v".repeat(1 << 20);
-    for number in 0..500 {
+    // Slightly less than 1 MiB, so that two entries fit into a log segment.
+    let value = "v".repeat(1_000_000);
+    for number in 0..WRITES {
         let revision = client.put(&format!("key {}", number % 3), &value).await.unwrap();
-        if number % 20 == 19 {
+        if number % 5 == 4 {
             let compact = CompactionRequest {
                 revision,
                 physical: false,
@@ -524,10 +606,10 @@ async fn disk_usage_stays_close_to_the_stored_data() {
             client.call(Request::Compact(compact)).await.unwrap();
         }
     }
-    let data_dir = cluster.members[leader].data_dir();
-    let bound = 3 * (3 << 20) + (512 << 20);
-    wait_for(PATIENCE, "the data directory to shrink", || async {
-        (size_of(&data_dir) < bound).then_some(())
+    let what = format!("the leader to use less than {MAX_USED_MIB} MiB");
+    wait_for(2 * PATIENCE, &what, || async {
+        let used_mib = VOLUME_MIB - (free_bytes(disks[leader].path()).unwrap() >> 20);
+        (used_mib < MAX_USED_MIB).then_some(())
     })
     .await;
     cluster.set_link(slow, Link::Up);
