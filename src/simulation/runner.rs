@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tempfile::TempDir;
 
 use super::plan::{Clients, Omissions, Plan};
@@ -30,8 +32,10 @@ const REGRESSION_SEEDS: [u64; 4] = [
 ];
 /// The other seeds that run every time.
 const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;
-/// A stalled run is killed after this time. Most runs take seconds, but some take minutes on a busy machine.
-const RUN_LIMIT: Duration = Duration::from_secs(600);
+/// A run that loops is killed after this much CPU time. Most runs take seconds.
+const CPU_LIMIT_SECONDS: u64 = 300;
+/// A run that is blocked is killed after this time. It allows for a busy machine and a low priority.
+const RUN_LIMIT: Duration = Duration::from_secs(1500);
 /// The number of seeds within which an injected bug must be found.
 const MAX_SEARCH: u64 = 200;
 /// No more seeds are tried after this many failures.
@@ -151,7 +155,7 @@ impl Run {
             .lines()
             .filter(|line| !line.starts_with("running") && !line.is_empty());
         let mut trace: Vec<&str> = lines.collect();
-        if status.is_none() {
+        if status.is_none_or(|status| status.signal() == Some(Signal::KILL.as_raw())) {
             trace.push("broken: the run timed out");
         }
         Outcome {
@@ -275,6 +279,11 @@ fn one_seed_passes_all_checks() {
         let outcome = plain_outcome(1, &entropy);
         return assert!(outcome.has_passed, "{}", outcome.trace);
     }
+    let limit = Rlimit {
+        current: Some(CPU_LIMIT_SECONDS),
+        maximum: Some(CPU_LIMIT_SECONDS),
+    };
+    setrlimit(Resource::Cpu, limit).unwrap();
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         println!("broken: {}", panic.to_string().replace('\n', " "));
