@@ -33,7 +33,7 @@ step() {
         echo "=== $name"
         cat "$steps/$name.log"
         echo "--- $name: $result after $((SECONDS - started)) s"
-    } 9>"$steps/lock"
+    } 9>"$steps/lock" || true # The result is recorded even if the output is lost.
 }
 
 # step_after "NAME..." NAME COMMAND...: runs the step only if the steps that produce its inputs have passed.
@@ -43,6 +43,14 @@ step_after() {
         passed "$needed" || { skip "$2" "needs $needed" && return; }
     done
     step "${@:2}"
+}
+
+# Waits for the given background sequences. One that died has not run all its steps, which fails the run.
+join_sequences() {
+    local pid
+    for pid in "$@"; do
+        wait "$pid" || record "sequence-$pid" ABORTED - -
+    done
 }
 
 # skip NAME REASON
@@ -65,7 +73,7 @@ summary() {
         read -r result start seconds remark <"$steps/$name.result"
         if [ "$result" != passed ] && [ "$result" != skipped ]; then
             status=1
-            remark="see $steps/$name.log"
+            [ ! -e "$steps/$name.log" ] || remark="see $steps/$name.log"
         fi
         # shellcheck disable=SC2059
         printf "$row" "$name" "$result" "$start" "$seconds" "$remark"

@@ -9,7 +9,7 @@ trap 'rm -rf "$work"' EXIT
 expect() {
     local status=0 results
     bash -euo pipefail -c "source steps.sh; begin $work/steps; $3; wait; summary" >"$work/output" 2>&1 || status=$?
-    results=$(awk '/^step +result/ { table = 1; next } table && $2 != "in" { print $1, $2 }' "$work/output" | xargs)
+    results=$(awk '/^step +result/ { table = 1; next } table && $2 != "in" { sub(/-[0-9]+$/, "", $1); print $1, $2 }' "$work/output" | xargs)
     if [ "$status: $results" != "$1: $2" ]; then
         echo "$3: expected \"$1: $2\", but found \"$status: $results\""
         cat "$work/output"
@@ -20,6 +20,8 @@ expect() {
 expect 0 'a passed b passed c skipped' 'step a true; step_after a b true; skip c unchanged'
 expect 1 'a FAILED b passed c skipped' 'step a false; step b true; step_after "b a" c true'
 expect 1 'a passed b FAILED' 'step a true; (step b false) & :'
+# shellcheck disable=SC2016
+expect 1 'a passed sequence ABORTED' '(step a true; exit 1) & join_sequences $!'
 expect 1 'a TIMED-OUT' 'step_timeout=0.1; step a sleep 60'
 # shellcheck disable=SC2016
 expect 130 'a unfinished' 'step a sh -c "kill $$"; step b true'

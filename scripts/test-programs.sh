@@ -5,7 +5,7 @@
 #   scripts/test-programs.sh previous COMMIT   target/programs/pontoon-previous, from Git history
 #
 # Each program is a link into a cache outside the clone, $XDG_CACHE_HOME/pontoon or ~/.cache/pontoon. Entries are named
-# after their inputs, so the cache can be shared between clones, and deleted at any time.
+# after their inputs, so the cache can be shared between clones, and deleted between runs.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/pontoon
@@ -16,21 +16,23 @@ cache=$(realpath "$cache")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
+checksum() { find "$1" -name __pycache__ -prune -o -xtype f -print0 | sort -z | xargs -0r cksum | cksum; }
+
 # cached NAME BUILD INPUTS: runs `BUILD PATH` unless the cache has the result, and links to it.
 cached() {
     local name=$1 build=$2 entry
     entry=$cache/$name-$(sha256sum <<<"$(uname -m) $3 $(declare -f "$build")" | cut -c 1-16)
     (
         flock 9
-        # An interrupted build leaves no marker, and is repeated.
-        if [ -e "$entry/complete" ] && [ -e "$entry/$name" ]; then
+        # An interrupted or damaged build is repeated.
+        if [ -e "$entry/complete" ] && [ "$(checksum "$entry/$name")" = "$(cat "$entry/complete")" ]; then
             echo "$name: found in $cache"
         else
             rm -rf "$entry"
             mkdir "$entry"
             "$build" "$entry/$name"
         fi
-        touch "$entry/complete"
+        checksum "$entry/$name" >"$entry/complete"
         # Drop the versions that no clone has used for a month.
         find "$cache" -path "$cache/$name-*/complete" -mtime +30 -printf '%h\0' | xargs -0r rm -rf
     ) 9>"$cache/$name.lock"
