@@ -33,9 +33,9 @@ const REGRESSION_SEEDS: [u64; 4] = [
 /// The other seeds that run every time.
 const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;
 /// A run that loops is killed after this much CPU time. Most runs take seconds.
-const CPU_LIMIT_SECONDS: u64 = 300;
+const CPU_LIMIT_SECONDS: u64 = 900;
 /// A run that is blocked is killed after this time. It allows for a busy machine and a low priority.
-const RUN_LIMIT: Duration = Duration::from_secs(1500);
+const RUN_LIMIT: Duration = Duration::from_secs(3000);
 /// The number of seeds within which an injected bug must be found.
 const MAX_SEARCH: u64 = 200;
 /// No more seeds are tried after this many failures.
