@@ -407,12 +407,12 @@ impl Checker {
 
 /// Each injected bug, the check that must report it, and a seed with which it does.
 const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
-    (InjectedBug::LeaderRestore, Checker::History, 13),
+    (InjectedBug::LeaderRestore, Checker::History, 32),
     (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
     (InjectedBug::ReadFromFollower, Checker::History, 1),
     (InjectedBug::ReadBeforeApply, Checker::History, 5),
     (InjectedBug::VoteNotSaved, Checker::DurableVote, 1),
-    (InjectedBug::AppendBeforeDisk, Checker::History, 8),
+    (InjectedBug::AppendBeforeDisk, Checker::History, 32),
     (InjectedBug::WriteRepeated, Checker::History, 5),
     (InjectedBug::LeaseForgotten, Checker::LateExpiry, 3),
     (InjectedBug::LeaseCutShort, Checker::EarlyExpiry, 9),
