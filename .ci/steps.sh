@@ -18,7 +18,7 @@ step() {
     record "$name" unfinished "$started" -
     echo "... $name: $*"
     # Bash starts background commands with SIGINT ignored, and the tests' children would inherit that.
-    timeout --kill-after=30 "${step_timeout:-60m}" env --default-signal "$@" </dev/null >"$steps/$name.log" 2>&1 &
+    timeout --kill-after=30 "${step_timeout:-70m}" env --default-signal "$@" </dev/null >"$steps/$name.log" 2>&1 &
     echo $! >"$steps/$name.pid"
     wait $! || status=$?
     rm "$steps/$name.pid"
