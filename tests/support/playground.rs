@@ -60,13 +60,14 @@ impl Playground {
     /// A `--base-port` that is free.
     pub fn free_base() -> u16 {
         static NEXT: AtomicU16 = AtomicU16::new(0);
-        // The members' ports are 10 apart, and below the range that `free_port` uses.
+        // The members' ports are 10 apart, and below the range that `free_port` uses. They start above
+        // 10080, to which browsers refuse to connect.
         let free = |base: &u16| {
             (0..3).all(|n| (0..2).all(|m| TcpListener::bind(("127.0.0.1", base + 10 * n + m)).is_ok()))
         };
         // Concurrent tests and test processes start at different offsets.
         let first = std::process::id() as u16 % 32 + NEXT.fetch_add(1, Ordering::Relaxed);
-        let mut bases = (0..32).map(|n| 10_000 + 30 * ((first + n) % 32));
+        let mut bases = (0..32).map(|n| 10_100 + 30 * ((first + n) % 32));
         bases.find(free).unwrap()
     }
 
