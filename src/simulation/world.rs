@@ -24,6 +24,8 @@ use crate::tasks::threads;
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// The interval between checks of the members' applied state and journals.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// The interval between checks that read all of a member's files.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum delay in milliseconds before a member that exited is restarted, as by a service manager.
 const MAX_RESTART_DELAY: u64 = 600;
@@ -204,6 +206,14 @@ impl World {
         Ok(())
     }
 
+    fn run_for(&mut self, time: Duration) -> Result<(), String> {
+        let end = self.now + time;
+        while self.now < end {
+            self.step()?;
+        }
+        Ok(())
+    }
+
     /// Whether the last tick began another interval of this length.
     fn interval_elapsed(&self, interval: Duration) -> bool {
         let count = |time: Duration| time.as_millis() / interval.as_millis();
@@ -365,7 +375,7 @@ impl World {
                     "the cluster did not settle within {RECOVERY_LIMIT:?} of the last fault"
                 ));
             }
-            self.step()?;
+            self.run_for(FILE_CHECK_INTERVAL)?;
         }
         Ok(())
     }
@@ -421,7 +431,8 @@ impl World {
                 Some((applied, reader.hash_kv(0).ok()?, records))
             });
             let states: Vec<_> = states.collect();
-            let settled = if states[0].is_some() && states.iter().all(|state| *state == states[0]) {
+            let are_equal = states[0].is_some() && states.iter().all(|state| *state == states[0]);
+            let settled = if are_equal {
                 self.members.iter().try_for_each(Member::check_files)
             } else {
                 Err(format!("the members differ: {states:?}"))
@@ -429,7 +440,12 @@ impl World {
             if settled.is_ok() || self.now > limit {
                 return settled.and_then(|()| self.check_members());
             }
-            self.step()?;
+            // The members are equal only between writes, so that is checked at every tick.
+            if are_equal {
+                self.run_for(FILE_CHECK_INTERVAL)?;
+            } else {
+                self.step()?;
+            }
         }
     }
 }
