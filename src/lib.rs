@@ -6,7 +6,7 @@
 //!
 //! **A put**, on any member:
 //!
-//! 1. `server::listen` accepts the connection, and [`http::PortService`] passes gRPC requests to
+//! 1. `lifecycle::listen` accepts the connection, and [`http::PortService`] passes gRPC requests to
 //!    [`api::Services`].
 //! 2. `api::kv` checks the request and calls [`Server::propose_as`](server::Server::propose_as), which
 //!    authenticates the caller.

@@ -32,7 +32,7 @@ use tokio::runtime::Runtime;
 
 use self::local_data::Files;
 use crate::config::{self, Values};
-use crate::server::environment::Environment;
+use crate::lifecycle::environment::Environment;
 use crate::server::resources::cache_budget::CacheBudget;
 use crate::traces::Tracer;
 
@@ -250,7 +250,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     if let Some(tracer) = tracer {
         tracer.flush().await;
     }
-    result.map_err(crate::server::restart_if_requested)
+    result.map_err(crate::lifecycle::restart_if_requested)
 }
 
 /// Prints to stdout, ignoring a broken pipe.

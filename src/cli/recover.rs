@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::server::data_dir::force_new_cluster;
-use crate::server::data_dir::force_new_cluster::Report;
+use crate::lifecycle::data_dir::force_new_cluster;
+use crate::lifecycle::data_dir::force_new_cluster::Report;
 
 /// Turn a surviving member into a single-member cluster after a permanent loss of quorum.
 ///

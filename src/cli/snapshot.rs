@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::backup::{Backup, OpenError, Status};
 use crate::config;
-use crate::server::data_dir::restore::Restore;
+use crate::lifecycle::data_dir::restore::Restore;
 
 /// Timeout for the next message of the stream. It is long because the server writes the whole backup to a
 /// file before it sends the first byte.

@@ -24,7 +24,7 @@ use super::grpc::{self, CountedBody, CountedResponse};
 use super::response::text_response;
 use super::{PortService, health, is_grpc};
 use crate::config::HttpOptions;
-use crate::server::bootstrap::StartupStatus;
+use crate::server::StartupStatus;
 
 /// How long a request waits for the member to become ready, unless its own timeout is shorter.
 const MAX_WAIT: Duration = Duration::from_secs(10);

@@ -1,11 +1,29 @@
 //! The lifecycle of a member: open, bootstrap, serve, drain, close. Start reading at [`run`].
 //!
 //! This module connects a [`Server`] to the services of [`crate::http`], so that `server` depends on neither
-//! `http` nor `api`. [`ports`] owns the client and metrics ports, and [`triggers`] detects when to shut down.
+//! `http` nor `api`. In the order of a run:
+//!
+//! * [`environment`]: a member's file system, threads and shutdown trigger
+//! * [`listen`]: sockets, their certificates, and connections; [`ports`]: the client and metrics ports
+//! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
+//! * [`wiring`]: opens the replica and the server; [`repair`]: repairs corrupt files meanwhile
+//! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
+//! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
+//! * [`background`]: the tasks of a serving member; [`service_manager`]: notifications for systemd
+//! * [`triggers`]: detects when to shut down
 
+mod background;
+mod bootstrap;
+pub mod data_dir;
+pub mod environment;
+mod kubernetes;
+mod listen;
 mod ports;
+mod repair;
 mod rolled_back;
+mod service_manager;
 mod triggers;
+mod wiring;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +38,14 @@ use pontoon_transport::tls::ClientTls;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::bootstrap::{BootstrapConfig, TakeoverService, dns_discovery};
+use self::data_dir::{DataDir, etcd_takeover, force_new_cluster};
+use self::environment::Environment;
+use self::kubernetes::Pod;
+use self::listen::bind::{BoundListener, Socket, bind};
+use self::listen::certificates::Certificates;
 use self::ports::Ports;
+pub use self::repair::{Restart, restart_if_requested};
 pub use self::triggers::Removed;
 use self::triggers::{ShutdownReason, ShutdownSignal, Signals};
 use crate::config::Config;
@@ -31,17 +56,11 @@ use crate::raft::peer_service::PeerService;
 use crate::raft::replica::Replica;
 use crate::server::auth::jwt::Jwt;
 use crate::server::auth::root_password::RootPassword;
-use crate::server::bootstrap::{self, BootstrapConfig, StartupStatus, TakeoverService, dns_discovery};
-use crate::server::data_dir::{DataDir, etcd_takeover, force_new_cluster};
-use crate::server::environment::Environment;
-use crate::server::kubernetes::Pod;
-use crate::server::listen::bind::{BoundListener, Socket, bind};
-use crate::server::listen::certificates::Certificates;
+use crate::server::components::Components;
 use crate::server::maintenance::{corruption, feature_level};
 use crate::server::members::addresses::{AdvertisedPeers, Exclusion, track_peers};
 use crate::server::resources::fd_limit;
-use crate::server::wiring::Member;
-use crate::server::{Restart, Server, background, listen, service_manager, wiring};
+use crate::server::{Server, StartupStatus};
 
 /// Interval for polling for a leader before serving clients.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -67,13 +86,13 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         () = signals.wait() => return Ok(()),
     };
 
-    let Member {
+    let Components {
         server,
         primary_lessor,
         lease_expiry,
         membership_requests,
     } = tokio::select! {
-        member = Member::start(&config, &data_dir, &bootstrap, jwt, &certificates, &environment) => member?,
+        member = wiring::start(&config, &data_dir, &bootstrap, jwt, &certificates, &environment) => member?,
         // Rebuilding the state can be slow. An interrupted rebuild is repeated at the next start.
         () = signals.wait() => return Ok(()),
     };

@@ -14,10 +14,10 @@ use tokio::task::JoinHandle;
 
 use crate::config::Config;
 use crate::http::{PortService, StartupResponder};
+use crate::lifecycle::listen;
+use crate::lifecycle::listen::bind::Socket;
 use crate::server::Server;
-use crate::server::bootstrap::StartupStatus;
-use crate::server::listen;
-use crate::server::listen::bind::Socket;
+use crate::server::StartupStatus;
 use crate::server::resources::fd_limit;
 
 /// Time allowed for in-flight requests to finish at shutdown.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
+use crate::lifecycle::kubernetes::{Pod, scale_down};
 use crate::raft::replica::{Damage, Replica};
-use crate::server::kubernetes::{Pod, scale_down};
 
 /// The cluster removed this member.
 #[derive(Debug)]

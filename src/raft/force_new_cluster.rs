@@ -12,7 +12,7 @@
 //! elections use the same order.
 //!
 //! **Isolation from the old members.** The survivor gets a new cluster id first
-//! (`server/data_dir/force_new_cluster.rs`), and members refuse requests from another cluster. If a majority
+//! (`lifecycle/data_dir/force_new_cluster.rs`), and members refuse requests from another cluster. If a majority
 //! of the old members returns, they form the old cluster with the old id. Then there are two stores, which
 //! clients can distinguish by the cluster id. For this reason the recovery is never automatic.
 

@@ -8,7 +8,7 @@
 //!
 //! A request for another member or cluster is rejected. A request from another cluster is also remembered for
 //! a while: it shows that the cluster has a member at this address, so if this member is blank, that member's
-//! disk was lost (`server/bootstrap`).
+//! disk was lost (`lifecycle/bootstrap`).
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +21,11 @@ use tonic::Status;
 
 /// How long a request from another cluster is remembered. Its members retry every few seconds at least.
 const FOREIGN_CLUSTER_TTL: Duration = Duration::from_secs(10);
+
+/// A random id for a member, cluster or file. Never 0, which means "none" on the wire.
+pub fn random_id() -> u64 {
+    rand::random::<u64>().max(1)
+}
 
 /// Persists an adopted cluster id.
 pub type Persist = Box<dyn Fn(u64) -> io::Result<()> + Send + Sync>;
@@ -41,7 +46,7 @@ impl Identity {
     pub fn new(member_id: u64, cluster_id: u64, persist: Persist) -> Self {
         Identity {
             member_id,
-            run: rand::random::<u64>().max(1),
+            run: random_id(),
             cluster_id: AtomicU64::new(cluster_id),
             adopt_lock: Mutex::default(),
             persist,

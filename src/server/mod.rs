@@ -4,14 +4,8 @@
 //! [`crate::lifecycle`] drives a member from startup to shutdown. [`Server`] is the handle that the services
 //! use to authenticate a request, propose a write through the log, or make a read linearizable.
 //!
-//! * [`wiring`]: assembles the components from the configuration
-//! * [`environment`]: a member's file system, threads and shutdown trigger
-//! * [`service_manager`]: notifications for systemd
+//! * [`components`]: starts the modules below on an open replica
 //! * [`runtimes`]: isolates votes and heartbeats from client requests, and short requests from long ones
-//! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
-//! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
-//! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
-//! * [`listen`]: sockets, their certificates, and connections
 //! * [`auth`]: resolves a token, password or certificate to a user
 //! * [`proposals`]: writes through the log, forwarded to the leader, and retried where that is safe
 //! * [`read_barrier`]: linearizable reads
@@ -23,25 +17,18 @@
 //! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
 
 pub mod auth;
-pub mod background;
-pub mod bootstrap;
 pub mod cluster_health;
 pub mod cluster_monitor;
-pub mod data_dir;
-pub mod environment;
-pub mod kubernetes;
+pub mod components;
 pub mod lessor;
-pub mod listen;
 pub mod maintenance;
 pub mod members;
 pub mod proposals;
 pub mod read_barrier;
-mod repair;
 pub mod resources;
 pub mod runtimes;
-pub mod service_manager;
+mod startup_status;
 pub mod watches;
-pub mod wiring;
 
 use std::sync::Arc;
 
@@ -54,14 +41,13 @@ use pontoon_transport::tls::ServerTls;
 use self::auth::{Authenticator, Caller, Credentials};
 use self::cluster_monitor::ClusterMonitor;
 use self::lessor::Lessor;
-use self::listen::certificates::PresentedCertificates;
 use self::maintenance::backup::Backups;
 use self::members::Members;
 use self::proposals::{Limits, Proposer};
 use self::read_barrier::ReadBarrier;
-pub use self::repair::{Restart, restart_if_requested};
 use self::resources::quota::QuotaGuard;
 use self::runtimes::LongWork;
+pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
@@ -72,6 +58,9 @@ use crate::state::auth::{Auth, Principal};
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
 /// Maximum attempts for a request while users and roles keep changing.
 const MAX_AUTH_ATTEMPTS: usize = 5;
+
+/// The certificates that a member presents, by port: `client` or `peer`.
+pub type PresentedCertificates = Arc<[(&'static str, Arc<ServerTls>)]>;
 
 /// The services' handle to a member. Cheap to clone.
 #[derive(Clone)]

@@ -17,7 +17,7 @@ use super::plan::{Fault, Plan, Planned};
 use super::trace::Trace;
 use crate::journal::Event;
 use crate::lifecycle::Removed;
-use crate::server::Restart;
+use crate::lifecycle::Restart;
 use crate::tasks::threads;
 
 /// How long the cluster may take to serve again once the faults are over.

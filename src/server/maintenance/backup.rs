@@ -17,8 +17,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::backup::{self, Origin};
+use crate::raft::identity::random_id;
 use crate::raft::replica::Replica;
-use crate::server::data_dir::random_id;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
 use crate::tasks::threads;

@@ -52,7 +52,7 @@ const IMPORTS: [(&str, &[&str]); 14] = [
     (
         "server",
         &[
-            "raft", "archive", "backup", "state", "mvcc", "storage", "journal", "metrics", "config", "traces",
+            "raft", "backup", "state", "mvcc", "storage", "journal", "metrics", "config", "traces",
         ],
     ),
     ("api", &["server", "raft", "state", "metrics", "traces"]),
@@ -62,7 +62,10 @@ const IMPORTS: [(&str, &[&str]); 14] = [
     ),
     (
         "lifecycle",
-        &["http", "api", "server", "raft", "journal", "config"],
+        &[
+            "http", "api", "server", "raft", "archive", "backup", "state", "storage", "journal", "metrics",
+            "config", "traces",
+        ],
     ),
 ];
 

@@ -17,11 +17,11 @@ use tokio::time::{Instant, MissedTickBehavior, timeout_at};
 use super::catch_up::CatchUpTracker;
 use super::checks::{MemberEntry, MemberTable};
 use super::{RETRY, Rules, failed_outcome};
+use crate::raft::identity::random_id;
 use crate::raft::membership::{Change, MembershipStatus};
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::{ProposeError, Replica};
 use crate::raft::{Node, Role};
-use crate::server::data_dir::random_id;
 use crate::server::proposals::encode_system_command;
 use crate::server::read_barrier::ReadBarrier;
 

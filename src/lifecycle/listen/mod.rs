@@ -47,8 +47,8 @@ use tokio_util::either::Either;
 use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
 use self::warnings::Warnings;
-use super::auth::ClientName;
 use crate::config::Connections;
+use crate::server::auth::ClientName;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
 /// next request.

@@ -5,7 +5,7 @@
 //!
 //! * **A pod with an empty volume** treats the voters' pods as its `--initial-cluster`. If one of them belongs
 //!   to a cluster, the pod joins it or replaces the member of its name. Otherwise they bootstrap a cluster
-//!   together (`server::bootstrap`).
+//!   together (`lifecycle::bootstrap`).
 //! * **A surplus pod,** whose ordinal is at or above the count, is removed by the leader, and delays its
 //!   shutdown until then ([`scale_down`]).
 //! * **A pod with the volume of a removed member** empties it, and starts again as above.

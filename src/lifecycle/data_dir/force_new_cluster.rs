@@ -16,8 +16,9 @@ use std::sync::Arc;
 
 use anyhow::Context;
 
-use super::{DataDir, Recovery, random_id};
+use super::{DataDir, Recovery};
 use crate::raft::force_new_cluster::{LogSummary, MemberStorage, force_single_voter, inspect};
+use crate::raft::identity::random_id;
 use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
 
 /// The result of `pontoon recover`, with or without `--dry-run`.

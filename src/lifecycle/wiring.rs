@@ -1,153 +1,91 @@
 //! Assembles a member's components from the configuration.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use pontoon_proto::pb::pontoon::command::SetMember;
 use pontoon_transport::tls::ClientTls;
-use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 
-use super::auth::jwt::Jwt;
-use super::auth::{AuthSettings, Authenticator, TokenStore};
-use super::bootstrap::{BootstrapConfig, StartupStatus};
-use super::cluster_monitor::ClusterMonitor;
+use super::bootstrap::BootstrapConfig;
 use super::data_dir::{DataDir, RestoreOrigin};
 use super::environment::Environment;
 use super::kubernetes::Pod;
-use super::lessor::Lessor;
-use super::lessor::primary::{LeaseClockHandle, PrimaryLessor};
 use super::listen::certificates::Certificates;
-use super::maintenance::backup::Backups;
-use super::members::manager::MembershipManager;
-use super::members::{self, Members, Rules};
-use super::proposals::{Limits, Proposer};
-use super::read_barrier::ReadBarrier;
-use super::resources::instrumented_fs::InstrumentedFs;
-use super::resources::quota::{QuotaConfig, QuotaGuard};
-use super::runtimes::LongWork;
-use super::watches::{self, Watches};
-use super::{GRPC_OVERHEAD_BYTES, Server, repair};
+use super::repair;
 use crate::config::{self, Config};
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::network::Peers;
-use crate::raft::peer_service::{MembershipRequest, PeerInfo};
+use crate::raft::peer_service::PeerInfo;
+use crate::raft::replica::Options;
 use crate::raft::replica::member_status::{ResourceReport, Resources};
-use crate::raft::replica::{Options, Replica};
+use crate::server::StartupStatus;
+use crate::server::auth::TokenStore;
+use crate::server::auth::jwt::Jwt;
+use crate::server::components::{Components, Inputs};
+use crate::server::lessor::primary::LeaseClockHandle;
+use crate::server::resources::instrumented_fs::InstrumentedFs;
+use crate::server::resources::quota::QuotaConfig;
 use crate::storage::fs::volume_bytes;
 use crate::storage::wal::WalOptions;
 use crate::storage::{DiskBudget, EngineDirs};
 use crate::traces::Traces;
 
-/// A member whose replica is open. It can serve its peers, and clients once it belongs to a cluster.
-pub struct Member {
-    pub server: Server,
-    pub primary_lessor: Arc<PrimaryLessor>,
-    /// Revokes expired leases while this member is the leader.
-    pub lease_expiry: JoinHandle<()>,
-    /// Membership change requests from other members.
-    pub membership_requests: mpsc::Sender<MembershipRequest>,
-}
-
-impl Member {
-    /// Opens the replica, which replays its log, and starts the components that depend on it.
-    pub async fn start(
-        config: &Config,
-        data_dir: &DataDir,
-        bootstrap: &BootstrapConfig,
-        jwt: Option<Arc<Jwt>>,
-        certificates: &Certificates,
-        environment: &Environment,
-    ) -> anyhow::Result<Member> {
-        let tokens = Arc::new(TokenStore::new(config.auth_token_ttl));
-        let lease_clock = Arc::new(LeaseClockHandle::default());
-        let traces = Traces::new(config, environment.tracer.clone());
-        let metrics = Arc::new(Metrics::new(config.metrics_extensive).with_traces(traces));
-        metrics
-            .journal
-            .set_member_names([(data_dir.member_id()?, config.name.clone())]);
-        metrics.journal.record(Event::Started {
-            name: config.name.clone(),
-            version: env!("CARGO_PKG_VERSION"),
-            left: data_dir.previous_exit(),
-        });
-        environment.consensus.measure_delays(metrics.clone());
-        let options = replica_options(
-            config,
-            data_dir,
-            certificates,
-            &tokens,
-            &lease_clock,
-            &metrics,
-            environment,
-        )?;
-        let replica = repair::open_replica(options, bootstrap, environment.restart.as_ref())
-            .await
-            .with_context(|| format!("cannot open --data-dir {}", config.data_dir.display()))?;
-        let level = replica.reader().feature_level();
-        let known = environment.feature_level;
-        if level > known {
-            bail!(
-                "the cluster has feature level {level}, but this version of pontoon supports up to {known}: \
+/// Opens the replica, which replays its log, and starts the components that depend on it.
+pub async fn start(
+    config: &Config,
+    data_dir: &DataDir,
+    bootstrap: &BootstrapConfig,
+    jwt: Option<Arc<Jwt>>,
+    certificates: &Certificates,
+    environment: &Environment,
+) -> anyhow::Result<Components> {
+    let tokens = Arc::new(TokenStore::new(config.auth_token_ttl));
+    let lease_clock = Arc::new(LeaseClockHandle::default());
+    let traces = Traces::new(config, environment.tracer.clone());
+    let metrics = Arc::new(Metrics::new(config.metrics_extensive).with_traces(traces));
+    metrics
+        .journal
+        .set_member_names([(data_dir.member_id()?, config.name.clone())]);
+    metrics.journal.record(Event::Started {
+        name: config.name.clone(),
+        version: env!("CARGO_PKG_VERSION"),
+        left: data_dir.previous_exit(),
+    });
+    environment.consensus.measure_delays(metrics.clone());
+    let options = replica_options(
+        config,
+        data_dir,
+        certificates,
+        &tokens,
+        &lease_clock,
+        &metrics,
+        environment,
+    )?;
+    let replica = repair::open_replica(options, bootstrap, environment.restart.as_ref())
+        .await
+        .with_context(|| format!("cannot open --data-dir {}", config.data_dir.display()))?;
+    let level = replica.reader().feature_level();
+    let known = environment.feature_level;
+    if level > known {
+        bail!(
+            "the cluster has feature level {level}, but this version of pontoon supports up to {known}: \
                  start the version that ran before, or a newer one"
-            );
-        }
-        data_dir.mark_opened()?;
-
-        let primary_lessor = Arc::new(PrimaryLessor::new(
-            replica.clone(),
-            lease_clock,
-            config.lease_checkpoint_interval,
-        ));
-        let lease_expiry = tokio::spawn(primary_lessor.clone().run());
-        let timeout = Duration::from_secs(5) + 2 * config.election_timeout;
-        let barrier = ReadBarrier::new(replica.clone(), timeout, metrics.clone());
-        let (membership_requests, queue) = members::request_queue();
-        let rules = membership_rules(config, timeout);
-        tokio::spawn(MembershipManager::new(replica.clone(), barrier.clone(), rules).run(queue));
-        let proposer = Proposer::new(replica.clone(), proposal_limits(config, timeout), metrics.clone());
-        let quota_guard = QuotaGuard::new(
-            replica.clone(),
-            proposer.clone(),
-            quota_config(config, data_dir, environment),
         );
-        let server = Server {
-            lessor: Lessor::new(replica.clone(), primary_lessor.clone(), timeout),
-            proposer,
-            barrier,
-            authenticator: Authenticator::new(
-                replica.reader().clone(),
-                tokens,
-                jwt,
-                replica.applied(),
-                AuthSettings {
-                    bcrypt_cost: config.bcrypt_cost,
-                    by_certificate: config.client_cert_auth,
-                },
-                timeout,
-            ),
-            members: Members::new(replica.clone(), membership_requests.clone(), timeout),
-            backups: Backups::new(data_dir.join("spool"), replica.clone(), quota_guard.clone())
-                .context("cannot empty the backup directory")?,
-            quota_guard,
-            watches: watches(config, &replica),
-            cluster_monitor: ClusterMonitor::start(replica.clone()),
-            metrics,
-            certificates: certificates.presented(),
-            long_work: LongWork::start(config.bulk_read_cpu_percent).context("cannot start a thread")?,
-            replica,
-        };
-        Ok(Member {
-            server,
-            primary_lessor,
-            lease_expiry,
-            membership_requests,
-        })
     }
+    data_dir.mark_opened()?;
+
+    let inputs = Inputs {
+        tokens,
+        jwt,
+        lease_clock,
+        quota: quota_config(config, data_dir, environment),
+        spool: data_dir.join("spool"),
+        certificates: certificates.presented(),
+    };
+    Components::start(config, replica, inputs)
 }
 
 fn replica_options(
@@ -242,24 +180,6 @@ fn timing(config: &Config) -> Timing {
     }
 }
 
-fn membership_rules(config: &Config, timeout: Duration) -> Rules {
-    Rules {
-        strict: config.strict_reconfig_check,
-        max_learners: config.max_learners,
-        max_read_replicas: config.max_read_replicas,
-        timeout,
-    }
-}
-
-fn proposal_limits(config: &Config, timeout: Duration) -> Limits {
-    Limits {
-        request_bytes: config.max_request_bytes,
-        txn_ops: config.max_txn_ops,
-        in_flight: config.max_in_flight,
-        timeout,
-    }
-}
-
 /// Sized for the smaller volume if the log is on a separate one.
 fn disk_budget(config: &Config, data_dir: &DataDir, environment: &Environment) -> DiskBudget {
     environment.disk_budget.unwrap_or_else(|| {
@@ -277,20 +197,6 @@ fn quota_config(config: &Config, data_dir: &DataDir, environment: &Environment) 
         reserve: config.disk_reserve_bytes.unwrap_or(default_reserve),
         data_dir: data_dir.path().to_path_buf(),
     }
-}
-
-fn watches(config: &Config, replica: &Replica) -> Watches {
-    let options = watches::hub::Options {
-        progress_interval: config.watch_progress_notify_interval,
-        fragment_bytes: config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-    };
-    Watches::start(
-        replica.reader().clone(),
-        replica.change_feed().clone(),
-        replica.failure().clone(),
-        replica.metrics().clone(),
-        options,
-    )
 }
 
 /// `--auth-token`: `None` for simple tokens.

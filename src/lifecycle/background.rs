@@ -8,9 +8,10 @@ use tokio::task::JoinHandle;
 
 use super::bootstrap::BootstrapConfig;
 use super::kubernetes::scale_down;
-use super::maintenance::{compactor, corruption, feature_level};
-use super::{Server, wiring};
+use super::wiring;
 use crate::config::Config;
+use crate::server::Server;
+use crate::server::maintenance::{compactor, corruption, feature_level};
 
 /// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -42,7 +43,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
     }
     if config.scrub_bytes_per_second > 0 {
         tasks.push(tokio::spawn(
-            server.replica.clone().scrub(config.scrub_bytes_per_second),
+            server.replica().clone().scrub(config.scrub_bytes_per_second),
         ));
     }
     tasks
@@ -57,7 +58,8 @@ pub async fn publish(server: Server, own: SetMember) {
                 && record.told_peer_urls == own.peer_urls
                 && record.client_urls == own.client_urls
         };
-        if server.barrier.wait_linearizable().await.is_ok() && server.reader().members().iter().any(is_own) {
+        if server.barrier().wait_linearizable().await.is_ok() && server.reader().members().iter().any(is_own)
+        {
             return;
         }
         if let Err(error) = server.propose(Op::SetMember(own.clone())).await {
@@ -71,14 +73,14 @@ pub async fn publish(server: Server, own: SetMember) {
 async fn count_leader_changes(server: Server) {
     let mut last = None;
     loop {
-        let current = server.replica.status().leader;
+        let current = server.replica().status().leader;
         if let (Some(last), Some(current)) = (last, current)
             && last != current
         {
-            server.metrics.leader_changes.increment();
+            server.metrics().leader_changes.increment();
         }
         last = current.or(last);
         // The timeout bounds the delay if the leader changes between these two statements.
-        let _ = tokio::time::timeout(LEADER_CHECK, server.replica.wait_raft_change()).await;
+        let _ = tokio::time::timeout(LEADER_CHECK, server.replica().wait_raft_change()).await;
     }
 }

@@ -20,7 +20,7 @@ use anyhow::anyhow;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::bootstrap::BootstrapConfig;
+use super::bootstrap::{BootstrapConfig, StartupReporter};
 use crate::journal::Event;
 use crate::raft::replica::repair::{RepairError, RepairSource, replace_snapshot};
 use crate::raft::replica::{OpenError, Options, Replica};
@@ -142,9 +142,8 @@ async fn repair(
     restart: Option<&Restart>,
     what: &str,
 ) -> anyhow::Result<String> {
-    bootstrap
-        .status
-        .report_repair(&format!("repairing damaged data: {what}"));
+    // A repair can be slow, so clients get this as an error instead of waiting.
+    StartupReporter::new(&bootstrap.status).report(&format!("repairing damaged data: {what}"));
     let mut peer_urls = bootstrap.known_peer_urls();
     peer_urls.extend(restart.iter().flat_map(|restart| restart.peer_urls.clone()));
     match replace_snapshot(options, peer_urls, &bootstrap.peer_urls).await {

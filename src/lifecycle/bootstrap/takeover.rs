@@ -30,11 +30,11 @@ use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::discover::identify;
 use super::new_cluster::bootstrap_with;
 use crate::backup::etcd_members::EtcdMember;
+use crate::lifecycle::data_dir::etcd_takeover::{Hex, Takeover};
 use crate::raft::identity::Identity;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::replica::Replica;
 use crate::raft::{Node, Role};
-use crate::server::data_dir::etcd_takeover::{Hex, Takeover};
 
 /// The `etcd_member_id` of a member with an empty data directory.
 const NO_ETCD_MEMBER: u64 = 0;

@@ -48,7 +48,7 @@ use self::durable_fs::{
 use self::etcd_fence::EtcdFence;
 use self::etcd_takeover::Takeover;
 use self::member_file::{MemberFile, parse_id};
-pub use self::member_file::{Recovery, RestoreOrigin, random_id};
+pub use self::member_file::{Recovery, RestoreOrigin};
 use crate::journal::PreviousExit;
 
 /// Present while a restore into the directory is in progress.

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::durable_fs::{cannot_write, sync_dir};
 use super::etcd_takeover::Takeover;
+use crate::raft::identity::random_id;
 use crate::state::HISTORY_LEVEL;
 
 /// The format of a new directory. It stays at this format while the member can still be downgraded.
@@ -166,11 +167,6 @@ pub(super) fn log_without_member(dir: &Path) -> String {
 
 fn file(dir: &Path) -> PathBuf {
     dir.join("member.toml")
-}
-
-/// A random id for a member, cluster or file. Never 0, which means "none" on the wire.
-pub fn random_id() -> u64 {
-    rand::random::<u64>().max(1)
 }
 
 pub(super) fn parse_id(text: &str) -> anyhow::Result<u64> {

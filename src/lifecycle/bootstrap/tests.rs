@@ -20,6 +20,7 @@ use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
 use crate::raft::replica::{Options, Replica};
+use crate::server::StartupStatus;
 use crate::state::FEATURE_LEVEL;
 use crate::storage::EngineDirs;
 use crate::storage::fs::RealFs;

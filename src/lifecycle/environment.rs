@@ -6,10 +6,10 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
 use super::Restart;
-use super::resources::cache_budget::CacheBudget;
-use super::runtimes::ConsensusRuntime;
 use crate::raft::log::purge;
 use crate::raft::replica::Replica;
+use crate::server::resources::cache_budget::CacheBudget;
+use crate::server::runtimes::ConsensusRuntime;
 use crate::state::{self, FEATURE_LEVEL};
 use crate::storage::fs::{Fs, RealFs};
 use crate::storage::wal::WalOptions;

@@ -10,8 +10,8 @@ use pontoon_transport::root_cause::root_cause;
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::status::StartupReporter;
+use crate::lifecycle::data_dir::DataDir;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
-use crate::server::data_dir::DataDir;
 
 /// The interval between attempts to join.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -7,7 +7,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 use super::*;
-use crate::server::data_dir::DataDir;
+use crate::lifecycle::data_dir::DataDir;
 
 const SEGMENT: &str = "wal/0000000000000001.wal";
 const SNAPSHOT: &str = "snapshots/1.snapshot";

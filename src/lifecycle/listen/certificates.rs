@@ -9,9 +9,7 @@ use pontoon_transport::tls::files::self_signed;
 use pontoon_transport::tls::{ClientTls, Options, ServerTls};
 
 use crate::config::{Config, Tls};
-
-/// The certificates that a member presents, by port: `client` or `peer`.
-pub type PresentedCertificates = Arc<[(&'static str, Arc<ServerTls>)]>;
+use crate::server::PresentedCertificates;
 
 /// The TLS configuration for each direction, or `None` where TLS is disabled.
 pub struct Certificates {

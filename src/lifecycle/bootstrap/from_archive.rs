@@ -14,8 +14,8 @@ use super::status::StartupReporter;
 use crate::archive::Archive;
 use crate::archive::read::{Reader, Target, revision_bump, select_cluster};
 use crate::config::ArchiveSource;
+use crate::lifecycle::data_dir::DataDir;
 use crate::raft::network::Peers;
-use crate::server::data_dir::DataDir;
 use crate::tasks::threads;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use super::member_file::random_id;
+use crate::raft::identity::random_id;
 
 const SUFFIX: &str = ".id";
 

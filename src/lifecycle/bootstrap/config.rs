@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::status::StartupStatus;
+use crate::lifecycle::data_dir::etcd_takeover::Takeover;
+use crate::lifecycle::kubernetes::Pod;
 use crate::raft::peer_service::PeerInfo;
-use crate::server::data_dir::etcd_takeover::Takeover;
-use crate::server::kubernetes::Pod;
+use crate::server::StartupStatus;
 
 /// How long a response from another member may take.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -39,7 +39,7 @@
 //!
 //! The members' URLs may come from DNS ([`dns_discovery`]), in which case each member reports its own name.
 //!
-//! With `--statefulset`, they are those of the voters' pods (`server::kubernetes`). With `--restore-from`, the
+//! With `--statefulset`, they are those of the voters' pods (`lifecycle::kubernetes`). With `--restore-from`, the
 //! bootstrapping member first restores an archive ([`from_archive`]).
 //!
 //! Members that took over etcd's data ignore these settings, and bootstrap a cluster from etcd's member list
@@ -65,6 +65,6 @@ mod tests;
 pub use self::config::BootstrapConfig;
 pub use self::from_archive::restore_if_new;
 pub use self::join::join_existing;
-pub use self::status::StartupStatus;
+pub use self::status::StartupReporter;
 pub use self::steps::join_or_bootstrap;
 pub use self::takeover::TakeoverService;
