@@ -133,6 +133,16 @@ fn check_target(replica: &Replica, target: Option<peer::Target>) -> Result<(), S
     replica.check_seen(&target)
 }
 
+/// Like [`check_target`], for a request that only a voter sends, with its `vote`.
+fn check_target_of_voter(
+    replica: &Replica,
+    target: Option<peer::Target>,
+    vote: Option<peer::Vote>,
+) -> Result<(), Status> {
+    check_target(replica, target)?;
+    replica.check_seen_bytes(&target.unwrap_or_default(), vote.unwrap_or_default().member)
+}
+
 /// Updates the addresses of a member of this cluster from its request. If the sender is a copy of a running
 /// member, returns the URL of the original instead.
 async fn update_addresses(replica: &Replica, request: &peer::IdentifyRequest) -> Option<String> {
@@ -187,7 +197,7 @@ impl Peer for PeerService {
         let Some(first) = messages.message().await? else {
             return Err(Status::invalid_argument("append stream without a request"));
         };
-        check_target(&self.replica, first.target)?;
+        check_target_of_voter(&self.replica, first.target, first.vote)?;
         // A read error ends the stream, and the leader opens a new one.
         let rest = messages.scan((), |(), message| ready(message.ok()));
         let replica = self.replica.clone();
@@ -215,7 +225,7 @@ impl Peer for PeerService {
         request: Request<peer::AppendRequest>,
     ) -> Result<Response<peer::AppendReply>, Status> {
         let request = request.into_inner();
-        check_target(&self.replica, request.target)?;
+        check_target_of_voter(&self.replica, request.target, request.vote)?;
         self.replica.record_leader_contact(request.vote);
         let result = heartbeat(&self.replica, request).await?;
         Ok(Response::new(with_position(append_reply(result), &self.replica)))
@@ -223,7 +233,7 @@ impl Peer for PeerService {
 
     async fn vote(&self, request: Request<peer::VoteRequest>) -> Result<Response<peer::VoteReply>, Status> {
         let request = request.into_inner();
-        check_target(&self.replica, request.target)?;
+        check_target_of_voter(&self.replica, request.target, request.vote)?;
         let mut raft_request = VoteRequest::new(wire_vote(request.vote)?, request.last.map(from_wire_log_id));
         raft_request.leadership_transfer = request.leadership_transfer;
         // What is in the log before the vote reaches the disk before it.

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::record::LogPosition;
 use crate::storage::ChunkedDeque;
 use crate::storage::fs::File;
 
@@ -64,6 +65,8 @@ pub(super) struct Index {
     pub(super) cached_bytes: usize,
     pub(super) files: BTreeMap<u64, Arc<dyn File>>,
     pub(super) bytes_written: u64,
+    pub(super) durable_end: LogPosition,
+    pub(super) recovered_end: LogPosition,
     /// Total size of the entries that have a location.
     entry_bytes: u64,
 }

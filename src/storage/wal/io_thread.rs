@@ -246,6 +246,11 @@ impl IoThread {
     /// Publishes the locations of entries in the index, so that they can be evicted from the cache.
     fn publish_locations(&self, shared: &Shared, batch: &Batch) {
         let mut index = shared.lock();
+        assert!(
+            self.tail.durable > index.durable_end,
+            "the log's durable end must advance"
+        );
+        index.durable_end = self.tail.durable;
         index.bytes_written += batch.bytes.len() as u64;
         for (at, append, location) in &batch.locations {
             index.set_location(*at, *append, *location);

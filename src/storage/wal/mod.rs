@@ -65,6 +65,7 @@ use bytes::Bytes;
 pub use self::index::LogState;
 use self::index::{Index, RecordLocation};
 use self::io_thread::{IoThread, Job};
+pub use self::record::LogPosition;
 use self::record::Record;
 use self::segment_files::segment_name;
 use super::fs::Fs;
@@ -305,6 +306,16 @@ impl Wal {
     /// Bytes of the entries that are in memory.
     pub fn cached_bytes(&self) -> usize {
         self.shared.lock().cached_bytes
+    }
+
+    /// The durable end of the log. It is updated before the callbacks of a batch run, and never decreases.
+    pub fn durable_end(&self) -> LogPosition {
+        self.shared.lock().durable_end
+    }
+
+    /// The end of the log as recovered at startup.
+    pub fn recovered_end(&self) -> LogPosition {
+        self.shared.lock().recovered_end
     }
 
     pub fn bytes_written(&self) -> u64 {

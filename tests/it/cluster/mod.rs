@@ -9,4 +9,4 @@ mod membership;
 mod read_replica;
 mod recovery;
 mod stateful_set;
-mod upgrade;
+pub mod upgrade;

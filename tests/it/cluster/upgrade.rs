@@ -285,7 +285,7 @@ async fn damage_in_the_applied_state_costs_at_most_one_restart() {
     }
 }
 
-fn previous_release() -> String {
+pub fn previous_release() -> String {
     std::env::var("PONTOON_PREVIOUS")
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-extended`")
 }

@@ -4,7 +4,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::support::cluster::{Cluster, PATIENCE};
+use crate::cluster::upgrade::previous_release;
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::http::get;
 use crate::support::process::wait_for;
 
@@ -126,6 +127,31 @@ async fn restored_member_refuses_to_run_until_wiped() {
     cluster.restart(member).await;
     let found = cluster.client(member).get("k").await.unwrap();
     assert_eq!(found.as_deref(), Some("three"));
+}
+
+/// An operator who undoes an upgrade may put back the directory along with the binary.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the previous release"]
+async fn previous_release_and_this_one_detect_each_others_rollback() {
+    let previous = previous_release();
+    for [witnesses, restored] in [[BINARY, &previous], [&previous, BINARY]] {
+        let mut cluster = Cluster::prepare(3, &[]).await;
+        for (member, binary) in [witnesses, witnesses, restored].into_iter().enumerate() {
+            cluster.members[member].binary = binary.into();
+            cluster.spawn(member);
+        }
+        cluster.await_ready().await;
+        let copy = take_copy(&mut cluster, 2).await;
+        // The write needs the acknowledgment of the member.
+        let other = (cluster.leader().await + 1) % 2;
+        cluster.kill(other);
+        cluster.client(2).put("k", "acknowledged").await.unwrap();
+        cluster.kill(2);
+        restore(&cluster, 2, copy);
+        cluster.spawn(2);
+        let error = exit_error(&mut cluster, 2).await;
+        assert!(error.contains("is an older copy"), "{error}");
+    }
 }
 
 /// The new leader has no replication state for the member, so without this check it would catch up like any
