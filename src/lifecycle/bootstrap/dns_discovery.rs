@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use pontoon_transport::dns::Resolver;
 
-use super::status::{StartupReporter, StartupStatus};
+use super::status::StartupReporter;
 use crate::config::Discovery;
+use crate::server::StartupStatus;
 
 /// The SRV service name that etcd uses for peers.
 const SERVICE: &str = "etcd-server";
