@@ -27,7 +27,7 @@ check: && lint-scripts lint-rust
 # Run Clippy, with and without the optional features, and check the API documentation
 lint-rust:
     cargo clippy --locked --all-targets -- -D warnings
-    cargo clippy --locked --no-default-features --all-targets -- -D warnings
+    cargo clippy --locked --no-default-features -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps --document-private-items
 
 # Lint, type-check and test the scripts and workflows, and check the dependencies' licenses
@@ -76,7 +76,7 @@ test-compose image="": packages
         PONTOON_IMAGE={{ if image == "" { "$loaded" } else { image } }} scripts/compose-test.sh
 
 # Test the Helm chart on a single-node Kubernetes cluster, with the random steps of a seed (needs root)
-test-kubernetes seed="1" filter="": build
+test-kubernetes seed="1" filter="": build previous-release
     tests/kubernetes/sandbox.py tests/kubernetes/cluster.py target/debug/pontoon \
         tests/kubernetes/run.py --filter='{{ filter }}' --seed={{ seed }}
 
