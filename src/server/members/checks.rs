@@ -202,7 +202,10 @@ impl MemberTable {
         let has_same_name = |members: &&MemberEntry| members.record.name == request.name;
         // If an earlier replacement has the same name, prefer the voter.
         let same_name = self.members.iter().filter(has_same_name);
-        if let Some(old) = same_name.max_by_key(|members| members.is_voter).or(nameless) {
+        // A read replica has no vote to lose, so another one may take its address once it is down.
+        let replica_at_urls = at_urls.filter(|member| member.is_read_replica && request.read_replica);
+        let named = same_name.max_by_key(|members| members.is_voter);
+        if let Some(old) = named.or(nameless).or(replica_at_urls) {
             // A replacement inherits the role.
             if old.is_read_replica != request.read_replica {
                 return Err(format!(
@@ -214,7 +217,14 @@ impl MemberTable {
             }
             return Ok(JoinDecision::ReplaceLost(old.record.id));
         }
-        if request.add || request.read_replica {
+        if let Some(other) = at_urls.filter(|_| request.read_replica) {
+            Err(format!(
+                "member {:?} ({:x}) has the peer URL {}: choose another URL, or remove that member",
+                other.record.name,
+                other.record.id,
+                other.record.peer_urls.join(",")
+            ))
+        } else if request.add || request.read_replica {
             Ok(JoinDecision::AddNew)
         } else {
             Err(format!(
