@@ -10,7 +10,7 @@ use crate::lifecycle::data_dir::force_new_cluster::Report;
 /// Stop the member first. It keeps its data and gets a new cluster ID. Afterwards, start it with its usual
 /// command, then add members. Entries that never reached its disk are lost, so run --dry-run on every
 /// surviving data directory, choose the one whose last entry has the highest term (then the highest index),
-/// and recover only that member. The other old members must not run again: remove their data directories.
+/// and recover only that member. The other old members must not run again: move their data directories aside.
 #[derive(clap::Args)]
 pub struct Args {
     /// The member's data directory
@@ -78,7 +78,7 @@ fn summary(report: &Report) -> String {
         None => "nothing was changed".to_string(),
         Some(id) => format!(
             "cluster {id:x} now consists of this member alone: start it with its usual command, then add \
-             members; remove the data directories of the old members"
+             members; move the data directories of the old members aside"
         ),
     });
     lines.join("\n") + "\n"

@@ -1,6 +1,7 @@
 //! The settings of a member that runs in a Kubernetes StatefulSet.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::bail;
 
@@ -15,6 +16,12 @@ pub struct StatefulSets {
     pub read_replicas: Option<String>,
     /// `--service-account-dir`.
     pub service_account_dir: PathBuf,
+    /// `--volume-claim-template`.
+    pub claim_template: Option<String>,
+    /// `--termination-grace-period`.
+    pub grace_period: Option<Duration>,
+    /// `--recover`: a pod, and a cluster id.
+    pub recover: Option<(String, u64)>,
 }
 
 /// The ordinal of a pod, if it belongs to the StatefulSet `set`.
@@ -30,7 +37,13 @@ impl Values {
     /// Validates `--statefulset` and the settings that depend on it.
     pub(super) fn stateful_sets(&self, peer_urls: &[String]) -> anyhow::Result<Option<StatefulSets>> {
         if self.get("statefulset").is_empty() {
-            self.reject_without("statefulset", &["read-replica-statefulset"])?;
+            let dependents = [
+                "read-replica-statefulset",
+                "volume-claim-template",
+                "termination-grace-period",
+                "recover",
+            ];
+            self.reject_without("statefulset", &dependents)?;
             return Ok(None);
         }
         for other in ["initial-cluster", "discovery-srv", "join"] {
@@ -68,7 +81,32 @@ impl Values {
             voters: self.get("statefulset").to_string(),
             read_replicas: self.optional("read-replica-statefulset"),
             service_account_dir: self.get("service-account-dir").into(),
+            claim_template: self.optional("volume-claim-template"),
+            grace_period: match self.get("termination-grace-period") {
+                "" => None,
+                _ => Some(self.duration("termination-grace-period")),
+            },
+            recover: self.recover()?,
         }))
+    }
+
+    fn recover(&self) -> anyhow::Result<Option<(String, u64)>> {
+        if self.get("recover").is_empty() {
+            return Ok(None);
+        }
+        let (pod, cluster) = self.get("recover").split_once('/').unwrap_or_default();
+        let sets = ["statefulset", "read-replica-statefulset"].map(|set| self.get(set));
+        match u64::from_str_radix(cluster, 16) {
+            Ok(id) if id != 0 && sets.iter().any(|set| pod_ordinal(pod, set).is_some()) => {
+                Ok(Some((pod.to_string(), id)))
+            }
+            _ => bail!(
+                "{}: expected a pod of this store and a cluster ID in hexadecimal, as in {}-0/8e9e05c52164694d; \
+                 a waiting pod logs the value",
+                self.label("recover"),
+                sets[0]
+            ),
+        }
     }
 }
 

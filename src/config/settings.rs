@@ -238,6 +238,27 @@ pub const SETTINGS: &[Setting] = &[
         "Directory with the token, ca.crt and namespace files for the Kubernetes API",
     ),
     served(
+        "volume-claim-template",
+        Text,
+        "",
+        "Name of the StatefulSets' volume claim template. Pods then record the cluster on their claims, and \
+         create no cluster while a claim may hold data",
+    ),
+    served(
+        "termination-grace-period",
+        Seconds,
+        "",
+        "The pod's grace period, within which a terminating voter waits while the quorum depends on it \
+         [default: 30s, or 105s in a scale-down]",
+    ),
+    served(
+        "recover",
+        Text,
+        "",
+        "POD/CLUSTER: if the cluster with this ID has lost its quorum, continue from that pod's volume as a new \
+         cluster. Needs --statefulset, and has no effect on any other cluster",
+    ),
+    served(
         "restore-from",
         Text,
         "",

@@ -29,6 +29,8 @@ enum Check {
     NonLearner,
     /// Only on a read replica, which cannot report its problems through an alarm.
     ReadReplica,
+    /// Only on a pod of a StatefulSet.
+    SingleCluster,
 }
 
 const LIVE: &[Check] = &[Check::SerializableRead];
@@ -38,6 +40,7 @@ const READY: &[Check] = &[
     Check::LinearizableRead,
     Check::NonLearner,
     Check::ReadReplica,
+    Check::SingleCluster,
 ];
 
 impl Check {
@@ -48,6 +51,15 @@ impl Check {
             Check::LinearizableRead => "linearizable_read",
             Check::NonLearner => "non_learner",
             Check::ReadReplica => "read_replica",
+            Check::SingleCluster => "single_cluster",
+        }
+    }
+
+    fn applies_to(self, server: &Server) -> bool {
+        match self {
+            Check::ReadReplica => server.replica().is_read_replica(),
+            Check::SingleCluster => server.single_cluster().get().is_some(),
+            _ => true,
         }
     }
 
@@ -73,6 +85,7 @@ impl Check {
                 };
                 server.quota_guard().shortage().or_else(lag).map(str::to_string)
             }
+            Check::SingleCluster => server.single_cluster().get()?.err(),
         }
     }
 }
@@ -118,7 +131,7 @@ pub async fn respond(server: &Server, path: &str, query: &Query) -> Response<Bod
     match checks(path) {
         Some((kind, set, one)) => {
             let is_wanted = |check: &Check| one.is_empty() || check.name() == one;
-            let applies = |check: &Check| *check != Check::ReadReplica || server.replica().is_read_replica();
+            let applies = |check: &Check| check.applies_to(server);
             let wanted: Vec<Check> = set.iter().copied().filter(is_wanted).filter(applies).collect();
             run(server, kind, &wanted, query).await
         }

@@ -7,7 +7,7 @@ use pontoon_proto::pb::pontoon::command::{MemberRecord, SetMember};
 use tokio::task::JoinHandle;
 
 use super::bootstrap::BootstrapConfig;
-use super::kubernetes::scale_down;
+use super::kubernetes::{scale_down, volume};
 use super::wiring;
 use crate::config::Config;
 use crate::server::Server;
@@ -39,7 +39,16 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
             .map(|interval| tokio::spawn(corruption::run_periodic_check(server.clone(), interval))),
     );
     if let Some(pod) = &bootstrap.pod {
-        tasks.push(tokio::spawn(scale_down::reconcile(pod.clone(), server.clone())));
+        let cluster = server.replica().identity().cluster_id();
+        tasks.extend([
+            tokio::spawn(scale_down::reconcile(
+                pod.clone(),
+                server.clone(),
+                bootstrap.peer_info.clone(),
+            )),
+            tokio::spawn(volume::record_cluster(pod.clone(), cluster)),
+            tokio::spawn(volume::delete_old_data(server.clone(), config.data_dir.clone())),
+        ]);
     }
     if config.scrub_bytes_per_second > 0 {
         tasks.push(tokio::spawn(

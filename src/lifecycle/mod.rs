@@ -6,15 +6,18 @@
 //! * [`environment`]: a member's file system, threads and shutdown trigger
 //! * [`listen`]: sockets, their certificates, and connections; [`ports`]: the client and metrics ports
 //! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
+//! * [`decision`]: the rules for what a member does with that directory; [`admission`]: applies them at startup
 //! * [`wiring`]: opens the replica and the server; [`repair`]: repairs corrupt files meanwhile
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
 //! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
 //! * [`background`]: the tasks of a serving member; [`service_manager`]: notifications for systemd
 //! * [`triggers`]: detects when to shut down
 
+mod admission;
 mod background;
 mod bootstrap;
 pub mod data_dir;
+mod decision;
 pub mod environment;
 mod kubernetes;
 mod listen;
@@ -36,12 +39,14 @@ use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer::peer_server::PeerServer;
 use pontoon_transport::tls::ClientTls;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use self::bootstrap::{BootstrapConfig, TakeoverService, dns_discovery};
+use self::admission::Admission;
+use self::bootstrap::{BootstrapConfig, Outcome, TakeoverService, dns_discovery};
 use self::data_dir::{DataDir, etcd_takeover, force_new_cluster};
 use self::environment::Environment;
-use self::kubernetes::Pod;
+use self::kubernetes::{Pod, monitor};
 use self::listen::bind::{BoundListener, Socket, bind};
 use self::listen::certificates::Certificates;
 use self::ports::Ports;
@@ -70,7 +75,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
     let started_at = Instant::now();
     fd_limit::raise_fd_limit();
     let Opened {
-        data_dir,
+        admission: Admission { data_dir, problem },
         jwt,
         root_password,
         pod,
@@ -80,6 +85,12 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         status,
         mut signals,
     } = open(&config, &environment).await?;
+    if let Some(problem) = problem {
+        tokio::select! {
+            _ = admission::report_forever(&status, &problem) => {}
+            () = signals.wait() => return Ok(()),
+        }
+    }
 
     let bootstrap = tokio::select! {
         bootstrap = find_cluster(&mut config, &data_dir, environment.feature_level, status, pod, certificates.to_peers.clone()) => bootstrap?,
@@ -116,6 +127,8 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         removed: track_removal(replica.clone(), &bootstrap, config.data_dir.clone()),
         replica: replica.clone(),
         pod: bootstrap.pod.clone(),
+        peer_info: bootstrap.peer_info.clone(),
+        monitor: start_monitor(&server, &bootstrap),
     };
 
     let outcome = tokio::select! {
@@ -139,7 +152,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
             let closed = close(&config, &data_dir, &replica, &reason).await;
             match reason {
                 ShutdownReason::Damaged(damage) => (closed, Some(damage)),
-                ShutdownReason::Signal | ShutdownReason::Removed => (closed, None),
+                _ => (closed, None),
             }
         }
         // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the
@@ -164,7 +177,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
 
 /// The resources that a member opens before it finds its cluster.
 struct Opened {
-    data_dir: DataDir,
+    admission: Admission,
     jwt: Option<Arc<Jwt>>,
     root_password: Option<RootPassword>,
     pod: Option<Arc<Pod>>,
@@ -189,17 +202,13 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
         .map(RootPassword::read)
         .transpose()?;
     let pod = Pod::new(config)?.map(Arc::new);
-    let data_dir = open_data_dir(config)?;
-    force_new_cluster::run_at_start(&data_dir, config.force_new_cluster)?;
-    if data_dir.is_rolled_back() {
-        return Err(rolled_back::marked(config));
-    }
+    let admission = admission::open(config, pod.as_ref())?;
     let certificates = Certificates::open(config, &config.data_dir)?;
     let status = StartupStatus::default();
     let encrypt = |sockets| BoundListener::encrypt(sockets, certificates.clients.as_ref());
     let ports = Ports::open(encrypt(clients)?, encrypt(metrics)?, config, status.clone());
     Ok(Opened {
-        data_dir,
+        admission,
         jwt,
         root_password,
         pod,
@@ -214,25 +223,8 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     })
 }
 
-/// Refuses the directory of a removed member. A pod empties it instead, because a StatefulSet that grows again
-/// reuses its volumes.
-fn open_data_dir(config: &Config) -> anyhow::Result<DataDir> {
-    let open = || DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref());
-    let data_dir = open()?;
-    if !data_dir.is_removed() {
-        return Ok(data_dir);
-    }
-    let id = data_dir.member_id()?;
-    if config.stateful_sets.is_none() {
-        return Err(removed(config, id).into());
-    }
-    data_dir.discard()?;
-    tracing::info!(id = format!("{id:x}"), "deleted the data of a removed member");
-    open()
-}
-
-/// Looks up the members in DNS, and joins an existing cluster or restores an archive, if configured. A new
-/// cluster is created later, by the replica.
+/// Looks up the members in DNS, and joins an existing cluster, if configured. A new cluster is created later, by
+/// the replica.
 async fn find_cluster(
     config: &mut Config,
     data_dir: &DataDir,
@@ -248,12 +240,11 @@ async fn find_cluster(
     }
     wiring::take_restored_cluster(config, data_dir)?;
     let peers = wiring::bootstrap_peers(config, data_dir, tls)?;
-    let bootstrap_config =
-        || wiring::bootstrap_config(config, data_dir, feature_level, status.clone(), pod.clone());
-    if let Some(source) = &config.restore_from {
-        bootstrap::restore_if_new(source, data_dir, &bootstrap_config()?, &peers).await?;
+    if data_dir.cluster_id()? == 0 && data_dir.restore_origin().is_none() {
+        // An archive that an earlier run extracted may be out of date.
+        data_dir.discard_pending_restore()?;
     }
-    let bootstrap = bootstrap_config()?;
+    let bootstrap = wiring::bootstrap_config(config, data_dir, feature_level, status, pod)?;
     bootstrap::join_existing(data_dir, &bootstrap, &peers).await?;
     Ok(bootstrap)
 }
@@ -285,6 +276,17 @@ fn serve_peers(
     Ok(())
 }
 
+/// Starts a pod's [`monitor`]. The pod is unready until its first survey.
+fn start_monitor(server: &Server, bootstrap: &BootstrapConfig) -> JoinSet<ShutdownReason> {
+    let mut task = JoinSet::new();
+    if let Some(pod) = &bootstrap.pod {
+        let pending = "the other pods have not been queried yet".to_string();
+        server.single_cluster().set(Err(pending));
+        task.spawn(monitor::run(pod.clone(), server.clone(), bootstrap.clone()));
+    }
+    task
+}
+
 /// Tracks the other members' addresses while the process runs. The channel signals this member's removal.
 /// A member that turns out to be a copy fails.
 fn track_removal(replica: Replica, bootstrap: &BootstrapConfig, data_dir: PathBuf) -> watch::Receiver<bool> {
@@ -292,6 +294,7 @@ fn track_removal(replica: Replica, bootstrap: &BootstrapConfig, data_dir: PathBu
         peer_info: bootstrap.peer_info.clone(),
         peer_urls: bootstrap.peer_urls.clone(),
         known_peer_urls: bootstrap.known_peer_urls(),
+        join: bootstrap.join.clone(),
     };
     let (removed_tx, removed) = watch::channel(false);
     tokio::spawn(async move {
@@ -319,8 +322,17 @@ async fn serve(
     ports: Ports,
     mut shutdown: ShutdownSignal,
 ) -> anyhow::Result<ShutdownReason> {
+    let enter_cluster = async {
+        let outcome = bootstrap::join_or_bootstrap(server.replica(), bootstrap, data_dir).await?;
+        if matches!(outcome, Outcome::Member) {
+            prepare_to_serve(config, data_dir, &server, bootstrap, root_password).await?;
+        }
+        anyhow::Ok(outcome)
+    };
     tokio::select! {
-        ready = enter_cluster(config, data_dir, &server, bootstrap, root_password) => ready?,
+        outcome = enter_cluster => if matches!(outcome?, Outcome::Recover) {
+            return Ok(ShutdownReason::Recover);
+        },
         // A member that is catching up must not fill its disk.
         () = server.quota_guard().clone().measure() => unreachable!("the task runs until it is aborted"),
         reason = shutdown.wait() => return Ok(reason),
@@ -332,7 +344,9 @@ async fn serve(
 
     let reason = shutdown.wait().await;
     match &reason {
-        ShutdownReason::Signal => service_manager::stopping(),
+        ShutdownReason::Signal | ShutdownReason::Recover | ShutdownReason::Superseded => {
+            service_manager::stopping();
+        }
         ShutdownReason::Removed => {
             tracing::warn!("this member was removed from the cluster");
             service_manager::stopping();
@@ -349,16 +363,15 @@ async fn serve(
     Ok(reason)
 }
 
-/// Joins or bootstraps the cluster, and verifies that this member may serve.
-async fn enter_cluster(
+/// Finishes the first start of a member that is in its cluster, and verifies that it may serve.
+async fn prepare_to_serve(
     config: &Config,
     data_dir: &DataDir,
     server: &Server,
     bootstrap: &BootstrapConfig,
     root_password: Option<RootPassword>,
 ) -> anyhow::Result<()> {
-    bootstrap::join_or_bootstrap(server.replica(), bootstrap).await?;
-    if config.read_replica != server.replica().is_read_replica() {
+    if bootstrap.pod.is_none() && config.read_replica != server.replica().is_read_replica() {
         tracing::warn!(
             is_read_replica = server.replica().is_read_replica(),
             "ignored --read-replica, because a member keeps the role with which it joined; to change it, \
@@ -412,29 +425,32 @@ async fn close(
         data_dir.invalidate_state();
         bail!(failure);
     }
-    if matches!(reason, ShutdownReason::Removed) {
-        data_dir
+    match reason {
+        ShutdownReason::Removed => data_dir
             .mark_removed()
-            .context("cannot mark --data-dir as removed")?;
+            .context("cannot mark --data-dir as removed")?,
+        ShutdownReason::Superseded => {
+            data_dir
+                .mark_rolled_back()
+                .context("cannot mark --data-dir as superseded")?;
+            tracing::warn!("found the recovered cluster: the next start sets this data aside and joins it");
+        }
+        ShutdownReason::Recover => {
+            let cluster_id = force_new_cluster::begin(data_dir, true).context("--recover")?;
+            let cluster_id = format!("{cluster_id:x}");
+            tracing::warn!(cluster_id, "began the recovery, which the next start finishes");
+        }
+        ShutdownReason::Signal | ShutdownReason::Damaged(_) => {}
     }
     data_dir
         .mark_clean()
         .context("cannot mark --data-dir as closed")?;
     tracing::info!("stopped");
-    match reason {
-        ShutdownReason::Signal | ShutdownReason::Damaged(_) => Ok(()),
-        // This is the normal end of a pod after a scale-down.
-        ShutdownReason::Removed if config.stateful_sets.is_some() => Ok(()),
-        ShutdownReason::Removed => Err(removed(config, replica.identity().member_id()).into()),
+    // A removal is the normal end of a pod after a scale-down.
+    if matches!(reason, ShutdownReason::Removed) && config.stateful_sets.is_none() {
+        return Err(Removed::new(config, replica.identity().member_id()).into());
     }
-}
-
-fn removed(config: &Config, id: u64) -> Removed {
-    Removed {
-        name: config.name.clone(),
-        id,
-        data_dir: config.data_dir.clone(),
-    }
+    Ok(())
 }
 
 fn copy_of(data_dir: &Path, original: &str) -> String {

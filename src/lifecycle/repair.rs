@@ -61,8 +61,8 @@ impl Restart {
         let count = previous.map_or(1, |previous| previous.count + 1);
         if count > MAX_RESTARTS {
             return anyhow!(
-                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: replace its disk, and \
-                 start it with an empty --data-dir"
+                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: start it on a \
+                 new disk, and keep the old one until the member has rejoined"
             );
         }
         let members = replica.reader().members().into_iter();

@@ -24,6 +24,10 @@ pub(super) fn detected(config: &Config, replica: &Replica, rollback: &Rollback) 
     let evidence = &rollback.evidence;
     let dir = config.data_dir.display();
     match rollback.side {
+        _ if config.stateful_sets.is_some() => anyhow!(
+            "this pod's volume and the voters' volumes are copies from different times: according to \
+             {witnesses}, {evidence}. When the pod restarts, it sets this data aside and rejoins"
+        ),
         Side::Own => anyhow!(
             "--data-dir {dir} is an older copy of this member's data, such as a VM snapshot: according to \
              {witnesses}, {evidence}. A member that has lost votes or writes must not resume. {REJOIN}"

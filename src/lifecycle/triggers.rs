@@ -1,4 +1,5 @@
-//! Triggers for a graceful shutdown: a signal, removal from the cluster, or corruption that needs repair.
+//! Triggers for a graceful shutdown: a signal, removal from the cluster, corruption that needs repair, or a
+//! pod's decision to continue with other data.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,16 +7,29 @@ use std::sync::Arc;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-use crate::lifecycle::kubernetes::{Pod, scale_down};
+use crate::config::Config;
+use crate::lifecycle::kubernetes::{Pod, termination};
+use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::{Damage, Replica};
 
 /// The cluster removed this member.
 #[derive(Debug)]
 pub struct Removed {
-    pub(super) name: String,
-    pub(super) id: u64,
-    pub(super) data_dir: PathBuf,
+    name: String,
+    id: u64,
+    data_dir: PathBuf,
+}
+
+impl Removed {
+    pub(super) fn new(config: &Config, id: u64) -> Removed {
+        Removed {
+            name: config.name.clone(),
+            id,
+            data_dir: config.data_dir.clone(),
+        }
+    }
 }
 
 impl fmt::Display for Removed {
@@ -23,7 +37,7 @@ impl fmt::Display for Removed {
         write!(
             f,
             "member {:?} ({:x}) was removed from its cluster and cannot rejoin under this id: to bring it \
-             back, remove --data-dir {} and add the member again",
+             back, move --data-dir {} aside and add the member again",
             self.name,
             self.id,
             self.data_dir.display()
@@ -34,13 +48,17 @@ impl fmt::Display for Removed {
 impl std::error::Error for Removed {}
 
 /// The reason for a graceful shutdown.
-pub(super) enum ShutdownReason {
+pub enum ShutdownReason {
     /// A signal requested it.
     Signal,
     /// The cluster removed it.
     Removed,
     /// The member must restart to repair this corruption.
     Damaged(Damage),
+    /// The pod must restart to apply `--recover` to its data.
+    Recover,
+    /// The pod must restart to set its data aside, because another pod has recovered the cluster.
+    Superseded,
 }
 
 /// Waits for any shutdown trigger.
@@ -49,6 +67,9 @@ pub(super) struct ShutdownSignal {
     pub removed: watch::Receiver<bool>,
     pub replica: Replica,
     pub pod: Option<Arc<Pod>>,
+    pub peer_info: PeerInfo,
+    /// A pod's `monitor` task, which is aborted when this is dropped.
+    pub monitor: JoinSet<ShutdownReason>,
 }
 
 impl ShutdownSignal {
@@ -56,7 +77,7 @@ impl ShutdownSignal {
         let requested = async {
             self.signals.wait().await;
             if let Some(pod) = &self.pod {
-                scale_down::delay_shutdown(pod, &self.replica).await;
+                termination::delay_shutdown(pod, &self.replica, &self.peer_info).await;
             }
         };
         tokio::select! {
@@ -64,6 +85,7 @@ impl ShutdownSignal {
             // The sender lives as long as the process.
             _ = self.removed.wait_for(|removed| *removed) => ShutdownReason::Removed,
             damage = self.replica.wait_damage() => ShutdownReason::Damaged(damage),
+            Some(Ok(reason)) = self.monitor.join_next() => reason,
         }
     }
 }

@@ -7,7 +7,7 @@ use pontoon_proto::pb::pontoon::command::SetMember;
 use pontoon_transport::tls::ClientTls;
 
 use super::bootstrap::BootstrapConfig;
-use super::data_dir::{DataDir, RestoreOrigin};
+use super::data_dir::{DataDir, RestoreOrigin, aside};
 use super::environment::Environment;
 use super::kubernetes::Pod;
 use super::listen::certificates::Certificates;
@@ -243,6 +243,10 @@ pub fn bootstrap_config(
         Some(pod) => pod.voter_pods(1),
         None => config.initial_cluster.clone(),
     };
+    let set_aside = aside::list(&config.data_dir)?.pop();
+    let earlier_cluster_id = set_aside
+        .filter(|_| pod.is_some())
+        .map_or(0, |old| old.cluster_id);
     let peer_info = PeerInfo {
         name: config.name.clone(),
         token: config.initial_cluster_token.clone(),
@@ -252,6 +256,9 @@ pub fn bootstrap_config(
             .map(|origin| origin.hash)
             .unwrap_or_default(),
         feature_level,
+        expects_restore: config.restore_from.is_some(),
+        earlier_cluster_id: Arc::new(earlier_cluster_id.into()),
+        is_leaving: Arc::default(),
     };
     let restored = data_dir.pending_restore();
     let existing_only = config.initial_cluster_existing || !config.join.is_empty();
@@ -272,6 +279,7 @@ pub fn bootstrap_config(
         join: config.join.clone(),
         is_read_replica: config.read_replica,
         restored,
+        archive: config.restore_from.clone(),
         takeover: data_dir.takeover(),
         status,
     })
@@ -290,7 +298,7 @@ fn check_restored(
     if existing_only {
         bail!(
             "--data-dir was restored for a new cluster: start it without --join and --initial-cluster-state \
-             existing, or join with an empty directory"
+             existing, or join with a new directory"
         );
     }
     let is_for = |restored: &str, given: &str| restored.is_empty() || restored == given;

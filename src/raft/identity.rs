@@ -12,7 +12,7 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pontoon_proto::pb::pontoon::peer::Target;
@@ -27,6 +27,27 @@ pub fn random_id() -> u64 {
     rand::random::<u64>().max(1)
 }
 
+/// A request from a member of another cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Contact {
+    pub cluster_id: u64,
+    /// The member's id, or 0 if the request did not have it.
+    pub member_id: u64,
+    /// The member's name, or empty if none of its requests had it.
+    pub name: String,
+}
+
+impl Contact {
+    /// The member's name, or else its id.
+    pub fn member(&self) -> String {
+        match (self.name.as_str(), self.member_id) {
+            ("", 0) => String::new(),
+            ("", id) => format!("{id:x}"),
+            (name, _) => name.to_string(),
+        }
+    }
+}
+
 /// Persists an adopted cluster id.
 pub type Persist = Box<dyn Fn(u64) -> io::Result<()> + Send + Sync>;
 
@@ -37,8 +58,8 @@ pub struct Identity {
     cluster_id: AtomicU64,
     adopt_lock: Mutex<()>,
     persist: Persist,
-    /// The other cluster that last sent a request here, and when.
-    foreign_cluster: Mutex<Option<(u64, Instant)>>,
+    /// The last request from another cluster, and its time.
+    foreign_cluster: Mutex<Option<(Contact, Instant)>>,
 }
 
 impl Identity {
@@ -76,25 +97,31 @@ impl Identity {
     }
 
     /// Records that another cluster expects one of its members at this address.
-    pub fn record_foreign_cluster(&self, cluster_id: u64) {
-        if cluster_id != 0 && cluster_id != self.cluster_id() {
-            let mut foreign_cluster = self
-                .foreign_cluster
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            *foreign_cluster = Some((cluster_id, Instant::now()));
+    pub fn record_foreign_cluster(&self, mut contact: Contact) {
+        if contact.cluster_id == 0 || contact.cluster_id == self.cluster_id() {
+            return;
         }
+        let mut last = self.last_contact();
+        if let Some((known, _)) = last.take()
+            && contact.name.is_empty()
+            && contact.member_id == known.member_id
+        {
+            contact.name = known.name;
+        }
+        *last = Some((contact, Instant::now()));
     }
 
-    /// The other cluster that recently expected a member at this address, or 0 if none.
-    pub fn foreign_cluster_id(&self) -> u64 {
-        let foreign_cluster = self
-            .foreign_cluster
+    /// The member of another cluster that recently expected a member at this address.
+    pub fn foreign_cluster(&self) -> Option<Contact> {
+        let recent = self.last_contact().clone();
+        let recent = recent.filter(|(_, at)| at.elapsed() < FOREIGN_CLUSTER_TTL);
+        recent.map(|(contact, _)| contact)
+    }
+
+    fn last_contact(&self) -> MutexGuard<'_, Option<(Contact, Instant)>> {
+        self.foreign_cluster
             .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        foreign_cluster
-            .filter(|(_, at)| at.elapsed() < FOREIGN_CLUSTER_TTL)
-            .map_or(0, |(cluster_id, _)| cluster_id)
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Joins a cluster permanently. The id is durable when this returns. Fails if the member belongs to
@@ -129,7 +156,11 @@ impl Identity {
     pub fn check(&self, target: Option<Target>) -> Result<(), Status> {
         let target = target.ok_or_else(|| Status::invalid_argument("peer request without a target"))?;
         if target.member_id != self.member_id {
-            self.record_foreign_cluster(target.cluster_id);
+            self.record_foreign_cluster(Contact {
+                cluster_id: target.cluster_id,
+                member_id: target.sender,
+                name: String::new(),
+            });
             return Err(mismatch("member", target.member_id, self.member_id));
         }
         match self.cluster_id() {
@@ -175,7 +206,7 @@ mod tests {
         assert!(me.check(target(0, 7)).is_err());
         assert!(me.check(target(5, 8)).is_err());
         assert_eq!(
-            (me.cluster_id(), me.foreign_cluster_id()),
+            (me.cluster_id(), me.foreign_cluster().unwrap().cluster_id),
             (0, 5),
             "the request was for another member"
         );

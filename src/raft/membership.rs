@@ -138,6 +138,8 @@ pub struct MembershipStatus {
     pub nodes: BTreeMap<u64, Node>,
     /// The members of any voter set.
     pub voters: BTreeSet<u64>,
+    /// The voter sets, of which there are two during a `Replace`. A quorum is a majority of each.
+    pub voter_sets: Vec<BTreeSet<u64>>,
     /// Whether a `Replace` is not completed yet.
     pub is_joint: bool,
     /// Whether the latest membership is committed.
@@ -151,6 +153,12 @@ pub struct MembershipStatus {
 }
 
 impl MembershipStatus {
+    /// Whether these members form a quorum.
+    pub fn is_quorum(&self, members: &BTreeSet<u64>) -> bool {
+        let is_majority = |set: &BTreeSet<u64>| 2 * set.intersection(members).count() > set.len();
+        !self.voter_sets.is_empty() && self.voter_sets.iter().all(is_majority)
+    }
+
     /// Whether member `id` is a read replica.
     pub fn is_read_replica(&self, id: u64) -> bool {
         self.nodes

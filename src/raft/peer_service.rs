@@ -6,6 +6,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures::future::ready;
 use futures::{Stream, StreamExt, stream};
@@ -21,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::network::{MAX_MESSAGE, wire_vote};
 use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
-use crate::raft::identity::Identity;
+use crate::raft::identity::{Contact, Identity};
 use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::replica::{DiskSpace, InboundProbes, Replica};
 use crate::raft::snapshot::SnapshotStore;
@@ -31,7 +32,7 @@ use crate::raft::{Entry, Raft, Types};
 const MAX_CONCURRENT: usize = 64;
 
 /// The data that a member returns from `Identify`.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct PeerInfo {
     /// `--name`.
     pub name: String,
@@ -43,11 +44,19 @@ pub struct PeerInfo {
     pub restored: String,
     /// The highest feature level that it supports.
     pub feature_level: u32,
+    /// Whether it has `--restore-from`.
+    pub expects_restore: bool,
+    /// A cluster that existed before it had one, or 0. Shared by all clones.
+    pub earlier_cluster_id: Arc<AtomicU64>,
+    /// Whether it is about to shut down. Shared by all clones.
+    pub is_leaving: Arc<AtomicBool>,
 }
 
 impl PeerInfo {
     /// Builds the `Identify` response.
-    pub fn reply(&self, identity: &Identity) -> peer::IdentifyReply {
+    pub fn reply(&self, replica: &Replica) -> peer::IdentifyReply {
+        let identity = replica.identity();
+        let contact = identity.foreign_cluster().unwrap_or_default();
         peer::IdentifyReply {
             removed: false,
             member_id: identity.member_id(),
@@ -56,10 +65,15 @@ impl PeerInfo {
             token: self.token.clone(),
             initial_cluster: self.initial_cluster.clone(),
             restored: self.restored.clone(),
-            sought_by: identity.foreign_cluster_id(),
+            sought_by: contact.cluster_id,
+            sought_by_member: contact.member(),
             feature_level: self.feature_level,
-            position: None,
+            position: Some(replica.rollback().position()),
             original_url: String::new(),
+            lacks_quorum: !replica.has_quorum_contact(),
+            earlier_cluster_id: self.earlier_cluster_id.load(Ordering::SeqCst),
+            expects_restore: self.expects_restore,
+            is_leaving: self.is_leaving.load(Ordering::SeqCst),
         }
     }
 }
@@ -165,7 +179,11 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let is_ours = request.cluster_id != 0 && request.cluster_id == self.identity.cluster_id();
         if !is_ours {
-            self.identity.record_foreign_cluster(request.cluster_id);
+            self.identity.record_foreign_cluster(Contact {
+                cluster_id: request.cluster_id,
+                member_id: request.member_id,
+                name: request.name.clone(),
+            });
         }
         if !is_ours && request.token != self.info.token {
             return Err(Status::failed_precondition("other --initial-cluster-token"));
@@ -182,8 +200,7 @@ impl Peer for PeerService {
         Ok(Response::new(peer::IdentifyReply {
             removed,
             original_url: original_url.unwrap_or_default(),
-            position: Some(self.replica.rollback().position()),
-            ..self.info.reply(&self.identity)
+            ..self.info.reply(&self.replica)
         }))
     }
 

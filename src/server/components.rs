@@ -21,7 +21,7 @@ use super::read_barrier::ReadBarrier;
 use super::resources::quota::{QuotaConfig, QuotaGuard};
 use super::runtimes::LongWork;
 use super::watches::{self, Watches};
-use super::{GRPC_OVERHEAD_BYTES, PresentedCertificates, Server};
+use super::{GRPC_OVERHEAD_BYTES, PresentedCertificates, Server, SingleCluster};
 use crate::config::Config;
 use crate::raft::peer_service::MembershipRequest;
 use crate::raft::replica::Replica;
@@ -91,6 +91,7 @@ impl Components {
             metrics,
             certificates: inputs.certificates,
             long_work: LongWork::start(config.bulk_read_cpu_percent).context("cannot start a thread")?,
+            single_cluster: SingleCluster::default(),
             replica,
         };
         Ok(Components {

@@ -27,6 +27,7 @@ pub mod proposals;
 pub mod read_barrier;
 pub mod resources;
 pub mod runtimes;
+mod single_cluster;
 mod startup_status;
 pub mod watches;
 
@@ -47,6 +48,7 @@ use self::proposals::{Limits, Proposer};
 use self::read_barrier::ReadBarrier;
 use self::resources::quota::QuotaGuard;
 use self::runtimes::LongWork;
+pub use self::single_cluster::SingleCluster;
 pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
 use crate::metrics::Metrics;
@@ -78,12 +80,18 @@ pub struct Server {
     metrics: Arc<Metrics>,
     certificates: PresentedCertificates,
     long_work: LongWork,
+    single_cluster: SingleCluster,
 }
 
 impl Server {
     /// The Raft replica.
     pub fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    /// The readiness check of a pod.
+    pub fn single_cluster(&self) -> &SingleCluster {
+        &self.single_cluster
     }
 
     /// Reads the state that is applied on this member.

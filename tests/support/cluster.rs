@@ -79,7 +79,7 @@ pub struct Cluster {
     pub members: Vec<Member>,
     /// Environment variables of every member, from its next start on.
     pub env: Vec<(&'static str, String)>,
-    token: String,
+    pub token: String,
     flags: Vec<String>,
     dir: TempDir,
     _machine: SemaphorePermit<'static>,

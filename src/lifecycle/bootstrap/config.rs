@@ -1,12 +1,14 @@
 //! The settings of a member that is not in a cluster yet.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::survey::Address;
+use crate::config::ArchiveSource;
 use crate::lifecycle::data_dir::etcd_takeover::Takeover;
+use crate::lifecycle::decision::{Data, Member};
 use crate::lifecycle::kubernetes::Pod;
 use crate::raft::peer_service::PeerInfo;
 use crate::server::StartupStatus;
@@ -31,12 +33,14 @@ pub struct BootstrapConfig {
     pub founding_wait: Duration,
     /// `--join`: peer or client URLs of members.
     pub join: Vec<String>,
-    /// `--statefulset`. The members then change, and only [`BootstrapConfig::current`] lists them all.
+    /// `--statefulset`. The members then change, and only [`BootstrapConfig::addresses`] lists them all.
     pub pod: Option<Arc<Pod>>,
     /// `--read-replica`.
     pub is_read_replica: bool,
     /// The state that this member was restored from, kept until the cluster has it.
     pub restored: Option<PathBuf>,
+    /// `--restore-from`.
+    pub archive: Option<ArchiveSource>,
     /// The etcd member whose data this member took over.
     pub takeover: Option<Takeover>,
     /// Reports what this member is waiting for.
@@ -44,20 +48,33 @@ pub struct BootstrapConfig {
 }
 
 impl BootstrapConfig {
-    /// These settings with the current list of members. An error describes what the member is waiting for.
-    pub(super) async fn current(&self) -> Result<Cow<'_, BootstrapConfig>, String> {
-        let Some(pod) = &self.pod else {
-            return Ok(Cow::Borrowed(self));
-        };
-        Ok(Cow::Owned(BootstrapConfig {
-            members: pod.initial_members().await?,
-            ..self.clone()
-        }))
+    /// The places that a member without a cluster queries. An error describes what it is waiting for.
+    pub(super) async fn addresses(&self) -> Result<Vec<Address>, String> {
+        match &self.pod {
+            Some(pod) => pod.addresses_for_new_member().await,
+            None => {
+                let members = self.members.clone().into_iter();
+                Ok(members
+                    .map(|(name, urls)| Address::new(name, urls, true))
+                    .collect())
+            }
+        }
     }
 
-    /// Whether this member never bootstraps a cluster.
+    /// Whether this member joins before it opens Raft. The pod of a read replica does not, because the voters
+    /// create no cluster until it has responded to them.
     pub fn only_joins(&self) -> bool {
-        self.existing_only || !self.join.is_empty() || self.is_read_replica
+        self.existing_only || !self.join.is_empty() || self.is_read_replica && self.pod.is_none()
+    }
+
+    /// This member as an input of the decision.
+    pub fn member(&self, data: Data) -> Member {
+        Member {
+            name: self.peer_info.name.clone(),
+            data,
+            is_pod: self.pod.is_some(),
+            recover: self.pod.as_ref().and_then(|pod| pod.recover()),
+        }
     }
 
     /// URLs of other members from the settings.

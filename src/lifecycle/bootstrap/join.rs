@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use pontoon_proto::pb::pontoon::client::IdentifyRequest;
-use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 
-use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
+use super::config::BootstrapConfig;
 use super::status::StartupReporter;
 use crate::lifecycle::data_dir::DataDir;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
+use crate::server::members::addresses::fetch_peer_urls;
 
 /// The interval between attempts to join.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,7 +71,18 @@ async fn request_membership(
     request: &peer::JoinRequest,
 ) -> Result<peer::JoinReply, String> {
     let mut problem = "no member address was given".to_string();
-    for url in config.current().await?.known_peer_urls() {
+    let mut urls = config.known_peer_urls();
+    if config.pod.is_some() {
+        urls = Vec::from_iter(
+            config
+                .addresses()
+                .await?
+                .into_iter()
+                .flat_map(|pod| pod.peer_urls),
+        );
+        urls.retain(|url| !config.peer_urls.contains(url));
+    }
+    for url in urls {
         match join(peers, &url, request).await {
             Ok(joined) => return Ok(joined),
             Err(why) => problem = why,
@@ -86,16 +96,6 @@ async fn request_membership(
         }
     }
     Err(problem)
-}
-
-async fn fetch_peer_urls(peers: &Peers, client_url: &str) -> Vec<String> {
-    let Ok(channel) = peers.channel_at(client_url, ChannelKind::Control) else {
-        return Vec::new();
-    };
-    let origin = channel.origin();
-    let mut client = DiscoveryClient::with_origin(channel, origin);
-    let own = with_timeout(RESPONSE_TIMEOUT, client.identify(IdentifyRequest {})).await;
-    own.map(|own| own.peer_urls).unwrap_or_default()
 }
 
 /// Sends the join request to the member at `url`, and then to the leader if that member redirects it.

@@ -27,8 +27,8 @@ use pontoon_transport::root_cause::root_cause;
 use tonic::{Code, Request, Response, Status};
 
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
-use super::discover::identify;
 use super::new_cluster::bootstrap_with;
+use super::survey::identify;
 use crate::backup::etcd_members::EtcdMember;
 use crate::lifecycle::data_dir::etcd_takeover::{Hex, Takeover};
 use crate::raft::identity::Identity;
@@ -112,7 +112,7 @@ pub(super) async fn step(replica: &Replica, config: &BootstrapConfig, etcd: &Tak
             "waiting for etcd member {source}, which has the newest data, to bootstrap the cluster"
         ));
     }
-    bootstrap_with(replica, config, new_members(etcd, &replies)).await
+    bootstrap_with(replica, new_members(etcd, &replies), config.restored.as_deref()).await
 }
 
 fn voters(etcd: &Takeover) -> impl Iterator<Item = (Hex, &EtcdMember)> {
@@ -169,7 +169,7 @@ async fn poll_url(
         Err(status) if status.code() == Code::NotFound => {}
         reply => return reply,
     }
-    let reply = identify(replica.peers(), config, url).await?;
+    let reply = identify(replica.peers(), &config.peer_info, url).await?;
     if !reply.restored.is_empty() {
         return Err(Status::failed_precondition(
             "the member was restored from a backup",
@@ -192,8 +192,8 @@ fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id
         None => Ok(()),
         // Joining could silently discard a restore.
         Some((id, reply)) => Err(format!(
-            "etcd member {id} {:?} already belongs to Pontoon cluster {:x}: to join that cluster, remove \
-             member/ from this member's --data-dir and start it with --join; to restore a backup, restore it \
+            "etcd member {id} {:?} already belongs to Pontoon cluster {:x}: to join that cluster, move \
+             member/ out of this member's --data-dir and start it with --join; to restore a backup, restore it \
              on all members",
             reply.name, reply.cluster_id
         )),
@@ -203,7 +203,7 @@ fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id
 /// Returns the voter whose data the cluster starts with.
 fn choose_source(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> Result<Hex, String> {
     const FIX: &str = "choose one member's member/snap/db, run `pontoon snapshot restore --skip-hash-check` with it, and \
-                       start the other members with empty data directories";
+                       start the other members with their data directories moved aside";
     let with_data = || {
         replies
             .values()

@@ -1,5 +1,4 @@
-//! Tests of discovery and bootstrap: table tests for the preconditions, and members that connect over
-//! loopback.
+//! Tests of discovery and bootstrap, with members that connect over loopback.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,10 +11,10 @@ use tokio::sync::mpsc::Receiver;
 use tokio::time::Instant;
 use tokio_stream::wrappers::TcpListenerStream;
 
-use super::discover::{DiscoveredPeers, discover_peers};
-use super::new_cluster::{bootstrap_cluster, check_can_bootstrap};
-use super::steps::{QuietPeriod, bootstrap_step, describe_wait};
+use super::new_cluster::bootstrap_cluster;
+use super::steps::{describe_wait, rejoin};
 use super::*;
+use crate::lifecycle::decision::{Data, Decision, Survey, decide};
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
@@ -33,10 +32,9 @@ fn config() -> BootstrapConfig {
     BootstrapConfig {
         peer_info: PeerInfo {
             name: "a".to_string(),
-            token: String::new(),
             initial_cluster: "a,b".to_string(),
-            restored: String::new(),
             feature_level: FEATURE_LEVEL,
+            ..PeerInfo::default()
         },
         members: BTreeMap::from(["a", "b"].map(url)),
         is_discovered: false,
@@ -47,81 +45,14 @@ fn config() -> BootstrapConfig {
         pod: None,
         is_read_replica: false,
         restored: None,
+        archive: None,
         takeover: None,
         status: StartupStatus::default(),
     }
 }
 
-fn reply(name: &str, member_id: u64) -> peer::IdentifyReply {
-    peer::IdentifyReply {
-        name: name.to_string(),
-        member_id,
-        initial_cluster: "a,b".to_string(),
-        ..Default::default()
-    }
-}
-
-/// Returns why member `a`, which has `cluster_id`, can't bootstrap a cluster with the members that sent these
-/// replies.
-fn objection(cluster_id: u64, replies: &[peer::IdentifyReply]) -> String {
-    let named = replies.iter().map(|reply| {
-        let url = format!("http://{}", reply.name);
-        (reply.name.clone(), (url, reply.clone()))
-    });
-    let peers = DiscoveredPeers {
-        named: named.collect(),
-        ..DiscoveredPeers::default()
-    };
-    let identity = Identity::new(ME, cluster_id, Box::new(|_| Ok(())));
-    check_can_bootstrap(&identity, &config(), &peers)
-        .err()
-        .unwrap_or_default()
-}
-
-#[test]
-fn bootstrap_requires_all_members_and_no_conflict() {
-    let mine = Identity::new(ME, 0, Box::new(|_| Ok(()))).bootstrap_cluster_id();
-    let a = reply("a", ME);
-    let b = reply("b", 8);
-    let of_cluster = |cluster_id| peer::IdentifyReply {
-        cluster_id,
-        ..b.clone()
-    };
-    let sought = |sought_by| peer::IdentifyReply {
-        sought_by,
-        ..b.clone()
-    };
-    let restored = peer::IdentifyReply {
-        restored: "state".to_string(),
-        ..b.clone()
-    };
-    for (cluster_id, replies, expected) in [
-        (0, vec![a.clone(), b.clone()], ""),
-        (0, vec![a.clone()], "waiting for b"),
-        (
-            0,
-            vec![reply("a", 9), b.clone()],
-            "another process responds at http://a",
-        ),
-        (
-            0,
-            vec![a.clone(), restored],
-            "waiting for the bootstrapping member",
-        ),
-        (
-            0,
-            vec![a.clone(), sought(5)],
-            "cluster 5 expects a member at http://b",
-        ),
-        // The bootstrapping member was interrupted earlier, and other members have already adopted its id.
-        (mine, vec![a.clone(), of_cluster(mine)], ""),
-        (mine, vec![a.clone(), sought(mine)], ""),
-        (mine, vec![a.clone(), of_cluster(5)], "belongs to cluster 5"),
-    ] {
-        let message = objection(cluster_id, &replies);
-        let fits = message.contains(expected) && message.is_empty() == expected.is_empty();
-        assert!(fits, "{expected:?}: {message:?}");
-    }
+async fn survey_of(replica: &Replica, config: &BootstrapConfig) -> anyhow::Result<Survey> {
+    survey::survey(replica, config, config.addresses().await.unwrap()).await
 }
 
 /// A lease clock without leases.
@@ -200,17 +131,17 @@ async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     let (a, a_url, _) = member_without_cluster(dir.path(), "a", ME).await;
     let (b, b_url, _) = member_without_cluster(dir.path(), "b", 8).await;
     let config = at(&[("a", &a_url), ("b", &b_url)]);
-    let peers = discover_peers(&a, &config).await.unwrap();
-    assert_eq!(check_can_bootstrap(a.identity(), &config, &peers), Ok(()));
+    let survey = survey_of(&a, &config).await.unwrap();
+    assert_eq!(decide(&config.member(Data::Empty), &survey), Decision::Bootstrap);
     // While `a` is paused, another bootstrapping member bootstraps a cluster.
     b.identity().adopt(5).unwrap();
-    let refusal = bootstrap_cluster(&a, &config, &peers.named).await.unwrap_err();
+    let refusal = bootstrap_cluster(&a, &survey, None).await.unwrap_err();
     assert!(refusal.contains("reached cluster 5"), "{refusal}");
     assert!(!a.is_initialized().await, "bootstrap has not started");
     // If that bootstrapping member is lost before its cluster starts, `b` reports how to recover.
-    let message = describe_wait(&b).await;
+    let message = describe_wait(&b, &config).await;
     assert!(
-        message.contains("cluster 5; if that cluster has never served"),
+        message.contains("has no data yet, so it can start over"),
         "{message}"
     );
 }
@@ -223,7 +154,7 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
     // `d` has moved to the address that the flags give for `c`.
     let (d, d_url, mut join_requests) = member_without_cluster(dir.path(), "d", 9).await;
     let config = at(&[("a", &a_url), ("b", &b_url), ("c", &d_url)]);
-    let wrong = discover_peers(&a, &config).await.err().unwrap();
+    let wrong = survey_of(&a, &config).await.err().unwrap();
     assert!(wrong.to_string().contains("the member there is \"d\""), "{wrong}");
 
     b.identity().adopt(5).unwrap();
@@ -241,38 +172,44 @@ async fn a_member_with_an_empty_directory_rejoins_through_any_member() {
         }
     });
     // `b` is tried first, and can't admit the member.
-    let peers = discover_peers(&a, &config).await.unwrap();
-    let mut quiet_period = QuietPeriod::default();
-    let other = bootstrap_step(&a, &config, &peers, &mut quiet_period)
-        .await
-        .unwrap_err();
+    survey_of(&a, &config).await.unwrap();
+    let urls = [b_url, d_url];
+    let other = rejoin(&a, &config, &urls).await.unwrap_err();
     assert!(other.contains("was added as 3"), "{other}");
     assert_eq!(a.identity().cluster_id(), 0);
-    assert_eq!(
-        bootstrap_step(&a, &config, &peers, &mut quiet_period).await,
-        Ok(())
-    );
+    assert_eq!(rejoin(&a, &config, &urls).await, Ok(()));
     assert_eq!(a.identity().cluster_id(), 5);
 }
 
-#[test]
-fn quiet_period_restarts_after_objection() {
-    let start = Instant::now();
-    let wait = Duration::from_secs(2);
-    let mut quiet_period = QuietPeriod::default();
-    let mut at = |seconds, objection: Result<(), &str>| {
-        let objection = objection.map_err(str::to_string);
-        let now = start + Duration::from_secs(seconds);
-        quiet_period.check_elapsed(objection, now, wait).is_ok()
-    };
-    assert!(!at(0, Ok(())));
-    assert!(!at(1, Err("a cluster calls")));
-    assert!(!at(2, Ok(())));
-    assert!(!at(3, Ok(())));
-    assert!(at(4, Ok(())));
-    assert!(!at(5, Err("a cluster calls")));
-    assert_eq!(
-        QuietPeriod::default().check_elapsed(Ok(()), start, Duration::ZERO),
-        Ok(())
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_process_with_this_name_prevents_a_bootstrap() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, _, _) = member_without_cluster(dir.path(), "a", ME).await;
+    let (_twin, twin_url, _) = member_without_cluster(&dir.path().join("twin"), "a", 9).await;
+    let config = at(&[("a", &twin_url)]);
+    let decision = decide(
+        &config.member(Data::Empty),
+        &survey_of(&a, &config).await.unwrap(),
     );
+    assert!(
+        format!("{decision:?}").contains("another process responds"),
+        "{decision:?}"
+    );
+}
+
+#[test]
+fn quiet_period_restarts_after_any_other_decision() {
+    let start = Instant::now();
+    let mut quiet_period = QuietPeriod::new(Duration::from_secs(2));
+    let mut acts_at = |seconds, decision: Decision| {
+        quiet_period.confirm(decision.clone(), start + Duration::from_secs(seconds)) == decision
+    };
+    assert!(!acts_at(0, Decision::Bootstrap));
+    assert!(acts_at(1, Decision::Join(Vec::new())));
+    assert!(!acts_at(2, Decision::Bootstrap));
+    assert!(!acts_at(3, Decision::Bootstrap));
+    assert!(acts_at(4, Decision::Bootstrap));
+    assert!(!acts_at(5, Decision::Recover));
+    let at_once = QuietPeriod::new(Duration::ZERO).confirm(Decision::Restore, start);
+    assert_eq!(at_once, Decision::Restore);
 }

@@ -9,17 +9,21 @@
 //! `serve --force-new-cluster` does this only once per directory. Otherwise, if the flag were left in a unit
 //! file, a later start would evict the members that have joined since. `pontoon recover` handles any later
 //! loss of quorum. That command also accepts a member that was removed from its cluster, which the flag
-//! rejects so that a removed member cannot return by mistake.
+//! rejects so that a removed member cannot return by mistake. If a pod has set its data aside and has no
+//! cluster, the command and `--recover` use that data.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
 
-use super::{DataDir, Recovery};
+use super::member_file::{MemberFile, parse_id};
+use super::{DataDir, Recovery, aside};
 use crate::raft::force_new_cluster::{LogSummary, MemberStorage, force_single_voter, inspect};
 use crate::raft::identity::random_id;
 use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
+
+const CANNOT_RECOVER: &str = "cannot recover from this member's log";
 
 /// The result of `pontoon recover`, with or without `--dry-run`.
 pub struct Report {
@@ -39,22 +43,25 @@ pub struct Report {
 /// `pontoon recover`: turns a stopped member into a new cluster. With `dry_run` it changes nothing.
 pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
     let data_dir = DataDir::open_offline(path, dry_run)?;
-    let member_id = data_dir.member_id()?;
-    let old_cluster_id = data_dir.cluster_id()?;
-    let is_marked = data_dir.is_removed();
+    let dir = newest_data(&data_dir)?;
+    let member = MemberFile::read(&dir)?;
     let (findings, new_cluster_id) = if dry_run {
-        let disk = disk(&data_dir, Arc::new(ReadOnlyFs))?;
+        let disk = disk(&dir, Arc::new(ReadOnlyFs))?;
         (inspect(&disk).context("cannot read the log")?, None)
     } else {
-        let findings = force_new_cluster(&data_dir, true)?;
-        (findings, Some(data_dir.cluster_id()?))
+        let cluster_id = begin(&data_dir, true)?;
+        aside::finish_recovery(path)?;
+        let findings =
+            force_single_voter(&disk(data_dir.path(), Arc::new(RealFs))?).context(CANNOT_RECOVER)?;
+        MemberFile::read(data_dir.path())?.set_recovery(cluster_id, Recovery::Done, data_dir.path())?;
+        (findings, Some(cluster_id))
     };
     Ok(Report {
-        name: data_dir.name(),
-        member_id,
-        old_cluster_id,
+        member_id: parse_id(&member.member_id)?,
+        old_cluster_id: parse_id(&member.cluster_id)?,
         new_cluster_id,
-        was_removed: is_marked || findings.is_removed,
+        was_removed: member.removed || findings.is_removed,
+        name: member.name,
         findings,
     })
 }
@@ -77,9 +84,12 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
              member/snap/db"
         ),
         Recovery::None | Recovery::Begun => {
-            let findings = force_new_cluster(data_dir, data_dir.recovery() == Recovery::Begun)?;
+            let cluster_id = begin(data_dir, data_dir.recovery() == Recovery::Begun)?;
+            let disk = disk(data_dir.path(), Arc::new(RealFs))?;
+            let findings = force_single_voter(&disk).context(CANNOT_RECOVER)?;
+            data_dir.set_recovery(cluster_id, Recovery::Done)?;
             tracing::warn!(
-                cluster_id = format!("{:x}", data_dir.cluster_id()?),
+                cluster_id = format!("{cluster_id:x}"),
                 left_behind = findings.members.len().saturating_sub(1),
                 uncertain_entries = findings.possibly_uncommitted(),
                 "forced a new cluster with this member as its only member"
@@ -89,11 +99,12 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn force_new_cluster(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<LogSummary> {
-    let disk = disk(data_dir, Arc::new(RealFs))?;
-    let why = "cannot recover from this member's log";
+/// Takes the first step, and returns the new cluster id. The log must be closed.
+pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
+    let dir = newest_data(data_dir)?;
+    let disk = disk(&dir, Arc::new(ReadOnlyFs))?;
     // Before changing anything, reject a log that is unreadable or has no membership.
-    let found = inspect(&disk).context(why)?;
+    let found = inspect(&disk).context(CANNOT_RECOVER)?;
     anyhow::ensure!(
         found.members.contains_key(&disk.member_id),
         "--data-dir belongs to no cluster: there is nothing to recover"
@@ -103,17 +114,26 @@ fn force_new_cluster(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<
         "this member was removed from its cluster, or was about to be: if it is the last one, use `pontoon \
          recover`"
     );
-    data_dir.set_recovery(random_id(), Recovery::Begun)?;
-    let findings = force_single_voter(&disk).context(why)?;
-    data_dir.set_recovery(data_dir.cluster_id()?, Recovery::Done)?;
-    Ok(findings)
+    let cluster_id = random_id();
+    if dir == data_dir.path() {
+        data_dir.set_recovery(cluster_id, Recovery::Begun)?;
+    } else {
+        MemberFile::read(&dir)?.set_recovery(cluster_id, Recovery::Begun, &dir)?;
+    }
+    Ok(cluster_id)
 }
 
-fn disk(data_dir: &DataDir, fs: Arc<dyn Fs>) -> anyhow::Result<MemberStorage> {
+/// The directory of the member to recover.
+fn newest_data(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
+    let old = data_dir.newest_data()?;
+    Ok(old.map_or_else(|| data_dir.path().to_path_buf(), |old| old.path))
+}
+
+fn disk(dir: &Path, fs: Arc<dyn Fs>) -> anyhow::Result<MemberStorage> {
     Ok(MemberStorage {
         fs,
-        wal_dir: data_dir.join("wal"),
-        snapshot_dir: data_dir.join("snapshots"),
-        member_id: data_dir.member_id()?,
+        wal_dir: dir.join("wal"),
+        snapshot_dir: dir.join("snapshots"),
+        member_id: parse_id(&MemberFile::read(dir)?.member_id)?,
     })
 }

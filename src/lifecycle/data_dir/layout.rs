@@ -113,7 +113,7 @@ fn was_taken_over(root: &Path) -> anyhow::Result<bool> {
     Ok(hash.is_ok_and(|hash| hash == origin.hash))
 }
 
-/// Removes the files of a member that has no cluster, or was removed from it.
+/// Removes the files of a member that has no cluster, or whose data is no longer needed.
 pub(super) fn discard(dir: &Path) -> io::Result<()> {
     for name in ["wal", "snapshots", "state"].map(|name| dir.join(name)) {
         // etcd may have run with the same `--wal-dir` since.

@@ -42,6 +42,9 @@ pub(super) struct MemberFile {
     /// Set if the member took over etcd's data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub takeover: Option<Takeover>,
+    /// The `--initial-cluster-token` of the StatefulSet that the volume belongs to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<String>,
 }
 
 /// The progress of turning this member into a new single-member cluster (see `force_new_cluster`).
@@ -82,6 +85,7 @@ impl MemberFile {
             has_log: false,
             restored,
             takeover: None,
+            release: None,
         }
     }
 
@@ -126,6 +130,16 @@ impl MemberFile {
         self.cluster_id != "0"
     }
 
+    /// Records the progress of a recovery, which starts a new cluster that belongs to whoever runs it.
+    pub fn set_recovery(&mut self, cluster_id: u64, recovery: Recovery, dir: &Path) -> anyhow::Result<()> {
+        self.cluster_id = format!("{cluster_id:x}");
+        self.recovery = recovery;
+        self.removed = false;
+        self.rolled_back = false;
+        self.release = None;
+        self.write(dir).with_context(|| cannot_write(dir))
+    }
+
     pub fn read(dir: &Path) -> anyhow::Result<MemberFile> {
         #[derive(Deserialize)]
         struct Format {
@@ -160,7 +174,8 @@ impl MemberFile {
 
 pub(super) fn log_without_member(dir: &Path) -> String {
     format!(
-        "--data-dir {} holds a log but no member.toml: restore that file, or start with an empty directory",
+        "--data-dir {} holds a log but no member.toml: restore that file, or move the directory aside to start a \
+         new member",
         dir.display()
     )
 }

@@ -20,7 +20,9 @@
 //! makes directories durable. [`restore`] fills a new directory from a backup, and [`etcd_takeover`] fills
 //! one from etcd's files. [`etcd_fence`] prevents etcd from starting afterwards, and [`force_new_cluster`]
 //! turns an existing member into a new cluster. [`migration`] converts the directories of Pontoon 0.2.0.
+//! [`aside`] keeps a pod's earlier members.
 
+pub mod aside;
 mod duplicate;
 mod durable_fs;
 mod etcd_fence;
@@ -81,11 +83,12 @@ impl DataDir {
             )
         })?;
         let mut lock = DirLock::acquire(root)?;
+        aside::finish_recovery(root)?;
         let path = layout::prepare(root, wal_dir)?;
         lock.add_lock_file(&path)?;
         if path.join(RESTORE_MARKER).exists() {
             bail!(
-                "--data-dir {} is incomplete because a restore was interrupted: empty it and restore again",
+                "--data-dir {} is incomplete because a restore was interrupted: move it aside and restore again",
                 root.display()
             );
         }
@@ -159,11 +162,6 @@ impl DataDir {
 
     fn member(&self) -> MutexGuard<'_, MemberFile> {
         self.member.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// This member's name.
-    pub fn name(&self) -> String {
-        self.member().name.clone()
     }
 
     /// This member's id.
@@ -247,11 +245,6 @@ impl DataDir {
         member.write(&self.path)
     }
 
-    /// Deletes the files of a removed member, so that the next [`DataDir::open`] creates a new one.
-    pub fn discard(self) -> anyhow::Result<()> {
-        layout::discard(&self.path).with_context(|| cannot_write(&self.root))
-    }
-
     /// Returns the directory for temporary files, after emptying it.
     pub fn empty_spool(&self) -> anyhow::Result<PathBuf> {
         let spool = self.join("spool");
@@ -281,12 +274,22 @@ impl DataDir {
     /// Durably records the recovery progress and the new cluster id, and clears the removed and rolled-back
     /// flags.
     pub fn set_recovery(&self, cluster_id: u64, recovery: Recovery) -> anyhow::Result<()> {
+        self.member().set_recovery(cluster_id, recovery, &self.path)
+    }
+
+    /// Records that the volume belongs to the StatefulSet with this token. Returns false, and changes nothing,
+    /// if it has the data of another one.
+    pub fn claim_for_release(&self, token: &str) -> anyhow::Result<bool> {
         let mut member = self.member();
-        member.cluster_id = format!("{cluster_id:x}");
-        member.recovery = recovery;
-        member.removed = false;
-        member.rolled_back = false;
-        member.write(&self.path).with_context(|| cannot_write(&self.path))
+        match &member.release {
+            Some(release) if release == token => return Ok(true),
+            Some(_) if member.has_cluster() => return Ok(false),
+            _ => member.release = Some(token.to_string()),
+        }
+        member
+            .write(&self.path)
+            .with_context(|| cannot_write(&self.root))?;
+        Ok(true)
     }
 
     /// The backup that this member was restored from.

@@ -119,20 +119,18 @@ impl Restore {
 }
 
 impl DataDir {
-    /// Restores a backup into the directory of a member that has no cluster and has not opened Raft. Its
-    /// history is compacted, and its revision advances by `bump_revision`. The restore takes effect when
-    /// `member.toml` is replaced.
-    pub fn restore(&self, file: &Path, bump_revision: i64) -> anyhow::Result<()> {
+    /// Prepares a backup as the state of the cluster that this member is about to create, and returns its
+    /// file. Its history is compacted, and its revision advances by `bump_revision`.
+    pub fn prepare_restore(&self, file: &Path, bump_revision: i64) -> anyhow::Result<PathBuf> {
         let backup = Backup::open(file, false)?;
         let summary = RestoreSummary::of(&backup)?.advanced(bump_revision, true)?;
-        let origin = RestoreOrigin {
-            hash: write_state(&backup, summary, &self.path)?,
-            initial_cluster: String::new(),
-            token: String::new(),
-        };
-        let mut member = self.member();
-        member.restored = Some(origin);
-        Ok(member.write(&self.path)?)
+        // The file must be complete once it has its name.
+        let spool = self.join("spool");
+        write_state(&backup, summary, &spool)?;
+        let restored = self.join(RESTORED_SNAPSHOT);
+        std::fs::rename(spool.join(RESTORED_SNAPSHOT), &restored)?;
+        sync_dir(&self.path)?;
+        Ok(restored)
     }
 }
 

@@ -32,7 +32,7 @@ fn ids_persist_and_directory_lock_is_exclusive() {
     first.persist_cluster_id()(77).unwrap();
     drop(first);
     let again = open(dir.path(), "n2").unwrap();
-    assert_eq!(again.name(), "n2");
+    assert_eq!(again.member().name, "n2");
     assert_eq!(
         (again.member_id().unwrap(), again.cluster_id().unwrap()),
         (id, 77)

@@ -2,7 +2,7 @@
 //!
 //! The member's `wal` is a symlink to that directory, so later starts find the log with or without the
 //! setting. If the directory contains etcd's WAL from before a takeover, the log goes into a subdirectory,
-//! and etcd's files are kept.
+//! and etcd's files are kept. The same holds for the log of a member that was set aside.
 //!
 //! A copy that followed the symlink has a real directory in its place. If `--wal-dir` has the same log, that
 //! duplicate is replaced by the symlink again.
@@ -12,9 +12,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
+use super::aside;
 use super::duplicate::is_duplicate;
 use super::durable_fs::{cannot_write, create_dir_durably, sync_dir};
 use crate::backup::etcd_wal;
+use crate::raft::identity::random_id;
 
 const SUBDIRECTORY: &str = "pontoon";
 /// A duplicate of the log, while the symlink takes its place.
@@ -27,6 +29,11 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
     let mut dir = wal_dir.to_path_buf();
     if etcd_wal::exists(wal_dir) || has_log(&wal_dir.join(SUBDIRECTORY)) {
         dir.push(SUBDIRECTORY);
+    }
+    if let Some(present) = subdirectory_in_use(&link, wal_dir) {
+        dir = present;
+    } else if !link.exists() && !aside::list(root)?.is_empty() {
+        dir = wal_dir.join(format!("{SUBDIRECTORY}-{:x}", random_id()));
     }
     if !link.exists() {
         if let Ok(missing) = std::fs::read_link(&link) {
@@ -62,7 +69,7 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
     } else {
         ensure!(
             !has_log(&dir),
-            "{}: it contains the log of another member: empty it, or choose another directory",
+            "{}: it contains the log of another member: move that aside, or choose another directory",
             context()
         );
     }
@@ -76,6 +83,14 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
         settle_duplicate(own)
     };
     replace().with_context(|| cannot_write(root))
+}
+
+/// The target of `link`, if it is a subdirectory that [`link()`] created alongside an earlier member's log.
+fn subdirectory_in_use(link: &Path, wal_dir: &Path) -> Option<PathBuf> {
+    let present = link.canonicalize().ok()?;
+    let name = present.strip_prefix(wal_dir.canonicalize().ok()?).ok()?;
+    let is_generated = name.to_str()?.strip_prefix(SUBDIRECTORY)?.starts_with('-');
+    is_generated.then_some(present)
 }
 
 /// Removes the duplicate that [`link()`] moved aside, or puts it back if a crash prevented the symlink.

@@ -1,26 +1,100 @@
-//! Reads the replica count of a StatefulSet from the Kubernetes API. No other API is used.
+//! A client for the three Kubernetes API requests that a pod makes: get the scale of a StatefulSet, list the
+//! volume claims, and annotate its own claim.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
-use http::header::{ACCEPT, AUTHORIZATION};
-use http::{HeaderValue, Request, StatusCode};
-use http_body_util::{BodyExt, Limited};
+use anyhow::Context;
+use bytes::Bytes;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE};
+use http::{HeaderValue, Method, Request, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
 use pontoon_transport::root_cause::root_cause;
 use pontoon_transport::tls::{ClientTls, Files};
 use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::json;
 use tokio::sync::OnceCell;
 use tonic::body::Body;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
-const MAX_RESPONSE_BYTES: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 8 << 20;
+const CLAIMS_PER_PAGE: usize = 100;
+/// The annotation of a volume claim that records the id of its cluster, in hexadecimal.
+const CLUSTER_ANNOTATION: &str = "pontoon/cluster-id";
+
+/// A failed request.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(super) struct ApiError {
+    message: String,
+    /// `None` if the server did not respond.
+    pub status: Option<StatusCode>,
+}
+
+/// The fields of a PersistentVolumeClaim that the decision needs.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Claim {
+    pub metadata: ClaimMetadata,
+    spec: ClaimSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ClaimMetadata {
+    pub name: String,
+    annotations: BTreeMap<String, String>,
+    deletion_timestamp: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClaimSpec {
+    volume_name: String,
+    data_source: Option<IgnoredAny>,
+    data_source_ref: Option<IgnoredAny>,
+}
+
+impl Claim {
+    /// Whether the operator is deleting it.
+    pub fn is_terminating(&self) -> bool {
+        self.metadata.deletion_timestamp.is_some()
+    }
+
+    /// Whether it has a volume, or will get one that is not empty.
+    pub fn may_have_data(&self) -> bool {
+        let spec = &self.spec;
+        !spec.volume_name.is_empty() || spec.data_source.is_some() || spec.data_source_ref.is_some()
+    }
+
+    /// The cluster that a pod recorded on it, or 0.
+    pub fn recorded_cluster(&self) -> u64 {
+        let id = self.metadata.annotations.get(CLUSTER_ANNOTATION);
+        id.and_then(|id| u64::from_str_radix(id, 16).ok()).unwrap_or(0)
+    }
+}
+
+#[derive(Deserialize)]
+struct ClaimPage {
+    items: Vec<Claim>,
+    #[serde(default)]
+    metadata: PageMetadata,
+}
+
+#[derive(Default, Deserialize)]
+struct PageMetadata {
+    /// Empty on the last page.
+    #[serde(default, rename = "continue")]
+    next: String,
+}
 
 /// The `scale` subresource of a StatefulSet.
-#[derive(Debug, Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
 pub(super) struct Scale {
     /// The desired number of pods.
     pub spec: Count,
@@ -28,7 +102,7 @@ pub(super) struct Scale {
     pub status: Count,
 }
 
-#[derive(Debug, Clone, Copy, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
 pub(super) struct Count {
     /// The API omits a zero.
     #[serde(default)]
@@ -82,49 +156,114 @@ impl ApiClient {
     }
 
     /// The current scale of the StatefulSet `name`.
-    pub async fn scale(&self, name: &str) -> Result<Scale, String> {
-        let response = tokio::time::timeout(TIMEOUT, self.request_scale(name)).await;
-        response
-            .context("the request timed out")
-            .and_then(|scale| scale)
-            .map_err(|error| {
-                format!(
-                    "cannot read the scale of StatefulSet {name} from {}: {error:#}",
-                    self.url
-                )
-            })
+    pub async fn scale(&self, name: &str) -> Result<Scale, ApiError> {
+        let path = format!(
+            "/apis/apps/v1/namespaces/{}/statefulsets/{name}/scale",
+            self.namespace
+        );
+        let what = format!("read the scale of StatefulSet {name}");
+        self.call(&what, "get statefulsets/scale", Method::GET, &path, String::new())
+            .await
     }
 
-    async fn request_scale(&self, name: &str) -> anyhow::Result<Scale> {
+    /// The claims whose names start with `prefix`. A claim that was restored by hand may lack the release's
+    /// labels, so this uses no selector.
+    pub async fn claims(&self, prefix: &str) -> Result<Vec<Claim>, ApiError> {
+        let mut claims = Vec::new();
+        let mut next = String::new();
+        loop {
+            // The token is in URL-safe base64.
+            let path = format!("{}?limit={CLAIMS_PER_PAGE}&continue={next}", self.claims_path());
+            let permission = "list persistentvolumeclaims";
+            let page: ClaimPage = self
+                .call(
+                    "list the volume claims",
+                    permission,
+                    Method::GET,
+                    &path,
+                    String::new(),
+                )
+                .await?;
+            claims.extend(
+                page.items
+                    .into_iter()
+                    .filter(|claim| claim.metadata.name.starts_with(prefix)),
+            );
+            next = page.metadata.next;
+            if next.is_empty() {
+                return Ok(claims);
+            }
+        }
+    }
+
+    /// Records on the claim `name` that its volume belongs to `cluster`.
+    pub async fn record_cluster(&self, name: &str, cluster: u64) -> Result<(), ApiError> {
+        let path = format!("{}/{name}", self.claims_path());
+        let patch = json!({"metadata": {"annotations": {CLUSTER_ANNOTATION: format!("{cluster:x}")}}});
+        let what = format!("annotate the volume claim {name}");
+        let patched = self.call(&what, "patch that claim", Method::PATCH, &path, patch.to_string());
+        patched.await.map(|IgnoredAny| ())
+    }
+
+    fn claims_path(&self) -> String {
+        format!("/api/v1/namespaces/{}/persistentvolumeclaims", self.namespace)
+    }
+
+    /// Sends a request. `what` and `permission` describe it in an error.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        what: &str,
+        permission: &str,
+        method: Method,
+        path: &str,
+        patch: String,
+    ) -> Result<T, ApiError> {
+        let error = |problem: String, status| ApiError {
+            message: format!("cannot {what} at {}: {problem}", self.url),
+            status,
+        };
+        let response = tokio::time::timeout(TIMEOUT, self.send(method, path, patch)).await;
+        match response
+            .context("the request timed out")
+            .and_then(|response| response)
+        {
+            Ok((StatusCode::OK, body)) => serde_json::from_slice(&body)
+                .map_err(|invalid| error(format!("unexpected response: {invalid}"), None)),
+            Ok((status @ StatusCode::FORBIDDEN, _)) => Err(error(
+                format!("{status}: allow the service account to {permission}"),
+                Some(status),
+            )),
+            Ok((status, _)) => Err(error(status.to_string(), Some(status))),
+            Err(cause) => Err(error(format!("{cause:#}"), None)),
+        }
+    }
+
+    async fn send(&self, method: Method, path: &str, patch: String) -> anyhow::Result<(StatusCode, Bytes)> {
         // The kubelet rotates the token.
         let token = tokio::fs::read_to_string(&self.token_file).await;
         let token = token.with_context(|| format!("cannot read {}", self.token_file.display()))?;
         let mut authorization = HeaderValue::try_from(format!("Bearer {}", token.trim()))?;
         authorization.set_sensitive(true);
-        let path = format!(
-            "/apis/apps/v1/namespaces/{}/statefulsets/{name}/scale",
-            self.namespace
-        );
-        let request = Request::get(path)
+        let request = Request::builder()
+            .method(method)
+            .uri(path)
             .header(AUTHORIZATION, authorization)
-            .header(ACCEPT, "application/json")
-            .body(Body::empty())?;
+            .header(ACCEPT, "application/json");
+        let request = if patch.is_empty() {
+            request.body(Body::empty())?
+        } else {
+            let request = request.header(CONTENT_TYPE, "application/merge-patch+json");
+            request.body(Body::new(Full::<Bytes>::from(patch)))?
+        };
 
         let connect = || self.options.connect(&self.url, None);
         let channel = self.channel.get_or_try_init(connect).await?;
         let response = channel.clone().oneshot(request).await;
         let response = response.map_err(|error| anyhow::Error::msg(root_cause(&error)))?;
-        match response.status() {
-            StatusCode::OK => {}
-            status @ StatusCode::FORBIDDEN => {
-                bail!("{status}: allow the service account to get statefulsets/scale")
-            }
-            status => bail!("{status}"),
-        }
+        let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
             .collect()
             .await;
-        let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
-        serde_json::from_slice(&body).context("the response is not a Scale object")
+        Ok((status, body.map_err(anyhow::Error::from_boxed)?.to_bytes()))
     }
 }

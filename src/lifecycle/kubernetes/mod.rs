@@ -3,24 +3,33 @@
 //! Kubernetes creates and deletes pods, but does not change the Raft membership. There is no operator either.
 //! Instead, the members read the desired counts from the API server ([`api`]):
 //!
-//! * **A pod with an empty volume** treats the voters' pods as its `--initial-cluster`. If one of them belongs
-//!   to a cluster, the pod joins it or replaces the member of its name. Otherwise they bootstrap a cluster
-//!   together (`lifecycle::bootstrap`).
-//! * **A surplus pod,** whose ordinal is at or above the count, is removed by the leader, and delays its
-//!   shutdown until then ([`scale_down`]).
-//! * **A pod with the volume of a removed member** empties it, and starts again as above.
+//! * **A pod with an empty volume** queries the other pods, and lists the volume claims. It joins their cluster
+//!   or replaces the member of its name. If no volume has data, the voters' pods bootstrap a cluster together
+//!   (`lifecycle::bootstrap`).
+//! * **A pod with data** keeps comparing its cluster with those of the other pods ([`monitor`]).
+//! * **A surplus pod,** whose ordinal is at or above the count, is removed by the leader ([`scale_down`]).
+//! * **A terminating pod** waits for that removal, or while the quorum depends on it ([`termination`]).
+//! * **A pod with the volume of a removed member** sets the data aside, and starts again as an empty one. It
+//!   deletes that data once it has caught up ([`volume`]).
 //!
 //! Every change passes the usual checks, so a stale count cannot cost the quorum: at worst, a member is
 //! removed and joins again. A member that has data starts and serves without the API server.
 
 mod api;
+pub mod monitor;
 pub mod scale_down;
+pub mod termination;
+pub mod volume;
+mod voters;
 
 use std::collections::BTreeMap;
 
 use anyhow::Context;
+use http::StatusCode;
 
-use self::api::ApiClient;
+use self::api::{ApiClient, ApiError, Scale};
+use super::bootstrap::survey::Address;
+use super::decision::Volume;
 use crate::config::{Config, StatefulSets, pod_ordinal};
 
 /// This member's pod, and access to the StatefulSets of its cluster.
@@ -31,15 +40,21 @@ pub struct Pod {
     api: ApiClient,
 }
 
-/// The desired number of pods in each StatefulSet, by its name.
-struct DesiredCounts<'a>(Vec<(&'a str, u32)>);
+/// The scale of each StatefulSet, by its name. The voters' set is the first.
+struct Scales<'a>(Vec<(&'a str, Scale)>);
 
-impl DesiredCounts<'_> {
+impl Scales<'_> {
+    /// Scaling the voters to zero stops the cluster, and keeps its members for the next start.
+    fn is_stopped(&self) -> bool {
+        self.0[0].1.spec.replicas == 0
+    }
+
     /// Whether the member `name` must leave. A member that is not a pod of these sets never does.
     fn is_surplus(&self, name: &str) -> bool {
-        let is_beyond =
-            |(set, count): &(&str, u32)| pod_ordinal(name, set).is_some_and(|ordinal| ordinal >= *count);
-        self.0.iter().any(is_beyond)
+        let is_beyond = |(set, scale): &(&str, Scale)| {
+            pod_ordinal(name, set).is_some_and(|ordinal| ordinal >= scale.spec.replicas)
+        };
+        !self.is_stopped() && self.0.iter().any(is_beyond)
     }
 }
 
@@ -57,40 +72,93 @@ impl Pod {
         }))
     }
 
+    /// `--recover`.
+    pub fn recover(&self) -> Option<Volume> {
+        let (name, cluster) = self.sets.recover.clone()?;
+        Some(Volume { name, cluster })
+    }
+
     /// The names and peer URLs of the first `count` pods of the voters' StatefulSet.
     pub fn voter_pods(&self, count: u32) -> BTreeMap<String, Vec<String>> {
-        let pod = |ordinal| {
-            let name = format!("{}-{ordinal}", self.sets.voters);
-            let urls = self
-                .peer_urls
-                .iter()
-                .map(|url| url.replacen(&self.name, &name, 1));
-            (name.clone(), urls.collect())
-        };
-        (0..count).map(pod).collect()
+        let names = (0..count).map(|ordinal| format!("{}-{ordinal}", self.sets.voters));
+        names
+            .map(|name| (name.clone(), self.peer_urls_of(&name)))
+            .collect()
     }
 
-    /// The pods that this member must query before it joins or bootstraps a cluster. An error describes what
-    /// it is waiting for.
-    pub async fn initial_members(&self) -> Result<BTreeMap<String, Vec<String>>, String> {
-        let voters = self.api.scale(&self.sets.voters).await?;
-        if voters.spec.replicas == 0 || self.desired_counts().await?.is_surplus(&self.name) {
+    /// The places that this member must query before it joins or creates a cluster. An error describes what it
+    /// is waiting for.
+    pub async fn addresses_for_new_member(&self) -> Result<Vec<Address>, String> {
+        let scales = self.scales().await.map_err(|error| error.to_string())?;
+        if scales.is_stopped() || scales.is_surplus(&self.name) {
             return Err("the StatefulSet was scaled down: waiting for this pod to be deleted".to_string());
         }
-        // During a scale-down, the terminating pods may be the only ones that have the data.
-        Ok(self.voter_pods(voters.spec.replicas.max(voters.status.replicas)))
+        let addresses = self.with_claims(self.addresses(&scales)).await;
+        addresses.map_err(|error| error.to_string())
     }
 
-    async fn desired_counts(&self) -> Result<DesiredCounts<'_>, String> {
-        let voters = self.api.scale(&self.sets.voters).await?.spec.replicas;
-        // Scaling to zero stops the cluster, and keeps its members for the next start.
-        if voters == 0 {
-            return Ok(DesiredCounts(Vec::new()));
+    fn peer_urls_of(&self, pod: &str) -> Vec<String> {
+        let urls = self.peer_urls.iter();
+        urls.map(|url| url.replacen(&self.name, pod, 1)).collect()
+    }
+
+    fn address(&self, pod: String) -> Address {
+        let peer_urls = self.peer_urls_of(&pod);
+        let is_voter = pod_ordinal(&pod, &self.sets.voters).is_some();
+        Address::new(pod, peer_urls, is_voter)
+    }
+
+    /// All pods. During a scale-down, the terminating ones may be the only ones that have the data.
+    fn addresses(&self, scales: &Scales<'_>) -> Vec<Address> {
+        let pods = scales.0.iter().flat_map(|(set, scale)| {
+            let count = scale.spec.replicas.max(scale.status.replicas);
+            (0..count).map(move |ordinal| format!("{set}-{ordinal}"))
+        });
+        pods.map(|pod| self.address(pod)).collect()
+    }
+
+    /// Adds what the volume claims show, including the claims of pods that do not exist.
+    async fn with_claims(&self, mut addresses: Vec<Address>) -> Result<Vec<Address>, ApiError> {
+        let Some(template) = &self.sets.claim_template else {
+            return Ok(addresses);
+        };
+        let prefix = format!("{template}-");
+        let claims = self.api.claims(&prefix).await?;
+        addresses
+            .iter_mut()
+            .for_each(|address| address.may_have_data = false);
+        for claim in claims.iter().filter(|claim| !claim.is_terminating()) {
+            let pod = &claim.metadata.name[prefix.len()..];
+            let mut sets = [&self.sets.voters].into_iter().chain(&self.sets.read_replicas);
+            if !sets.any(|set| pod_ordinal(pod, set).is_some()) {
+                continue;
+            }
+            let index = addresses.iter().position(|address| address.name == pod);
+            let index = index.unwrap_or_else(|| {
+                addresses.push(Address {
+                    is_voter: false,
+                    ..self.address(pod.to_string())
+                });
+                addresses.len() - 1
+            });
+            addresses[index].may_have_data = claim.may_have_data();
+            addresses[index].recorded_cluster = claim.recorded_cluster();
         }
-        let mut counts = vec![(self.sets.voters.as_str(), voters)];
+        Ok(addresses)
+    }
+
+    async fn scales(&self) -> Result<Scales<'_>, ApiError> {
+        let mut scales = vec![(
+            self.sets.voters.as_str(),
+            self.api.scale(&self.sets.voters).await?,
+        )];
         if let Some(set) = &self.sets.read_replicas {
-            counts.push((set, self.api.scale(set).await?.spec.replicas));
+            let scale = match self.api.scale(set).await {
+                Err(error) if error.status == Some(StatusCode::NOT_FOUND) => Scale::default(),
+                scale => scale?,
+            };
+            scales.push((set, scale));
         }
-        Ok(DesiredCounts(counts))
+        Ok(Scales(scales))
     }
 }

@@ -26,6 +26,7 @@ impl Replica {
         MembershipStatus {
             nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
             voters: membership.voter_ids().collect(),
+            voter_sets: membership.get_joint_config().clone(),
             is_joint: membership.get_joint_config().len() > 1,
             is_committed: metrics.membership_config.log_id() == metrics.committed_membership_config.log_id(),
             last_index: metrics.last_log_index.unwrap_or(0),

@@ -156,8 +156,8 @@ async fn raise_alarm(server: &Server, wrong: Vec<u64>) {
     for member_id in wrong {
         tracing::error!(
             member = format!("{member_id:x}"),
-            "data differs from that of other members: raising CORRUPT; replace the member with one that has \
-             an empty data directory, then disarm the alarm"
+            "data differs from that of other members: raising CORRUPT; move that member's data directory \
+             aside and restart it, then disarm the alarm"
         );
         let alarm = AlarmMember {
             member_id,

@@ -5,18 +5,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::ready;
+use futures::{StreamExt, stream};
+use pontoon_proto::pb::pontoon::client::IdentifyRequest;
+use pontoon_proto::pb::pontoon::client::discovery_client::DiscoveryClient;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer;
+use tokio::time::Instant;
 
 use super::RESPONSE_TIMEOUT;
-use crate::raft::network::{ChannelKind, with_timeout};
+use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
 
 /// How often a partitioned member queries all known addresses.
 const DISCOVERY_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum time between warnings about another cluster.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The information that a member uses to find its peers and to identify itself to them.
 pub struct AdvertisedPeers {
@@ -26,6 +31,8 @@ pub struct AdvertisedPeers {
     pub peer_urls: Vec<String>,
     /// The peer URLs of other members, from the configuration.
     pub known_peer_urls: Vec<String>,
+    /// `--join`, whose URLs may be client URLs.
+    pub join: Vec<String>,
 }
 
 /// Why this process cannot be a member of its cluster.
@@ -83,19 +90,42 @@ async fn track_member_records(replica: &Replica) {
 }
 
 async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) -> Exclusion {
+    let mut next_warning = Instant::now();
     loop {
-        if replica.identity().cluster_id() != 0
-            && !replica.has_quorum_contact()
-            && let Some(exclusion) = query_known_urls(replica, own_addresses).await
-        {
-            return exclusion;
+        if replica.identity().cluster_id() != 0 && !replica.has_quorum_contact() {
+            match query_known_urls(replica, own_addresses).await {
+                Some(Finding::Excluded(exclusion)) => return exclusion,
+                Some(Finding::OtherCluster(other)) if Instant::now() >= next_warning => {
+                    warn_about_other_cluster(replica, &other);
+                    next_warning = Instant::now() + WARNING_INTERVAL;
+                }
+                Some(Finding::OtherCluster(_)) | None => {}
+            }
         }
         tokio::time::sleep(DISCOVERY_INTERVAL).await;
     }
 }
 
+/// This happens to a member that was left running, or started again, after a restore or a recovery.
+fn warn_about_other_cluster(replica: &Replica, other: &peer::IdentifyReply) {
+    tracing::warn!(
+        member = other.name,
+        cluster_id = format!("{:x}", other.cluster_id),
+        own_cluster_id = format!("{:x}", replica.identity().cluster_id()),
+        "found another cluster at the address of a peer: if it replaces this member's cluster, stop this \
+         member, move its --data-dir aside, and start it with --join"
+    );
+}
+
+/// A response that concerns this member.
+enum Finding {
+    Excluded(Exclusion),
+    /// The responder has a quorum in another cluster.
+    OtherCluster(Box<peer::IdentifyReply>),
+}
+
 /// Requests the identity of the member at each known address, and announces this member's URLs.
-async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) -> Option<Exclusion> {
+async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) -> Option<Finding> {
     let me = replica.identity().member_id();
     let records = replica.reader().members();
     let mut urls = own_addresses.known_peer_urls.clone();
@@ -119,16 +149,24 @@ async fn query_known_urls(replica: &Replica, own_addresses: &AdvertisedPeers) ->
         peer_urls: peer_urls.clone(),
         run: replica.identity().run(),
     };
-    let mut responses: FuturesUnordered<_> = urls
-        .iter()
-        .map(|url| query_url(replica, url, &request, &records))
-        .collect();
-    while let Some(exclusion) = responses.next().await {
-        if exclusion.is_some() {
-            return exclusion;
+    let (request, records) = (&request, &records);
+    let direct = urls.iter().map(|url| stream::iter([url.clone()]).boxed());
+    // If all peer URLs have changed, the client URLs still lead to the cluster.
+    let resolved = own_addresses.join.iter().map(|url| {
+        let peer_urls = stream::once(fetch_peer_urls(replica.peers(), url)).flat_map(stream::iter);
+        peer_urls.filter(|url| ready(!urls.contains(url))).boxed()
+    });
+    let mut findings = stream::select_all(direct.chain(resolved))
+        .map(|url| async move { query_url(replica, &url, request, records).await })
+        .buffer_unordered(usize::MAX);
+    let mut other_cluster = None;
+    while let Some(finding) = findings.next().await {
+        if matches!(finding, Some(Finding::Excluded(_))) {
+            return finding;
         }
+        other_cluster = other_cluster.or(finding);
     }
-    None
+    other_cluster
 }
 
 /// Sends `request` to `url`, and uses that URL for the member there if it has moved.
@@ -137,17 +175,19 @@ async fn query_url(
     url: &String,
     request: &peer::IdentifyRequest,
     records: &[MemberRecord],
-) -> Option<Exclusion> {
+) -> Option<Finding> {
     let mut client = replica.peers().client_at(url, ChannelKind::Control).ok()?;
     let reply = with_timeout(RESPONSE_TIMEOUT, client.identify(request.clone())).await;
-    let reply = reply
-        .ok()
-        .filter(|reply| reply.cluster_id == request.cluster_id)?;
+    let reply = reply.ok()?;
+    if reply.cluster_id != request.cluster_id {
+        let is_serving = reply.cluster_id != 0 && !reply.lacks_quorum;
+        return is_serving.then(|| Finding::OtherCluster(Box::new(reply)));
+    }
     if reply.removed {
-        return Some(Exclusion::Removed);
+        return Some(Finding::Excluded(Exclusion::Removed));
     }
     if !reply.original_url.is_empty() {
-        return Some(Exclusion::CopyOf(reply.original_url));
+        return Some(Finding::Excluded(Exclusion::CopyOf(reply.original_url)));
     }
     let id = reply.member_id;
     let known = records.iter().find(|record| record.id == id);
@@ -156,4 +196,15 @@ async fn query_url(
         replica.move_member(id, run, std::slice::from_ref(url)).await;
     }
     None
+}
+
+/// The peer URLs of the member that serves clients at `client_url`, or none if it does not respond.
+pub async fn fetch_peer_urls(peers: &Peers, client_url: &str) -> Vec<String> {
+    let Ok(channel) = peers.channel_at(client_url, ChannelKind::Control) else {
+        return Vec::new();
+    };
+    let origin = channel.origin();
+    let mut client = DiscoveryClient::with_origin(channel, origin);
+    let own = with_timeout(RESPONSE_TIMEOUT, client.identify(IdentifyRequest {})).await;
+    own.map(|own| own.peer_urls).unwrap_or_default()
 }

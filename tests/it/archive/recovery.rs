@@ -296,3 +296,26 @@ async fn restore_from_applies_only_to_a_new_cluster() {
         assert_eq!(cluster.client(0).get("key").await.unwrap().unwrap(), "later");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archive_is_restored_if_the_last_disk_is_lost_later_or_one_member_has_the_flag() {
+    let mut cluster = Cluster::start(3).await;
+    let archive = Archive::of(&cluster);
+    let archiver = archive.start(&[]);
+    let revision = cluster.client(0).put("key", "archived").await.unwrap();
+    archive.await_revision(revision).await;
+    archiver.terminate().await;
+
+    (0..2).for_each(|member| cluster.kill(member));
+    (0..2).for_each(|member| cluster.wipe(member));
+    cluster.spawn(0);
+    cluster.set_flags(&["--restore-from", &archive.location]);
+    cluster.spawn(1);
+    cluster.await_logged(1, "has no quorum").await;
+    cluster.kill(2);
+    cluster.wipe(2);
+    cluster.set_flags(&[]);
+    cluster.spawn(2);
+    cluster.await_ready().await;
+    assert_eq!(cluster.client(0).get("key").await.unwrap().unwrap(), "archived");
+}

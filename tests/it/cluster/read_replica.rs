@@ -197,3 +197,63 @@ async fn lagging_or_dead_read_replica_is_reported() {
     assert!(report.contains("feature level does not rise"), "{report}");
     cluster.client(0).put("key", "value").await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unreachable_read_replica_names_its_peer_url() {
+    let mut cluster = Cluster::start(1).await;
+    let replica = cluster.one_more().await;
+    let url = cluster.members[0].client_url.clone();
+    cluster.set_finds(replica, &["--read-replica", "--join", &url]);
+    cluster.set_link(replica, Link::Cut);
+    cluster.spawn(replica);
+    let peer_url = &cluster.members[replica].peer_url;
+    let advice = format!("to connect to {peer_url}: check that the voters are running");
+    cluster.await_logged(replica, &advice).await;
+
+    cluster.set_link(replica, Link::Up);
+    cluster.await_serving(replica).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_replica_replaces_a_dead_one_at_its_address() {
+    let mut cluster = Cluster::start(1).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    cluster.kill(replica);
+    cluster.wipe(replica);
+    cluster.members[replica].name = "other".to_string();
+    cluster.restart(replica).await;
+    assert_eq!(roles(&cluster, 0).await.unwrap(), ["n1 voter", "other replica"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_replica_finds_the_cluster_after_all_peer_urls_change() {
+    let mut cluster = Cluster::start(1).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    let client_url = cluster.members[0].client_url.clone();
+    for member in [replica, 0] {
+        assert!(cluster.terminate(member).await.success());
+        cluster.relocate(member).await;
+    }
+    cluster.members[0].client_url = client_url;
+    cluster.set_finds(0, &[]);
+    cluster.restart(0).await;
+    cluster.restart(replica).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_replica_of_a_replaced_cluster_is_named_and_reports_the_next_step() {
+    let mut cluster = Cluster::start(1).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    cluster.kill(0);
+    cluster.wipe(0);
+    cluster.set_flags(&["--founding-wait", "1m"]);
+    cluster.spawn(0);
+    cluster
+        .await_logged(0, "according to its running member n2")
+        .await;
+
+    cluster.kill(0);
+    cluster.set_flags(&[]);
+    cluster.restart(0).await;
+    cluster.await_logged(replica, "found another cluster").await;
+}

@@ -104,7 +104,7 @@ fn plan(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<Vec<Step>> {
     ensure!(
         !is_link(root, MEMBER_FILE) || root.join("member").exists() || root.join(STATE_ID).exists(),
         "--data-dir {} is an incomplete copy: its links lead into member/, which is missing; copy member/ \
-         too, or empty the directory to start a new member",
+         too, or move the directory aside to start a new member",
         root.display()
     );
     let own = root.join(OWN_DIR);

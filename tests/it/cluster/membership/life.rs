@@ -378,3 +378,24 @@ async fn leader_crash_during_a_change_leaves_membership_consistent() {
     await_list(&cluster, leader, "n1 n2 n3").await;
     await_put(&cluster, wiped, "key", "three again").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_saw_a_cluster_start_no_empty_one() {
+    let mut cluster = Cluster::start_with(3, &["--founding-wait", "1ms"]).await;
+    (0..2).for_each(|member| cluster.kill(member));
+    for member in 0..2 {
+        cluster.wipe(member);
+        cluster.spawn(member);
+    }
+    cluster.await_logged(0, "has no quorum").await;
+    cluster.kill(2);
+    cluster.wipe(2);
+    cluster.spawn(2);
+    cluster
+        .await_logged(0, "so an empty cluster will not start")
+        .await;
+
+    (0..3).for_each(|member| cluster.kill(member));
+    (0..3).for_each(|member| cluster.spawn(member));
+    cluster.await_ready().await;
+}

@@ -1,12 +1,12 @@
-//! A stand-in for the Kubernetes API server, which serves only the scale of StatefulSets. `just
-//! test-kubernetes` tests against a real one.
+//! A stand-in for the Kubernetes API server, which serves the scale of StatefulSets and the volume claims.
+//! `just test-kubernetes` tests against a real one.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use http::{Request, Response, StatusCode};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
@@ -21,13 +21,21 @@ use crate::support::tls::Authority;
 const NAMESPACE: &str = "stores";
 const TOKEN: &str = "service-account-token";
 
-/// The responses, by path.
-type Scales = Arc<Mutex<BTreeMap<String, Value>>>;
+#[derive(Default)]
+struct Objects {
+    /// By path.
+    scales: BTreeMap<String, Value>,
+    /// By name.
+    claims: BTreeMap<String, Value>,
+    is_down: bool,
+}
+
+type Shared = Arc<Mutex<Objects>>;
 
 pub struct ApiServer {
     pub port: u16,
     pub service_account_dir: PathBuf,
-    scales: Scales,
+    objects: Shared,
     task: JoinHandle<()>,
 }
 
@@ -43,12 +51,12 @@ impl ApiServer {
         };
         let tls = ServerTls::new(files.into()).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let scales = Scales::default();
+        let objects = Shared::default();
         ApiServer {
             port: listener.local_addr().unwrap().port(),
             service_account_dir: authority.dir,
-            task: tokio::spawn(serve(listener, Arc::new(tls), scales.clone())),
-            scales,
+            task: tokio::spawn(serve(listener, Arc::new(tls), objects.clone())),
+            objects,
         }
     }
 
@@ -62,7 +70,28 @@ impl ApiServer {
         };
         let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/{set}/scale");
         let scale = json!({"kind": "Scale", "spec": spec, "status": {"replicas": current}});
-        self.scales.lock().unwrap().insert(path, scale);
+        self.objects.lock().unwrap().scales.insert(path, scale);
+    }
+
+    /// Creates a bound claim for the pod, unless it has one.
+    pub fn create_claim(&self, pod: &str) {
+        let name = format!("data-{pod}");
+        let claim = json!({"metadata": {"name": name}, "spec": {"volumeName": "volume"}});
+        self.objects.lock().unwrap().claims.entry(name).or_insert(claim);
+    }
+
+    pub fn delete_claim(&self, pod: &str) {
+        self.objects.lock().unwrap().claims.remove(&format!("data-{pod}"));
+    }
+
+    pub fn has_record(&self, pod: &str) -> bool {
+        let claims = &self.objects.lock().unwrap().claims;
+        claims[&format!("data-{pod}")]["metadata"]["annotations"]["pontoon/cluster-id"].is_string()
+    }
+
+    /// Makes all requests fail, or succeed again.
+    pub fn set_down(&self, is_down: bool) {
+        self.objects.lock().unwrap().is_down = is_down;
     }
 
     /// Closes the port and all connections.
@@ -71,15 +100,14 @@ impl ApiServer {
     }
 }
 
-async fn serve(listener: TcpListener, tls: Arc<ServerTls>, scales: Scales) {
+async fn serve(listener: TcpListener, tls: Arc<ServerTls>, objects: Shared) {
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await.unwrap();
-        let (tls, scales) = (tls.clone(), scales.clone());
+        let (tls, objects) = (tls.clone(), objects.clone());
         connections.spawn(async move {
             let (stream, _) = tls.accept(stream).await.ok()?;
-            let service =
-                service_fn(|request| std::future::ready(Ok::<_, Infallible>(respond(&request, &scales))));
+            let service = service_fn(|request| respond(request, objects.clone()));
             let connection =
                 http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
             connection.await.ok()
@@ -87,12 +115,36 @@ async fn serve(listener: TcpListener, tls: Arc<ServerTls>, scales: Scales) {
     }
 }
 
-fn respond(request: &Request<Incoming>, scales: &Scales) -> Response<String> {
-    let is_authenticated = request.headers()["authorization"] == format!("Bearer {TOKEN}");
-    let (status, body) = match scales.lock().unwrap().get(request.uri().path()) {
-        _ if !is_authenticated => (StatusCode::UNAUTHORIZED, String::new()),
-        Some(scale) => (StatusCode::OK, scale.to_string()),
-        None => (StatusCode::FORBIDDEN, String::new()),
+async fn respond(request: Request<Incoming>, objects: Shared) -> hyper::Result<Response<String>> {
+    let (head, body) = request.into_parts();
+    let body = body.collect().await?.to_bytes();
+    let objects = &mut *objects.lock().unwrap();
+    let path = head.uri.path();
+    let claims = format!("/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims");
+    let result = if objects.is_down {
+        Err(StatusCode::SERVICE_UNAVAILABLE)
+    } else if head.headers["authorization"] != format!("Bearer {TOKEN}") {
+        Err(StatusCode::UNAUTHORIZED)
+    } else if path == claims {
+        // One claim per page, to exercise the pagination.
+        let page = head.uri.query().unwrap().split("continue=").nth(1).unwrap();
+        let page: usize = page.parse().unwrap_or(0);
+        let items = Vec::from_iter(objects.claims.values().nth(page));
+        let next = items.first().map_or(String::new(), |_| (page + 1).to_string());
+        Ok(json!({"items": items, "metadata": {"continue": next}}))
+    } else if let Some(name) = path.strip_prefix(&format!("{claims}/")) {
+        let patch: Value = serde_json::from_slice(&body).unwrap();
+        let claim = objects.claims.get_mut(name).ok_or(StatusCode::NOT_FOUND);
+        claim.map(|claim| {
+            claim["metadata"]["annotations"] = patch["metadata"]["annotations"].clone();
+            claim.clone()
+        })
+    } else {
+        objects.scales.get(path).cloned().ok_or(StatusCode::FORBIDDEN)
     };
-    Response::builder().status(status).body(body).unwrap()
+    let (status, body) = match result {
+        Ok(object) => (StatusCode::OK, object.to_string()),
+        Err(status) => (status, String::new()),
+    };
+    Ok(Response::builder().status(status).body(body).unwrap())
 }

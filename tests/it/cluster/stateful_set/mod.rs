@@ -1,6 +1,8 @@
 //! With `--statefulset`, the membership follows the number of pods. Each process plays one pod.
 
 mod api_server;
+mod lost_volumes;
+mod termination;
 
 use std::ops::Range;
 
@@ -22,11 +24,7 @@ async fn prepare() -> (Cluster, ApiServer) {
         ("KUBERNETES_SERVICE_HOST", "127.0.0.1".to_string()),
         ("KUBERNETES_SERVICE_PORT", api.port.to_string()),
     ];
-    cluster.set_flags(&[
-        "--statefulset=db",
-        "--read-replica-statefulset=db-replica",
-        &format!("--service-account-dir={}", api.service_account_dir.display()),
-    ]);
+    set_flags(&mut cluster, &api, &[]);
     for pod in 0..=MAX_VOTERS {
         let (name, flags): (_, &[&str]) = match pod {
             REPLICA => ("db-replica-0".to_string(), &["--read-replica"]),
@@ -41,10 +39,29 @@ async fn prepare() -> (Cluster, ApiServer) {
     (cluster, api)
 }
 
+/// Gives all pods the chart's flags and `extra`, from their next start on.
+fn set_flags(cluster: &mut Cluster, api: &ApiServer, extra: &[&str]) {
+    let chart = [
+        "--statefulset=db",
+        "--read-replica-statefulset=db-replica",
+        "--volume-claim-template=data",
+        &format!("--service-account-dir={}", api.service_account_dir.display()),
+    ];
+    cluster.set_flags(&[&chart, extra].concat());
+}
+
+/// Starts these pods, each with a volume claim.
+fn start(cluster: &mut Cluster, api: &ApiServer, pods: impl IntoIterator<Item = usize>) {
+    for pod in pods {
+        api.create_claim(&cluster.members[pod].name);
+        cluster.spawn(pod);
+    }
+}
+
 /// Scales the voters up, and waits until all pods serve.
 async fn grow(cluster: &mut Cluster, api: &ApiServer, pods: Range<usize>) {
     api.set_scale("db", pods.end, pods.end);
-    pods.for_each(|pod| cluster.spawn(pod));
+    start(cluster, api, pods);
     cluster.await_ready().await;
 }
 
@@ -65,6 +82,15 @@ async fn await_members(cluster: &Cluster, voters: usize, replicas: usize) {
         (roles(cluster, 0).await? == expected).then_some(())
     })
     .await;
+}
+
+/// Waits until a pod without a cluster reports a problem that contains `text`, and returns it.
+async fn await_problem(cluster: &Cluster, pod: usize, text: &str) -> String {
+    wait_for(PATIENCE, text, || async {
+        let error = cluster.client(pod).get("key").await.err()?;
+        Some(error.message().to_string()).filter(|message| message.contains(text))
+    })
+    .await
 }
 
 async fn assert_has_value(cluster: &Cluster, pod: usize, value: &str) {
@@ -97,6 +123,15 @@ async fn voters_follow_the_replica_count_in_both_directions() {
     grow(&mut cluster, &api, 1..3).await;
     await_members(&cluster, 3, 0).await;
     assert_has_value(&cluster, 2, "second").await;
+    cluster
+        .await_logged(2, "deleted the data of a removed member")
+        .await;
+    assert!(
+        !cluster.members[2]
+            .data_dir()
+            .join("member/pontoon.old-1")
+            .exists()
+    );
 }
 
 async fn member_id(cluster: &Cluster, pod: usize) -> String {
@@ -108,7 +143,7 @@ async fn member_id(cluster: &Cluster, pod: usize) -> String {
 async fn dead_surplus_members_are_removed_and_rejoin_with_their_old_volumes() {
     let (mut cluster, api) = prepare().await;
     api.set_scale("db-replica", 1, 1);
-    cluster.spawn(REPLICA);
+    start(&mut cluster, &api, [REPLICA]);
     grow(&mut cluster, &api, 0..3).await;
     await_members(&cluster, 3, 1).await;
     cluster.client(REPLICA).put("key", "value").await.unwrap();
@@ -163,16 +198,9 @@ async fn cluster_that_was_scaled_to_zero_restarts_without_the_api_server() {
 async fn new_pod_reports_what_it_waits_for_and_follows_a_changed_count() {
     let (mut cluster, api) = prepare().await;
     cluster.spawn(0);
-    let await_status = async |cluster: &Cluster, text: &str| {
-        wait_for(PATIENCE, text, || async {
-            let error = cluster.client(0).get("key").await.err()?;
-            error.message().contains(text).then_some(())
-        })
-        .await
-    };
-    await_status(&cluster, "allow the service account to get statefulsets/scale").await;
+    await_problem(&cluster, 0, "allow the service account to get statefulsets/scale").await;
     api.set_scale("db", 3, 1);
-    await_status(&cluster, "waiting for db-1").await;
+    await_problem(&cluster, 0, "waiting for db-1").await;
     api.set_scale("db", 1, 1);
     await_members(&cluster, 1, 0).await;
 }

@@ -69,7 +69,7 @@ pub(super) const STARTUP: &[Other] = &[
         meaning: "This member's etcd data is not part of the new cluster.",
         cause: "The member was removed from etcd or never caught up, or a backup was restored on this member \
                 only.",
-        next: "To join the cluster, remove member/ from the data directory and start with --join. To restore \
+        next: "To join the cluster, move member/ out of the data directory and start with --join. To restore \
                a backup, restore it on all members.",
     },
     Other {
@@ -85,7 +85,7 @@ pub(super) const STARTUP: &[Other] = &[
         cause: "They were restored from different files, etcd's members had diverged, or too many data \
                 directories are empty.",
         next: "Choose one backup or member/snap/db, run pontoon snapshot restore with it on one member, and \
-               start the others with empty data directories.",
+               start the others with their data directories moved aside.",
     },
     Other {
         code: "two-members",

@@ -1,0 +1,187 @@
+//! Queries every place that may hold data, which gives [`decide`](crate::lifecycle::decision::decide) its input.
+
+use anyhow::bail;
+use futures::future::join_all;
+use pontoon_proto::pb::pontoon::peer;
+use pontoon_transport::root_cause::root_cause;
+
+use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
+use crate::lifecycle::decision::{Place, Report, Seed, Sought, Survey};
+use crate::raft::network::{ChannelKind, Peers, with_timeout};
+use crate::raft::peer_service::PeerInfo;
+use crate::raft::replica::Replica;
+
+/// A [`Place`] that has not been queried yet.
+#[derive(Debug, Clone)]
+pub struct Address {
+    pub name: String,
+    pub peer_urls: Vec<String>,
+    pub is_voter: bool,
+    pub may_have_data: bool,
+    pub recorded_cluster: u64,
+}
+
+impl Address {
+    /// A member about whose volume nothing is known.
+    pub fn new(name: String, peer_urls: Vec<String>, is_voter: bool) -> Address {
+        Address {
+            name,
+            peer_urls,
+            is_voter,
+            may_have_data: true,
+            recorded_cluster: 0,
+        }
+    }
+}
+
+/// Queries the addresses concurrently. Fails if the flags are wrong regardless of how the silent members would
+/// respond.
+pub async fn survey(
+    replica: &Replica,
+    config: &BootstrapConfig,
+    addresses: Vec<Address>,
+) -> anyhow::Result<Survey> {
+    let replies = join_all(addresses.iter().map(|address| query(replica, config, address))).await;
+    let mut survey = Survey::default();
+    for (address, reply) in addresses.into_iter().zip(replies) {
+        let report = match reply {
+            Ok((url, reply)) => {
+                check_name(config, &survey, &address, &url, &reply)?;
+                survey.obstacle = survey.obstacle.or(find_obstacle(replica, config, &url, &reply));
+                let journal = &replica.metrics().journal;
+                journal.set_member_names([(reply.member_id, reply.name.clone())]);
+                Ok(to_report(url, reply, config))
+            }
+            Err(problem) => Err(problem),
+        };
+        survey.places.push(Place {
+            name: address.name,
+            is_voter: address.is_voter,
+            may_have_data: address.may_have_data,
+            recorded_cluster: address.recorded_cluster,
+            report,
+        });
+    }
+    let me = &config.peer_info.name;
+    if config.is_discovered && !survey.reports().any(|report| report.name == *me) {
+        let urls = config.peer_urls.join(",");
+        survey.obstacle = Some(format!(
+            "no --discovery-srv record points to this member, which advertises {urls}"
+        ));
+    }
+    Ok(survey)
+}
+
+/// Returns the first URL of `address` that responds, and the response.
+async fn query(
+    replica: &Replica,
+    config: &BootstrapConfig,
+    address: &Address,
+) -> Result<(String, peer::IdentifyReply), String> {
+    let mut problem = String::new();
+    for url in &address.peer_urls {
+        let is_own = config.peer_urls.contains(url);
+        // A pod's own name may still resolve to the address of its predecessor.
+        if is_own && config.pod.is_some() {
+            return Ok((url.clone(), config.peer_info.reply(replica)));
+        }
+        match identify(replica.peers(), &config.peer_info, url).await {
+            // DNS may return an address that now belongs to another pod.
+            Ok(reply) if config.pod.is_some() && reply.name != address.name => {
+                problem = format!("{url}: this is {}", reply.name);
+            }
+            Ok(reply) => return Ok((url.clone(), reply)),
+            // A member always discovers itself. Its URL may be reachable only from other hosts, or only once it
+            // is serving.
+            Err(_) if is_own => return Ok((url.clone(), config.peer_info.reply(replica))),
+            Err(status) => problem = format!("{url}: {}", root_cause(&status)),
+        }
+    }
+    Err(problem)
+}
+
+/// A member of a cluster may have moved to another member's address. For any other member, the name must match.
+fn check_name(
+    config: &BootstrapConfig,
+    survey: &Survey,
+    address: &Address,
+    url: &str,
+    reply: &peer::IdentifyReply,
+) -> anyhow::Result<()> {
+    let name = &reply.name;
+    if config.is_discovered {
+        if let Some(other) = survey.reports().find(|report| report.name == *name) {
+            bail!(
+                "--name {name:?} is used by the members at both {} and {url}: give each member a unique name \
+                 and a single SRV record",
+                other.url
+            );
+        }
+    } else if *name != address.name && reply.cluster_id == 0 {
+        bail!(
+            "--initial-cluster lists {:?} at {url}, but the member there is {name:?}: give all members the \
+             same --initial-cluster",
+            address.name
+        );
+    }
+    Ok(())
+}
+
+/// Returns why no cluster can be created with the member that sent `reply`.
+fn find_obstacle(
+    replica: &Replica,
+    config: &BootstrapConfig,
+    url: &str,
+    reply: &peer::IdentifyReply,
+) -> Option<String> {
+    let me = &config.peer_info;
+    if reply.name == me.name && reply.member_id != replica.identity().member_id() {
+        Some(format!(
+            "another process responds at {url}, which this member advertises"
+        ))
+    } else if reply.initial_cluster != me.initial_cluster {
+        Some(format!(
+            "{} has a different --initial-cluster: give all members the same value",
+            reply.name
+        ))
+    } else {
+        None
+    }
+}
+
+fn to_report(url: String, reply: peer::IdentifyReply, config: &BootstrapConfig) -> Report {
+    let last = reply.position.and_then(|position| position.progress?.last);
+    let is_sought = reply.sought_by != 0 && !config.founding_wait.is_zero();
+    Report {
+        name: reply.name,
+        url,
+        member_id: reply.member_id,
+        cluster: reply.cluster_id,
+        has_quorum: !reply.lacks_quorum,
+        last_entry: last.map_or((0, 0), |last| (last.term, last.index)),
+        seed: match (reply.restored.is_empty(), reply.expects_restore) {
+            (false, _) => Seed::Backup(reply.restored),
+            (true, true) => Seed::Archive,
+            (true, false) => Seed::Empty,
+        },
+        earlier_cluster: reply.earlier_cluster_id,
+        sought: is_sought.then_some(Sought {
+            cluster: reply.sought_by,
+            by: match reply.sought_by_member.as_str() {
+                "" => "(unnamed)".to_string(),
+                name => name.to_string(),
+            },
+        }),
+    }
+}
+
+/// Requests the identity of the member at `url`. The request names no cluster, so it does not count as contact.
+pub async fn identify(peers: &Peers, me: &PeerInfo, url: &str) -> Result<peer::IdentifyReply, tonic::Status> {
+    let request = peer::IdentifyRequest {
+        token: me.token.clone(),
+        name: me.name.clone(),
+        ..Default::default()
+    };
+    let mut client = peers.client_at(url, ChannelKind::Control)?;
+    with_timeout(RESPONSE_TIMEOUT, client.identify(request)).await
+}

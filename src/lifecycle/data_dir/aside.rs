@@ -1,0 +1,183 @@
+//! Keeps the data of a pod's earlier members, which must not run again but may be the last copy.
+//!
+//! ```text
+//! member/pontoon/          the current member
+//! member/pontoon.old-1/    earlier members, unchanged; the highest number is the latest
+//! ```
+//!
+//! The directories are renamed only at startup, before any file in them is open. A recovery from old data is
+//! therefore recorded in that data's `member.toml` first, and finished by the next start.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+
+use super::durable_fs::{cannot_write, create_dir_durably, ignore_missing, sync_dir};
+use super::layout::{self, OWN_DIR};
+use super::member_file::{MemberFile, parse_id};
+use super::{DataDir, Recovery};
+
+/// Followed by a number.
+const PREFIX: &str = "pontoon.old-";
+
+/// A member that was set aside.
+pub struct OldMember {
+    pub path: PathBuf,
+    pub member_id: u64,
+    pub cluster_id: u64,
+    pub is_rolled_back: bool,
+    number: u64,
+    recovery: Recovery,
+}
+
+impl OldMember {
+    /// Deletes its files.
+    pub fn delete(&self) -> io::Result<()> {
+        layout::discard(&self.path)?;
+        std::fs::remove_dir_all(&self.path)
+    }
+}
+
+/// The members that were set aside in `--data-dir`, oldest first.
+pub fn list(root: &Path) -> anyhow::Result<Vec<OldMember>> {
+    let mut members = Vec::new();
+    for entry in std::fs::read_dir(root.join("member")).into_iter().flatten() {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str());
+        let number = name.and_then(|name| name.strip_prefix(PREFIX)?.parse().ok());
+        if let Some(number) = number.filter(|_| MemberFile::exists(&path)) {
+            let member = MemberFile::read(&path)?;
+            members.push(OldMember {
+                path,
+                member_id: parse_id(&member.member_id)?,
+                cluster_id: parse_id(&member.cluster_id)?,
+                is_rolled_back: member.rolled_back,
+                number,
+                recovery: member.recovery,
+            });
+        }
+    }
+    members.sort_by_key(|member| member.number);
+    Ok(members)
+}
+
+impl DataDir {
+    /// Moves the member's files aside, so that the next [`DataDir::open`] creates a new member. Returns their
+    /// new location.
+    pub fn set_aside(self) -> anyhow::Result<PathBuf> {
+        let number = list(&self.root)?.last().map_or(1, |latest| latest.number + 1);
+        let parent = self.root.join("member");
+        let aside = parent.join(format!("{PREFIX}{number}"));
+        let rename = || {
+            if self.path == self.root {
+                return move_top_level(&self.root, &aside);
+            }
+            // An interrupted deletion may have left a directory without a member.
+            ignore_missing(std::fs::remove_dir_all(&aside))?;
+            std::fs::rename(&self.path, &aside)?;
+            sync_dir(&parent)
+        };
+        rename().with_context(|| cannot_write(&self.root))?;
+        Ok(aside)
+    }
+
+    /// The latest member that was set aside, unless the current one has a cluster.
+    pub(super) fn newest_data(&self) -> anyhow::Result<Option<OldMember>> {
+        let has_cluster = self.member().has_cluster();
+        Ok(list(&self.root)?.pop().filter(|_| !has_cluster))
+    }
+}
+
+/// Moves a member that Pontoon 0.1.0 created.
+fn move_top_level(root: &Path, aside: &Path) -> io::Result<()> {
+    create_dir_durably(&root.join("member"))?;
+    create_dir_durably(aside)?;
+    // `member.toml` moves last, so that the next start completes an interrupted move.
+    for name in ["wal", "snapshots", "state", "running", "member.toml"] {
+        ignore_missing(std::fs::rename(root.join(name), aside.join(name)))?;
+        sync_dir(aside)?;
+        sync_dir(root)?;
+    }
+    ignore_missing(std::fs::remove_file(root.join("lock")))
+}
+
+/// If a recovery from the latest old member has begun, makes it the current member again.
+pub(super) fn finish_recovery(root: &Path) -> anyhow::Result<()> {
+    let Some(old) = list(root)?.pop().filter(|old| old.recovery == Recovery::Begun) else {
+        return Ok(());
+    };
+    let own = root.join(OWN_DIR);
+    if MemberFile::exists(&own) && MemberFile::read(&own)?.has_cluster() {
+        return Ok(());
+    }
+    let replace = || {
+        if own.exists() {
+            layout::discard(&own)?;
+            std::fs::remove_dir_all(&own)?;
+        }
+        std::fs::rename(&old.path, &own)?;
+        sync_dir(&root.join("member"))
+    };
+    replace().with_context(|| cannot_write(root))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Opens a member of cluster 5 that has a log segment.
+    fn open_member(root: &Path, wal_dir: Option<&Path>) -> DataDir {
+        let data_dir = DataDir::open(root, "db-0", wal_dir).unwrap();
+        data_dir.persist_cluster_id()(5).unwrap();
+        data_dir.mark_opened().unwrap();
+        let id = data_dir.member_id().unwrap();
+        std::fs::write(data_dir.join("wal/1.wal"), id.to_string()).unwrap();
+        data_dir
+    }
+
+    fn assert_has_own_log(dir: &Path, member_id: u64) {
+        let log = std::fs::read_to_string(dir.join("wal/1.wal")).unwrap();
+        assert_eq!(log, member_id.to_string());
+    }
+
+    #[test]
+    fn old_members_keep_their_logs_until_they_are_deleted_or_recovered() {
+        for has_wal_dir in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path().join("data");
+            let wal_dir = has_wal_dir.then(|| dir.path().join("log"));
+            for _ in 0..3 {
+                open_member(&root, wal_dir.as_deref()).set_aside().unwrap();
+            }
+            drop(DataDir::open(&root, "db-0", wal_dir.as_deref()).unwrap());
+            let [first, second, third] = <[_; 3]>::try_from(list(&root).unwrap()).ok().unwrap();
+            assert_has_own_log(&first.path, first.member_id);
+
+            first.delete().unwrap();
+            let mut file = MemberFile::read(&third.path).unwrap();
+            file.set_recovery(6, Recovery::Begun, &third.path).unwrap();
+            let recovered = DataDir::open(&root, "db-0", wal_dir.as_deref()).unwrap();
+            assert_eq!(recovered.cluster_id().unwrap(), 6);
+            assert_has_own_log(recovered.path(), third.member_id);
+            assert_has_own_log(&second.path, second.member_id);
+            assert_eq!(list(&root).unwrap().len(), 1);
+        }
+    }
+
+    #[test]
+    fn member_in_the_layout_of_0_1_0_is_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        let own = open_member(dir.path(), None).path().to_path_buf();
+        let data_dir = DataDir::open(&own, "db-0", None).unwrap();
+        let id = data_dir.member_id().unwrap();
+        assert_eq!(data_dir.path(), own);
+
+        assert_has_own_log(&data_dir.set_aside().unwrap(), id);
+        assert_eq!(
+            DataDir::open(&own, "db-0", None).unwrap().cluster_id().unwrap(),
+            0
+        );
+        assert_eq!(list(&own).unwrap()[0].member_id, id);
+    }
+}
