@@ -73,6 +73,7 @@ restore:
   cluster: cdf818194e3a8c32
   s3: {region: eu-west-2, endpoint: "http://127.0.0.1:9001", credentialsSecret: restore-s3, instanceCredentials: true}
   keySecret: {name: restore-key, key: previous}
+recover: orders-1/cdf818194e3a8c32
 serviceAccount: {annotations: {member: annotated}}
 podAnnotations: {pod: annotated}
 podLabels: {pod: labeled}

@@ -91,6 +91,8 @@ class Chart(unittest.TestCase):
             ({"archiver": {"location": "bucket/prefix"}}, "location"),
             ({"archiver": {"enabled": True, "location": "s3://a"}, "tls": client_tls}, "set archiver.tlsSecretName"),
             ({"restore": {"location": "s3://a", "at": "yesterday"}}, "yesterday"),
+            ({"recover": "pontoon-0"}, "recover"),
+            ({"recover": "other-0/1f"}, "recover names no pod of this release"),
             ({"restore": {"at": "2026-12-20T09:14:00Z"}}, "set restore.location"),
             ({"monitoring": {"prometheusRule": {"enabled": True}}}, "set monitoring.podMonitor.enabled"),
             ({"monitoring": {"podMonitor": {"enabled": True}, "prometheusRule": unknown_alert}}, "unknown alerts: X"),
@@ -124,7 +126,7 @@ class Chart(unittest.TestCase):
             self.assertEqual(small, large)
 
     def test_releases_share_no_name_and_select_only_their_own_pods(self) -> None:
-        values = {**CERT_MANAGER, "fullnameOverride": ""}
+        values = {**CERT_MANAGER, "fullnameOverride": "", "recover": ""}
         first, second = render(values, "first"), render(values, "second")
         self.assertEqual(first.keys() & second.keys(), set())
         for name, item in first.items():

@@ -146,6 +146,10 @@ restore:
     instanceCredentials: false
   keySecret: {name: "", key: key}
 
+# POD/CLUSTER, as the pods log it after the loss of a majority. If that cluster has no quorum, the store continues from
+# that pod's volume. The recovered cluster has a new ID, so the value can stay set.
+recover: ""
+
 # The remaining values apply to the members' pods. The security contexts also apply to the archiver.
 serviceAccount:
   annotations: {}
@@ -157,7 +161,8 @@ extraVolumeMounts: []
 
 # A rolling update replaces the next pod only after the previous one has stayed ready for this long.
 minReadySeconds: 10
-# On a scale-down, a surplus pod keeps running until the leader has removed its member.
+# A terminating pod keeps running for up to this long while the quorum depends on it, or until the leader has removed
+# its member in a scale-down.
 terminationGracePeriodSeconds: 120
 
 podSecurityContext:

@@ -100,10 +100,16 @@ containers:
       - --restore-instance-credentials
       {{- end }}
       {{- end }}
+      {{- with $values.recover }}
+      - --recover={{ . }}
+      {{- end }}
       {{- include "pontoon.flags" $values.settings | indent 6 }}
     env:
       - name: POD_NAME
         valueFrom: {fieldRef: {fieldPath: metadata.name}}
+      {{- /* These are not flags, so that the image of 0.2.0 still starts. */}}
+      - {name: PONTOON_VOLUME_CLAIM_TEMPLATE, value: data}
+      - {name: PONTOON_TERMINATION_GRACE_PERIOD, value: "{{ int $values.terminationGracePeriodSeconds }}"}
       {{- /* For `kubectl exec POD -- pontoon ...`. */}}
       {{- if $values.tls.client.enabled }}
       - {name: PONTOONCTL_ENDPOINTS, value: "https://localhost:2379"}

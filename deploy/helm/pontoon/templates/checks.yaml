@@ -45,3 +45,9 @@
 {{- if and .Values.monitoring.prometheusRule.enabled (not .Values.monitoring.podMonitor.enabled) }}
 {{- fail "the alerts select the job of the PodMonitor: set monitoring.podMonitor.enabled" }}
 {{- end }}
+
+{{- with .Values.recover }}
+{{- if not (regexMatch (printf "^%s(-replica)?-[0-9]+/" $name) .) }}
+{{- fail (printf "recover names no pod of this release: set it as the pods log it, such as %s-0/8e9e05c52164694d" $name) }}
+{{- end }}
+{{- end }}

@@ -20,6 +20,17 @@ rules:
     resources: [statefulsets/scale]
     resourceNames: [{{ $name }}, {{ $name }}-replica]
     verbs: [get]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    verbs: [list]
+  {{- /* Each voter records the cluster on its claim. `kubectl scale` must work, so this covers the most voters. */}}
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    resourceNames:
+      {{- range until 9 }}
+      - data-{{ $name }}-{{ . }}
+      {{- end }}
+    verbs: [patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -19,7 +19,8 @@ spec:
   serviceName: {{ $name }}-peers
   {{- /* No voter of a new store becomes ready until all of them are running. */}}
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  {{- /* Without rollingUpdate, the controller recreates a deleted pod with the old values during an update. */}}
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
   minReadySeconds: {{ int $values.minReadySeconds }}
   {{- /* A read replica's volume is only a copy. The voters' volumes outlive a scale to 0 and an uninstall. */}}
   {{- $retention := ternary "Retain" "Delete" $isVoter }}
