@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 from cluster import API_SERVER_ENV, LOGS
@@ -41,8 +42,11 @@ def save_diagnostics() -> None:
 class Release:
     """`name` must contain "pontoon", so that it is also the name of the voters' StatefulSet."""
 
-    def __init__(self, name: str, values: dict[str, Any], client_flags: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, name: str, values: dict[str, Any], client_flags: tuple[str, ...] = (), chart: Path = CHART
+    ) -> None:
         self.name = name
+        self.chart = chart
         self.values: dict[str, Any] = {"voters": 3, "readReplicas": 0, **TEST_VALUES}
         self.client_flags = client_flags
         self.upgrade(values)
@@ -50,7 +54,7 @@ class Release:
     def upgrade(self, values: dict[str, Any], *flags: str) -> None:
         """Replaces top-level values, and returns without waiting for the pods."""
         self.values.update(values)
-        command = ["helm", "upgrade", "--install", "--namespace", NAMESPACE, self.name, str(CHART), "--values=-"]
+        command = ["helm", "upgrade", "--install", "--namespace", NAMESPACE, self.name, str(self.chart), "--values=-"]
         run(*command, *flags, stdin=json.dumps(self.values))
 
     def uninstall(self) -> None:

@@ -8,12 +8,29 @@ import functools
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
+import disasters
 import scenarios
 from cluster import LOGS
 from commands import Failure
 from random_steps import random_steps_lose_no_write
 from release import create_namespace, save_diagnostics
+
+# The tests mostly wait for pods, and each has its own releases.
+CONCURRENT_TESTS = 3
+
+
+def passes(name: str, test: Callable[[], None], seed: int) -> bool:
+    started = time.monotonic()
+    try:
+        test()
+    except Failure as failure:
+        print(f"\n{name} FAILED: {failure}\nSee the logs in {LOGS}. To repeat: just test-kubernetes {seed} {name}")
+        save_diagnostics()
+        return False
+    print(f"{name} passed in {time.monotonic() - started:.0f} s", flush=True)
+    return True
 
 
 def main() -> int:
@@ -28,6 +45,10 @@ def main() -> int:
         scenarios.data_survives_a_stop_and_a_reinstall,
         scenarios.members_restart_without_the_api_server,
         scenarios.chart_adopts_the_volumes_of_the_old_manifests,
+        disasters.kept_volumes_survive_the_loss_of_the_last_voter,
+        disasters.lost_majority_is_recovered_once,
+        disasters.clone_waits_until_it_is_adopted,
+        disasters.release_of_the_previous_chart_upgrades,
     ]
     tests: dict[str, Callable[[], None]] = {
         random_steps_lose_no_write.__name__: functools.partial(random_steps_lose_no_write, options.seed),
@@ -39,17 +60,9 @@ def main() -> int:
 
     print(f"seed {options.seed}")
     create_namespace()
-    for name in selected:
-        print(name, flush=True)
-        started = time.monotonic()
-        try:
-            tests[name]()
-        except Failure as failure:
-            save_diagnostics()
-            print(f"\nFAILED: {failure}\nSee the logs in {LOGS}. To repeat: just test-kubernetes {options.seed} {name}")
-            return 1
-        print(f"  passed in {time.monotonic() - started:.0f} s", flush=True)
-    return 0
+    with ThreadPoolExecutor(CONCURRENT_TESTS) as pool:
+        results = list(pool.map(lambda name: passes(name, tests[name], options.seed), selected))
+    return 0 if all(results) else 1
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from typing import Any
 import certificates
 from cluster import API_SERVER_ENV, NODE_ADDRESS, STATE, start
 from commands import CHART, ROOT, Failure, expect, run, wait_for
+from disasters import await_log, lose_volumes
 from release import NAMESPACE, Release, kubectl
 
 # The last release that had plain manifests.
@@ -99,6 +100,14 @@ def secured_store_is_archived_and_restored() -> None:
     release.uninstall()
 
     restored = Release("pontoon-restored", {**security, "restore": archive}, login)
+    restored.wait_until_healthy()
+    restored.expect_value("key", "archived")
+
+    # The archive is also restored if the volumes are lost one after another.
+    restored.pontoon("put", "key", "lost")
+    lose_volumes(*restored.voters()[:2])
+    await_log(restored.voters()[0], "has no quorum")
+    lose_volumes(restored.voters()[2])
     restored.wait_until_healthy()
     restored.expect_value("key", "archived")
 
