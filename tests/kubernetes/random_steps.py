@@ -108,7 +108,7 @@ def random_steps_lose_no_write(seed: int) -> None:
     to_replicas = Writer("replicas/", release.address("-replica"))
     for number, step in enumerate(plan(seed), 1):
         action = f"{step.action.name.lower().replace('_', ' ')} {release.name + step.victim if step.victim else ''}"
-        print(f"  {number:2}. {action:38} voters={step.voters} replicas={step.replicas}", end="", flush=True)
+        print(f"  {number:2}. {action:38} voters={step.voters} replicas={step.replicas}", flush=True)
         started, to_voters.longest_gap = time.monotonic(), 0
         perform(release, step)
         to_voters.wait_for_progress()
@@ -117,7 +117,7 @@ def random_steps_lose_no_write(seed: int) -> None:
         for pod in release.voters() + release.replicas():
             to_voters.check(release, pod)
             to_replicas.check(release, pod)
-        print(f"  {time.monotonic() - started:3.0f} s, longest gap between writes {to_voters.longest_gap:.1f} s")
+        print(f"      {time.monotonic() - started:.0f} s, longest gap between writes {to_voters.longest_gap:.1f} s")
     for writer in [to_voters, to_replicas]:
         writer.stop()
         writer.check(release, release.voters()[0])
