@@ -10,11 +10,12 @@ from cluster import API_SERVER_ENV, LOGS
 from commands import CHART, Failure, expect, run, wait_for
 
 NAMESPACE = "stores"
-# Many pods must fit on one small node, and rolling updates proceed as fast as readiness allows.
+# Many pods must fit on one small node, and rolling updates proceed as fast as readiness allows. The CPU request
+# is also a pod's scheduling weight, so a smaller one would starve it while the test runs kubectl.
 TEST_VALUES = {
     "image": {"tag": "a"},
     "extraEnv": API_SERVER_ENV,
-    "resources": {"requests": {"cpu": "10m", "memory": "64Mi"}},
+    "resources": {"requests": {"cpu": "50m", "memory": "64Mi"}},
     "minReadySeconds": 0,
 }
 

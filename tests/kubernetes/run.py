@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import argparse
 import functools
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -59,6 +60,8 @@ def main() -> int:
         parser.error(f"--filter matches none of: {', '.join(tests)}")
 
     print(f"seed {options.seed}")
+    # Polling with kubectl must not take CPU time from the pods.
+    os.nice(5)
     create_namespace()
     with ThreadPoolExecutor(CONCURRENT_TESTS) as pool:
         results = list(pool.map(lambda name: passes(name, tests[name], options.seed), selected))
