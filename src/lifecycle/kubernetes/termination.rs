@@ -139,7 +139,8 @@ mod tests {
     #[test]
     fn voter_waits_only_if_that_can_keep_a_quorum() {
         // Member 1 terminates. The columns are the voters, the others that run, and those that stay.
-        let cases: [(Cause, u64, &[u64], &[u64], bool); 11] = [
+        type Ids = &'static [u64];
+        let cases: [(Cause, u64, Ids, Ids, bool); 11] = [
             (Cause::Restart, 3, &[2, 3], &[2, 3], false),
             (Cause::Restart, 3, &[2], &[2], true),
             (Cause::Restart, 3, &[2, 3], &[2], true),
