@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use pontoon_proto::pb::pontoon::command::SetMember;
+use pontoon_proto::pb::pontoon::peer::LogId;
 use pontoon_transport::tls::ClientTls;
 
 use super::bootstrap::BootstrapConfig;
-use super::data_dir::{DataDir, RestoreOrigin, aside};
+use super::data_dir::{DataDir, RestoreOrigin, aside, force_new_cluster};
 use super::environment::Environment;
 use super::kubernetes::Pod;
 use super::listen::certificates::Certificates;
@@ -243,10 +244,9 @@ pub fn bootstrap_config(
         Some(pod) => pod.voter_pods(1),
         None => config.initial_cluster.clone(),
     };
-    let set_aside = aside::list(&config.data_dir)?.pop();
-    let earlier_cluster_id = set_aside
-        .filter(|_| pod.is_some())
-        .map_or(0, |old| old.cluster_id);
+    let set_aside = aside::list(&config.data_dir)?.pop().filter(|_| pod.is_some());
+    let earlier_cluster_id = set_aside.as_ref().map_or(0, |old| old.cluster_id);
+    let earlier_last_entry = set_aside.and_then(|old| force_new_cluster::last_entry(&old.path));
     let peer_info = PeerInfo {
         name: config.name.clone(),
         token: config.initial_cluster_token.clone(),
@@ -258,6 +258,11 @@ pub fn bootstrap_config(
         feature_level,
         expects_restore: config.restore_from.is_some(),
         earlier_cluster_id: Arc::new(earlier_cluster_id.into()),
+        earlier_last_entry: earlier_last_entry.map(|(term, index)| LogId {
+            term,
+            leader: 0,
+            index,
+        }),
         is_leaving: Arc::default(),
     };
     let restored = data_dir.pending_restore();

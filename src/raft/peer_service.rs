@@ -48,6 +48,8 @@ pub struct PeerInfo {
     pub expects_restore: bool,
     /// A cluster that existed before it had one, or 0. Shared by all clones.
     pub earlier_cluster_id: Arc<AtomicU64>,
+    /// The last entry of that cluster's data, if it has set that aside.
+    pub earlier_last_entry: Option<peer::LogId>,
     /// Whether it is about to shut down. Shared by all clones.
     pub is_leaving: Arc<AtomicBool>,
 }
@@ -56,6 +58,10 @@ impl PeerInfo {
     /// Builds the `Identify` response.
     pub fn reply(&self, replica: &Replica) -> peer::IdentifyReply {
         let identity = replica.identity();
+        let membership = replica.membership_status();
+        let has_data = membership.nodes.contains_key(&identity.member_id());
+        let last_entry = replica.log().last_log_id().ok().flatten().filter(|_| has_data);
+        let voter_sets = membership.voter_sets.into_iter().map(Vec::from_iter);
         let contact = identity.foreign_cluster().unwrap_or_default();
         peer::IdentifyReply {
             removed: false,
@@ -74,6 +80,9 @@ impl PeerInfo {
             earlier_cluster_id: self.earlier_cluster_id.load(Ordering::SeqCst),
             expects_restore: self.expects_restore,
             is_leaving: self.is_leaving.load(Ordering::SeqCst),
+            last_entry: last_entry.as_ref().map(to_wire_log_id),
+            earlier_last_entry: self.earlier_last_entry,
+            voter_sets: voter_sets.map(|ids| peer::VoterSet { ids }).collect(),
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Queries every place that may hold data, which gives [`decide`](crate::lifecycle::decision::decide) its input.
 
+use std::collections::BTreeSet;
+
 use anyhow::bail;
 use futures::future::join_all;
 use pontoon_proto::pb::pontoon::peer;
@@ -42,6 +44,12 @@ pub async fn survey(
     addresses: Vec<Address>,
 ) -> anyhow::Result<Survey> {
     let replies = join_all(addresses.iter().map(|address| query(replica, config, address))).await;
+    let responding = BTreeSet::from_iter(
+        replies
+            .iter()
+            .flatten()
+            .map(|(_, reply)| (reply.cluster_id, reply.member_id)),
+    );
     let mut survey = Survey::default();
     for (address, reply) in addresses.into_iter().zip(replies) {
         let report = match reply {
@@ -50,7 +58,7 @@ pub async fn survey(
                 survey.obstacle = survey.obstacle.or(find_obstacle(replica, config, &url, &reply));
                 let journal = &replica.metrics().journal;
                 journal.set_member_names([(reply.member_id, reply.name.clone())]);
-                Ok(to_report(url, reply, config))
+                Ok(to_report(url, reply, &responding, config))
             }
             Err(problem) => Err(problem),
         };
@@ -149,8 +157,19 @@ fn find_obstacle(
     }
 }
 
-fn to_report(url: String, reply: peer::IdentifyReply, config: &BootstrapConfig) -> Report {
-    let last = reply.position.and_then(|position| position.progress?.last);
+/// `responding` has the cluster id and member id of each member that responded.
+fn to_report(
+    url: String,
+    reply: peer::IdentifyReply,
+    responding: &BTreeSet<(u64, u64)>,
+    config: &BootstrapConfig,
+) -> Report {
+    let is_majority = |set: &peer::VoterSet| {
+        let responds = |id: &&u64| responding.contains(&(reply.cluster_id, **id));
+        2 * set.ids.iter().filter(responds).count() > set.ids.len()
+    };
+    let quorum_responds = !reply.voter_sets.is_empty() && reply.voter_sets.iter().all(is_majority);
+    let position = |entry: peer::LogId| (entry.term, entry.index);
     let is_sought = reply.sought_by != 0 && !config.founding_wait.is_zero();
     Report {
         name: reply.name,
@@ -158,7 +177,9 @@ fn to_report(url: String, reply: peer::IdentifyReply, config: &BootstrapConfig) 
         member_id: reply.member_id,
         cluster: reply.cluster_id,
         has_quorum: !reply.lacks_quorum,
-        last_entry: last.map_or((0, 0), |last| (last.term, last.index)),
+        quorum_responds,
+        last_entry: reply.last_entry.map(position),
+        earlier_last_entry: reply.earlier_last_entry.map(position),
         seed: match (reply.restored.is_empty(), reply.expects_restore) {
             (false, _) => Seed::Backup(reply.restored),
             (true, true) => Seed::Archive,

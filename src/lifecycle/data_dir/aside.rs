@@ -66,27 +66,26 @@ impl DataDir {
     /// Moves the member's files aside, so that the next [`DataDir::open`] creates a new member. Returns their
     /// new location.
     pub fn set_aside(self) -> anyhow::Result<PathBuf> {
-        let number = list(&self.root)?.last().map_or(1, |latest| latest.number + 1);
-        let parent = self.root.join("member");
-        let aside = parent.join(format!("{PREFIX}{number}"));
-        let rename = || {
-            if self.path == self.root {
-                return move_top_level(&self.root, &aside);
-            }
-            // An interrupted deletion may have left a directory without a member.
-            ignore_missing(std::fs::remove_dir_all(&aside))?;
-            std::fs::rename(&self.path, &aside)?;
-            sync_dir(&parent)
+        let aside = next_path(&self.root, &list(&self.root)?);
+        let moved = if self.path == self.root {
+            move_top_level(&self.root, &aside)
+        } else {
+            rename_aside(&self.path, &aside).and_then(|()| sync_dir(&self.root.join("member")))
         };
-        rename().with_context(|| cannot_write(&self.root))?;
+        moved.with_context(|| cannot_write(&self.root))?;
         Ok(aside)
     }
+}
 
-    /// The latest member that was set aside, unless the current one has a cluster.
-    pub(super) fn newest_data(&self) -> anyhow::Result<Option<OldMember>> {
-        let has_cluster = self.member().has_cluster();
-        Ok(list(&self.root)?.pop().filter(|_| !has_cluster))
-    }
+fn next_path(root: &Path, members: &[OldMember]) -> PathBuf {
+    let number = members.last().map_or(1, |latest| latest.number + 1);
+    root.join("member").join(format!("{PREFIX}{number}"))
+}
+
+fn rename_aside(own: &Path, aside: &Path) -> io::Result<()> {
+    // An interrupted deletion may have left a directory without a member.
+    ignore_missing(std::fs::remove_dir_all(aside))?;
+    std::fs::rename(own, aside)
 }
 
 /// Moves a member that Pontoon 0.1.0 created.
@@ -102,17 +101,18 @@ fn move_top_level(root: &Path, aside: &Path) -> io::Result<()> {
     ignore_missing(std::fs::remove_file(root.join("lock")))
 }
 
-/// If a recovery from the latest old member has begun, makes it the current member again.
+/// If a recovery from an old member has begun, makes it the current member again.
 pub(super) fn finish_recovery(root: &Path) -> anyhow::Result<()> {
-    let Some(old) = list(root)?.pop().filter(|old| old.recovery == Recovery::Begun) else {
+    let members = list(root)?;
+    let Some(old) = members.iter().find(|old| old.recovery == Recovery::Begun) else {
         return Ok(());
     };
     let own = root.join(OWN_DIR);
-    if MemberFile::exists(&own) && MemberFile::read(&own)?.has_cluster() {
-        return Ok(());
-    }
+    let has_cluster = MemberFile::exists(&own) && MemberFile::read(&own)?.has_cluster();
     let replace = || {
-        if own.exists() {
+        if has_cluster {
+            rename_aside(&own, &next_path(root, &members))?;
+        } else if own.exists() {
             layout::discard(&own)?;
             std::fs::remove_dir_all(&own)?;
         }

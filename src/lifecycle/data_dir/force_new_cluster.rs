@@ -9,14 +9,15 @@
 //! `serve --force-new-cluster` does this only once per directory. Otherwise, if the flag were left in a unit
 //! file, a later start would evict the members that have joined since. `pontoon recover` handles any later
 //! loss of quorum. That command also accepts a member that was removed from its cluster, which the flag
-//! rejects so that a removed member cannot return by mistake. If a pod has set its data aside and has no
-//! cluster, the command and `--recover` use that data.
+//! rejects so that a removed member cannot return by mistake. If a pod has set data aside and has not caught
+//! up since, the command and `--recover` use that data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
 
+use super::aside::OldMember;
 use super::member_file::{MemberFile, parse_id};
 use super::{DataDir, Recovery, aside};
 use crate::raft::force_new_cluster::{LogSummary, MemberStorage, force_single_voter, inspect};
@@ -123,10 +124,22 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
     Ok(cluster_id)
 }
 
-/// The directory of the member to recover.
+/// The term and index of the last entry of the member in `dir`, or `None` if it cannot be recovered.
+pub fn last_entry(dir: &Path) -> Option<(u64, u64)> {
+    let disk = disk(dir, Arc::new(ReadOnlyFs)).ok()?;
+    let found = inspect(&disk).ok()?;
+    found.last.filter(|_| found.members.contains_key(&disk.member_id))
+}
+
+/// The directory to recover: the member's own, unless the data that it last set aside is newer.
 fn newest_data(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
-    let old = data_dir.newest_data()?;
-    Ok(old.map_or_else(|| data_dir.path().to_path_buf(), |old| old.path))
+    let own = data_dir.path();
+    let cluster_id = data_dir.cluster_id()?;
+    let is_newer = |old: &OldMember| {
+        cluster_id == 0 || cluster_id == old.cluster_id && last_entry(&old.path) > last_entry(own)
+    };
+    let old = aside::list(&data_dir.root)?.pop().filter(is_newer);
+    Ok(old.map_or_else(|| own.to_path_buf(), |old| old.path))
 }
 
 fn disk(dir: &Path, fs: Arc<dyn Fs>) -> anyhow::Result<MemberStorage> {

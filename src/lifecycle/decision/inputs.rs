@@ -36,7 +36,7 @@ pub enum Data {
     Bootstrapping(u64),
     Member {
         cluster: u64,
-        /// Whether it has contact with a quorum, or enough voters respond to form one.
+        /// Whether it has contact with a quorum.
         has_quorum: bool,
     },
     /// Its cluster removed it.
@@ -59,6 +59,10 @@ pub struct Volume {
 pub struct Aside {
     pub cluster: u64,
     pub is_rolled_back: bool,
+    /// Whether the current state records the removal of its member.
+    pub is_removed: bool,
+    /// Whether the current log contradicts its last entry, as it does after a rollback of all voters.
+    pub is_contradicted: bool,
 }
 
 /// The result of one round of queries.
@@ -101,11 +105,15 @@ pub struct Report {
     pub cluster: u64,
     /// Whether it has contact with a quorum of `cluster`.
     pub has_quorum: bool,
-    /// The term and index of its last entry.
-    pub last_entry: (u64, u64),
+    /// Whether the voters in its membership that responded form a quorum.
+    pub quorum_responds: bool,
+    /// The term and index of its last entry, or `None` if it has nothing to recover.
+    pub last_entry: Option<(u64, u64)>,
     pub seed: Seed,
     /// The cluster of the data that a pod last set aside, or one that another kind of member has seen.
     pub earlier_cluster: u64,
+    /// The last entry of the data that was set aside.
+    pub earlier_last_entry: Option<(u64, u64)>,
     pub sought: Option<Sought>,
 }
 
@@ -116,6 +124,16 @@ impl Report {
         } else {
             self.cluster
         }
+    }
+
+    /// The last entry that a recovery of `cluster` from this member's volume would keep.
+    pub(super) fn recoverable(&self, cluster: u64) -> Option<(u64, u64)> {
+        let earlier = self
+            .earlier_last_entry
+            .filter(|_| self.earlier_cluster == cluster);
+        self.last_entry
+            .max(earlier)
+            .filter(|_| self.newest_cluster() == cluster)
     }
 
     pub(super) fn volume(&self) -> Volume {
@@ -174,10 +192,22 @@ impl Survey {
         other.map(Report::volume)
     }
 
-    /// The member whose log is the most up to date.
-    pub(super) fn newest_member(&self) -> Option<Volume> {
-        let members = self.reports().filter(|report| report.cluster != 0);
-        members.max_by_key(|report| report.last_entry).map(Report::volume)
+    /// The volume with the most up-to-date data of `cluster`.
+    pub(super) fn newest_volume(&self, cluster: u64) -> Option<Volume> {
+        let copies = self
+            .reports()
+            .filter(|report| report.recoverable(cluster).is_some());
+        copies
+            .max_by_key(|report| report.recoverable(cluster))
+            .map(Report::volume)
+    }
+
+    /// Whether enough voters of `cluster` responded to elect a leader. Only the newest log can win an election,
+    /// so its membership counts.
+    pub(super) fn can_elect(&self, cluster: u64) -> bool {
+        let members = self.reports().filter(|report| report.cluster == cluster);
+        let newest = members.max_by_key(|report| report.last_entry);
+        newest.is_some_and(|report| report.quorum_responds)
     }
 
     /// Whether more than half of the voters' places responded as members of `cluster`.

@@ -75,15 +75,15 @@ pub fn decide(me: &Member, survey: &Survey) -> Decision {
     decision.unwrap_or_else(Decision::Wait)
 }
 
-/// Whether a member that has caught up with `cluster` may delete data that it set aside. `is_removed` is whether
-/// its state records the removal of the old member: a log with that removal has every entry that the old member
-/// had committed. After a rollback the two histories may have diverged, so that proves nothing.
-pub fn may_delete(aside: &Aside, cluster: u64, is_removed: bool) -> bool {
-    aside.cluster == cluster && is_removed && !aside.is_rolled_back
+/// Whether a member that has caught up with `cluster` may delete data that it set aside. A log that removes the
+/// old member has every entry that this member had committed, unless a rollback made the histories diverge.
+pub fn may_delete(aside: &Aside, cluster: u64) -> bool {
+    aside.cluster == cluster && aside.is_removed && !aside.is_rolled_back && !aside.is_contradicted
 }
 
 /// The decision for a member of `cluster`.
 fn resume(me: &Member, cluster: u64, has_quorum: bool, survey: &Survey) -> Result<Decision, Wait> {
+    let has_quorum = has_quorum || survey.can_elect(cluster);
     if let Some(other) = survey.member_outside(cluster) {
         let is_other_serving = survey.serving().any(|report| report.cluster != cluster);
         if is_other_serving && !has_quorum && me.recovers(cluster) {
@@ -97,10 +97,16 @@ fn resume(me: &Member, cluster: u64, has_quorum: bool, survey: &Survey) -> Resul
     if has_quorum || survey.serving().next().is_some() {
         return Ok(Decision::Resume);
     }
-    recover(me, survey).unwrap_or_else(|| {
-        let survivor = survey.newest_member().unwrap_or_else(|| me.volume(cluster));
-        Err(Wait::NoQuorum(survivor))
-    })
+    recover(me, survey).unwrap_or_else(|| Err(without_quorum(cluster, survey)))
+}
+
+/// The reason for waiting, if no member of `cluster` has a quorum.
+fn without_quorum(cluster: u64, survey: &Survey) -> Wait {
+    match survey.newest_volume(cluster) {
+        _ if survey.can_elect(cluster) => Wait::Election(cluster),
+        Some(survivor) => Wait::NoQuorum(survivor),
+        None => Wait::NoData(cluster),
+    }
 }
 
 /// The decision for an empty member, if a cluster has a quorum.
@@ -124,8 +130,8 @@ fn join(me: &Member, survey: &Survey) -> Option<Result<Decision, Wait>> {
 /// The decision if `--recover` names data that is present. No cluster has a quorum.
 fn recover(me: &Member, survey: &Survey) -> Option<Result<Decision, Wait>> {
     let target = me.recover.as_ref()?;
-    let report = survey.report(&target.name)?;
-    if report.newest_cluster() != target.cluster {
+    survey.report(&target.name)?.recoverable(target.cluster)?;
+    if survey.can_elect(target.cluster) {
         return None;
     }
     Some(if let Some(other) = survey.member_outside(target.cluster) {
@@ -146,7 +152,7 @@ fn create(me: &Member, mine: u64, survey: &Survey) -> Result<Decision, Wait> {
     }
     match survey.member_outside(mine) {
         Some(other) if mine != 0 => return Err(Wait::TwoClusters(me.volume(mine), other)),
-        Some(other) => return Err(Wait::NoQuorum(survey.newest_member().unwrap_or(other))),
+        Some(other) => return Err(without_quorum(other.cluster, survey)),
         None => {}
     }
     check_initial_members(survey)?;
@@ -194,10 +200,11 @@ fn check_volumes(survey: &Survey) -> Result<(), Wait> {
 fn check_no_earlier_cluster(survey: &Survey, mine: u64) -> Result<(), Wait> {
     let is_earlier = |cluster| cluster != 0 && cluster != mine;
     if let Some(report) = survey.reports().find(|report| is_earlier(report.earlier_cluster)) {
-        return Err(Wait::EarlierData(Volume {
+        let newest = survey.newest_volume(report.earlier_cluster);
+        return Err(Wait::EarlierData(newest.unwrap_or_else(|| Volume {
             name: report.name.clone(),
             cluster: report.earlier_cluster,
-        }));
+        })));
     }
     match survey
         .places

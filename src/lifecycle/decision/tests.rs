@@ -25,6 +25,20 @@ fn with_backup(hash: &str, report: Report) -> Report {
     }
 }
 
+fn survey(reports: impl IntoIterator<Item = Report>) -> Survey {
+    let place = |report: Report| Place {
+        name: report.name.clone(),
+        is_voter: true,
+        may_have_data: true,
+        recorded_cluster: 0,
+        report: Ok(report),
+    };
+    Survey {
+        places: reports.into_iter().map(place).collect(),
+        obstacle: None,
+    }
+}
+
 /// The decision of member `b`, or the reason for its wait.
 fn outcome(data: Data, reports: impl IntoIterator<Item = Report>) -> String {
     let me = Member {
@@ -33,18 +47,7 @@ fn outcome(data: Data, reports: impl IntoIterator<Item = Report>) -> String {
         is_pod: false,
         recover: None,
     };
-    let place = |report: Report| Place {
-        name: report.name.clone(),
-        is_voter: true,
-        may_have_data: true,
-        recorded_cluster: 0,
-        report: Ok(report),
-    };
-    let survey = Survey {
-        places: reports.into_iter().map(place).collect(),
-        obstacle: None,
-    };
-    match decide(&me, &survey) {
+    match decide(&me, &survey(reports)) {
         Decision::Wait(wait) => wait.describe(false),
         decision => format!("{decision:?}"),
     }
@@ -105,13 +108,60 @@ fn interrupted_bootstrap_continues_unless_another_cluster_claimed_a_member() {
 }
 
 #[test]
-fn advice_names_the_survivor_with_the_newest_entry() {
+fn advice_names_the_volume_with_the_newest_entry() {
     let at = |name, last_entry| Report {
         last_entry,
         ..member_of(name, 5, false)
     };
-    let reports = [report("b"), at("c", (2, 9)), at("d", (3, 8)), at("e", (3, 7))];
-    assert_contains(outcome(Data::Empty, reports), "stop d and run `pontoon recover`");
+    let set_aside = |earlier_cluster| Report {
+        earlier_cluster,
+        earlier_last_entry: Some((3, 9)),
+        ..report("e")
+    };
+    let with = |other| {
+        outcome(
+            Data::Empty,
+            [report("b"), at("c", Some((2, 9))), at("d", Some((3, 8))), other],
+        )
+    };
+    assert_contains(with(at("e", None)), "stop d and run `pontoon recover`");
+    assert_contains(with(set_aside(5)), "stop e and");
+    assert_contains(with(set_aside(6)), "stop d and");
+    assert_contains(
+        outcome(Data::Empty, [report("b"), at("c", None)]),
+        "no running member has its data",
+    );
+}
+
+#[test]
+fn old_data_is_not_recovered_while_the_newest_membership_has_a_majority() {
+    let me = Member {
+        name: "b".to_string(),
+        data: Data::Empty,
+        is_pod: true,
+        recover: Some(Volume {
+            name: "b".to_string(),
+            cluster: 5,
+        }),
+    };
+    let own = Report {
+        earlier_cluster: 5,
+        earlier_last_entry: Some((1, 1)),
+        ..report("b")
+    };
+    let voter = |name, index, quorum_responds| Report {
+        last_entry: Some((1, index)),
+        quorum_responds,
+        ..member_of(name, 5, false)
+    };
+    let with = |is_newest: bool| {
+        decide(
+            &me,
+            &survey([own.clone(), voter("c", 3, is_newest), voter("d", 2, !is_newest)]),
+        )
+    };
+    assert_eq!(with(true), Decision::Wait(Wait::Election(5)));
+    assert_eq!(with(false), Decision::Recover);
 }
 
 #[test]

@@ -23,6 +23,10 @@ pub enum Wait {
     Recovery(String),
     /// A cluster exists, but cannot admit or serve anyone. This is its best surviving copy.
     NoQuorum(Volume),
+    /// Enough voters of this cluster respond, but they have no leader.
+    Election(u64),
+    /// Members have adopted this cluster's id, but none of those that respond has received its data.
+    NoData(u64),
     TwoClusters(Volume, Volume),
     /// A cluster outside the survey expects a member at this URL.
     Sought(String, Sought),
@@ -65,6 +69,19 @@ impl Wait {
             Wait::NoQuorum(Volume { name, cluster }) => format!(
                 "cluster {cluster:x} has no quorum, so it cannot admit this member: start its other voters. If \
                  their data is lost, stop {name} and run `pontoon recover` on it"
+            ),
+            Wait::Election(cluster) => format!(
+                "waiting for cluster {cluster:x} to elect a leader: a majority of its voters is running, so check \
+                 that they can reach each other"
+            ),
+            Wait::NoData(cluster) => format!(
+                "cluster {cluster:x} has no quorum, and no running member has its data: start its other voters. If \
+                 their data is lost, {}, and restore a backup or start empty",
+                if is_pod {
+                    "delete all volume claims and pods"
+                } else {
+                    "stop all members, move their --data-dir aside"
+                }
             ),
             Wait::TwoClusters(one, other) => format!(
                 "{} belongs to cluster {:x}, but {} belongs to cluster {:x}: decide which cluster to keep, and {}",

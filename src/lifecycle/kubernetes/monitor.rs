@@ -35,17 +35,13 @@ pub async fn run(pod: Arc<Pod>, server: Server, config: BootstrapConfig) -> Shut
     let mut quiet_period = QuietPeriod::new(config.founding_wait);
     let mut warnings = Warnings::default();
     loop {
-        let Data::Member { cluster, has_quorum } = own_data(replica, false).await else {
+        let Data::Member { cluster, .. } = own_data(replica, false).await else {
             sleep(RETRY_INTERVAL).await;
             continue;
         };
         let survey = survey_pods(&pod, replica, &config, cluster).await;
-        let members = survey.reports().filter(|report| report.cluster == cluster);
-        let responding = BTreeSet::from_iter(members.map(|report| report.member_id));
-        let data = Data::Member {
-            cluster,
-            has_quorum: replica.has_quorum_contact() || replica.membership_status().is_quorum(&responding),
-        };
+        let has_quorum = replica.has_quorum_contact();
+        let data = Data::Member { cluster, has_quorum };
         let wait = match quiet_period.confirm(decide(&config.member(data), &survey), Instant::now()) {
             Decision::Recover => return ShutdownReason::Recover,
             Decision::SetAside => return ShutdownReason::Superseded,

@@ -31,6 +31,9 @@ const SHUTDOWN_TIME: Duration = Duration::from_secs(5);
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The chart of 0.2.0 does not pass its grace period, but allows at least this much for a scale-down by default.
 const DEFAULT_SCALE_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(105);
+/// An API server that is starting may refuse requests briefly. A longer refusal means that an uninstall has deleted
+/// the role or the service account.
+const REFUSAL_LIMIT: Duration = Duration::from_secs(15);
 /// A read replica is not needed for the quorum. It waits only to record the removal in its volume.
 const READ_REPLICA_LIMIT: Duration = Duration::from_secs(10);
 
@@ -54,7 +57,7 @@ pub async fn delay_shutdown(pod: &Pod, replica: &Replica, me: &PeerInfo) {
     let began = Instant::now();
     let mut logged = None;
     loop {
-        let cause = find_cause(pod).await;
+        let cause = find_cause(pod, began.elapsed()).await;
         let membership = replica.membership_status();
         let mut others = Others::default();
         if matches!(cause, Cause::Restart | Cause::Unknown) && !replica.is_read_replica() {
@@ -118,14 +121,14 @@ fn limit(pod: &Pod, cause: Cause, is_read_replica: bool) -> Duration {
     }
 }
 
-async fn find_cause(pod: &Pod) -> Cause {
+async fn find_cause(pod: &Pod, waited: Duration) -> Cause {
     match pod.scales().await {
         Ok(scales) if scales.is_stopped() => Cause::Stop,
         Ok(scales) if scales.is_surplus(&pod.name) => Cause::ScaleDown,
         Ok(_) => Cause::Restart,
         Err(error) => match error.status {
-            // An uninstall deletes the StatefulSet, the role and the service account.
-            Some(StatusCode::NOT_FOUND | StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED) => Cause::Stop,
+            Some(StatusCode::NOT_FOUND) => Cause::Stop,
+            Some(StatusCode::FORBIDDEN | StatusCode::UNAUTHORIZED) if waited >= REFUSAL_LIMIT => Cause::Stop,
             _ if pod_ordinal(&pod.name, &pod.sets.voters) == Some(0) => Cause::Restart,
             _ => Cause::Unknown,
         },

@@ -1,5 +1,6 @@
 //! What a serving pod does to its volume: it records the cluster on the claim, and deletes data that it set aside.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +9,9 @@ use tokio::time::sleep;
 
 use super::Pod;
 use crate::config::pod_ordinal;
-use crate::lifecycle::data_dir::aside;
+use crate::lifecycle::data_dir::{aside, force_new_cluster};
 use crate::lifecycle::decision::{Aside, may_delete};
+use crate::raft::log::log_store::LogStore;
 use crate::server::Server;
 use crate::tasks::threads;
 
@@ -60,17 +62,32 @@ fn delete_obsolete(server: &Server, root: &Path) -> anyhow::Result<()> {
         let aside = Aside {
             cluster: old.cluster_id,
             is_rolled_back: old.is_rolled_back,
+            is_removed: server.reader().is_removed(old.member_id),
+            is_contradicted: match force_new_cluster::last_entry(&old.path) {
+                Some(entry) => contradicts(server.replica().log(), entry)?,
+                None => false,
+            },
         };
-        if may_delete(&aside, cluster, server.reader().is_removed(old.member_id)) {
+        if may_delete(&aside, cluster) {
             old.delete()?;
             tracing::info!(%path, "deleted the data of a removed member");
         } else {
             tracing::warn!(
                 %path,
                 cluster_id = format!("{:x}", old.cluster_id),
-                "kept old data that may have writes that this cluster lacks: to free its space, replace the volume"
+                "kept old data that may have writes that this cluster lacks: it goes away with the volume, which is safe \
+                 to replace only while the other voters have a quorum"
             );
         }
     }
     Ok(())
+}
+
+/// Whether `log` is known to lack the entry with this term and index.
+fn contradicts(log: &LogStore, (term, index): (u64, u64)) -> io::Result<bool> {
+    Ok(match (log.log_id_at(index)?, log.last_log_id()?) {
+        (Some(found), _) => found.leader_id.term != term,
+        // The entry was purged, or is beyond the end.
+        (None, last) => last.is_none_or(|last| last.index < index || last.leader_id.term < term),
+    })
 }

@@ -12,8 +12,8 @@
 //!
 //! The model assumes the following. Other tests cover what it leaves out.
 //!
-//! * Raft is correct: a cluster serves exactly when a majority of its voters runs, and a log that contains a
-//!   member's removal contains that member's writes, unless a volume was rolled back.
+//! * Raft is correct: a cluster serves exactly when a majority of its voters runs.
+//! * The log shows whether it has lost a removed member's writes. In reality, it does so only until it is purged.
 //! * A bootstrap, a join and a recovery are atomic. Running pods act, in ordinal order, until nothing changes,
 //!   before the next pod starts or the next action is taken.
 //! * `--founding-wait` is long enough for a quorum to elect a leader.
@@ -134,6 +134,7 @@ fn removing_any_rule_fails_the_check() {
         (Rule::KeepOldData, Violation::LostLastCopy),
         (Rule::DeleteOnlyInTheSameCluster, Violation::LostLastCopy),
         (Rule::KeepRolledBackData, Violation::LostLastCopy),
+        (Rule::CompareLogs, Violation::LostLastCopy),
         (Rule::WaitForSilentVolumes, Violation::SecondCluster),
         (Rule::WaitForTheApiServer, Violation::EmptyStore),
         (Rule::ReportEarlierData, Violation::EmptyStore),

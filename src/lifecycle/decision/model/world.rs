@@ -23,6 +23,7 @@ pub enum Rule {
     KeepOldData,
     DeleteOnlyInTheSameCluster,
     KeepRolledBackData,
+    CompareLogs,
     WaitForSilentVolumes,
     WaitForTheApiServer,
     ReportEarlierData,
@@ -269,16 +270,17 @@ impl World {
         let Some(old) = self.pods[pod].aside else {
             return Ok(());
         };
-        let is_diverged = old.standing == Standing::RolledBack || old.cluster != own.cluster;
-        let is_removed = is_diverged || old.writes & !own.writes == 0;
+        let is_comparable = old.standing != Standing::RolledBack && old.cluster == own.cluster;
         let aside = Aside {
             cluster: match without {
                 Some(Rule::DeleteOnlyInTheSameCluster) => own.cluster.into(),
                 _ => old.cluster.into(),
             },
             is_rolled_back: old.standing == Standing::RolledBack && without != Some(Rule::KeepRolledBackData),
+            is_removed: true,
+            is_contradicted: is_comparable && old.writes > own.writes && without != Some(Rule::CompareLogs),
         };
-        if may_delete(&aside, own.cluster.into(), is_removed) {
+        if may_delete(&aside, own.cluster.into()) {
             self.pods[pod].aside = None;
             return self.check_not_last(old);
         }
@@ -375,7 +377,9 @@ impl World {
             member_id: 0,
             cluster: cluster(state.active),
             has_quorum: self.reports_quorum(pod, without),
-            last_entry: (0, state.active.map_or(0, |dir| dir.writes.into())),
+            quorum_responds: self.reports_quorum(pod, without),
+            last_entry: state.active.map(|dir| (0, dir.writes.into())),
+            earlier_last_entry: state.aside.map(|dir| (0, dir.writes.into())),
             seed: if self.restores(pod) && !is_hidden {
                 Seed::Archive
             } else {
@@ -422,8 +426,14 @@ impl World {
             }
             Decision::Restore => self.create_cluster(NEW_CLUSTER, all_voters, OLD_WRITE),
             Decision::Recover => {
-                self.create_cluster(NEW_CLUSTER, 1 << pod, active.or(aside).unwrap().writes);
-                self.pods[pod].aside = aside.filter(|_| active.is_some());
+                let is_newer = |old: &Directory| {
+                    active.is_none_or(|own| own.cluster == old.cluster && own.writes < old.writes)
+                };
+                let source = aside.filter(is_newer);
+                self.create_cluster(NEW_CLUSTER, 1 << pod, source.or(active).unwrap().writes);
+                if source.is_some() {
+                    self.pods[pod].aside = active;
+                }
             }
             Decision::SetAside => {
                 let mut old = self.pods[pod].active.take().unwrap();

@@ -27,7 +27,7 @@ struct Objects {
     scales: BTreeMap<String, Value>,
     /// By name.
     claims: BTreeMap<String, Value>,
-    is_down: bool,
+    error: Option<StatusCode>,
 }
 
 type Shared = Arc<Mutex<Objects>>;
@@ -90,8 +90,8 @@ impl ApiServer {
     }
 
     /// Makes all requests fail, or succeed again.
-    pub fn set_down(&self, is_down: bool) {
-        self.objects.lock().unwrap().is_down = is_down;
+    pub fn set_error(&self, error: Option<StatusCode>) {
+        self.objects.lock().unwrap().error = error;
     }
 
     /// Closes the port and all connections.
@@ -121,8 +121,8 @@ async fn respond(request: Request<Incoming>, objects: Shared) -> hyper::Result<R
     let objects = &mut *objects.lock().unwrap();
     let path = head.uri.path();
     let claims = format!("/api/v1/namespaces/{NAMESPACE}/persistentvolumeclaims");
-    let result = if objects.is_down {
-        Err(StatusCode::SERVICE_UNAVAILABLE)
+    let result = if let Some(error) = objects.error {
+        Err(error)
     } else if head.headers["authorization"] != format!("Bearer {TOKEN}") {
         Err(StatusCode::UNAUTHORIZED)
     } else if path == claims {

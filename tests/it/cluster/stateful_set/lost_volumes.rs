@@ -1,5 +1,6 @@
 //! Pods never start an empty store, or a second cluster, while a volume may have the data.
 
+use std::process::Command;
 use std::time::Duration;
 
 use super::*;
@@ -185,4 +186,39 @@ async fn volumes_of_another_release_run_only_after_they_are_adopted() {
     await_problem(&cluster, 2, "belongs to another release").await;
     recover_as_advised(&mut cluster, &api, 0).await;
     assert_has_value(&cluster, 2, "value").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kept_volume_is_not_deleted_after_a_rollback_of_the_remaining_voters() {
+    let (mut cluster, api) = prepare().await;
+    grow(&mut cluster, &api, 0..3).await;
+    shrink(&mut cluster, &api, 0..3).await;
+    let snapshots = [0, 1].map(|pod| {
+        (
+            cluster.members[pod].data_dir(),
+            cluster.dir().join(format!("copy-{pod}")),
+        )
+    });
+    for (volume, snapshot) in &snapshots {
+        let copied = Command::new("cp").arg("-a").args([volume, snapshot]).status();
+        assert!(copied.unwrap().success());
+    }
+    grow(&mut cluster, &api, 0..3).await;
+    for _ in 0..20 {
+        cluster
+            .client(0)
+            .put("key", "only on the third volume")
+            .await
+            .unwrap();
+    }
+    shrink(&mut cluster, &api, 2..3).await;
+
+    (0..2).for_each(|pod| cluster.kill(pod));
+    for (volume, snapshot) in &snapshots {
+        std::fs::remove_dir_all(volume).unwrap();
+        std::fs::rename(snapshot, volume).unwrap();
+    }
+    grow(&mut cluster, &api, 0..2).await;
+    grow(&mut cluster, &api, 2..3).await;
+    cluster.await_logged(2, "kept old data").await;
 }

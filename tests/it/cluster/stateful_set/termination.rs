@@ -37,7 +37,7 @@ async fn wait_ends_within_the_grace_period() {
 async fn scale_down_during_an_api_outage_keeps_the_quorum() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..5).await;
-    api.set_down(true);
+    api.set_error(Some(http::StatusCode::FORBIDDEN));
     api.set_scale("db", 1, 5);
     (1..5).for_each(|pod| cluster.request_stop(pod));
     wait_for(PATIENCE, "two pods to exit", || {
@@ -47,7 +47,7 @@ async fn scale_down_during_an_api_outage_keeps_the_quorum() {
     .await;
     cluster.await_serving(0).await;
 
-    api.set_down(false);
+    api.set_error(None);
     await_members(&cluster, 1, 0).await;
     for pod in 1..5 {
         assert!(cluster.ends(pod).await.success());
