@@ -24,7 +24,8 @@
 //! * the leader sends an entry that excludes a committed one. openraft would accept the request, and the
 //!   member would diverge.
 //!
-//! The last two need no reports, so they also work after a restart.
+//! The last two need no reports, so they also work after a restart. A voter applies the last one too: restored
+//! voters may have elected a leader without it, and Raft cannot reconcile two committed histories.
 //!
 //! Members of 0.2.0 compare byte positions in the log instead. These are still reported, and are checked if a
 //! report has nothing else, so that a rollback is also detected during a rolling upgrade.
@@ -59,7 +60,7 @@ pub struct Rollback {
 pub enum Side {
     /// This member.
     Own,
-    /// The voters. This member is not one of them.
+    /// A quorum of the voters, which does not include this member.
     Voters,
 }
 
@@ -175,12 +176,16 @@ impl RollbackCheck {
         }
     }
 
-    /// On a non-voter, checks the log ids in a request from `leader`.
-    pub fn check_leader(&self, leader: &Vote, mut log_ids: impl Iterator<Item = LogId>) -> io::Result<()> {
+    /// On a non-voter, checks that `leader` has not gone back to an earlier term.
+    pub fn check_leader_term(&self, leader: &Vote) {
         if is_later_term_of(self.recovered.vote, leader.leader_id) {
             let evidence = format!("the leader is back in term {}", leader.leader_id.term);
             self.detect(Side::Voters, vec![leader.leader_id.node_id], evidence);
         }
+    }
+
+    /// Checks the log ids in a request from `leader`.
+    pub fn check_leader(&self, leader: &Vote, mut log_ids: impl Iterator<Item = LogId>) -> io::Result<()> {
         // A deposed leader may lack committed entries. The vote is read last, so that it is at least that of
         // the leader which reported the commit.
         let Some(committed) = self.log.committed()? else {

@@ -24,18 +24,19 @@ impl Replica {
         self.stop_after_rollback()
     }
 
-    /// Refuses a request whose log ids show that the voters have lost entries of this non-voter.
+    /// Refuses a request whose log ids show that the voters have lost entries that this member has committed.
     pub(in crate::raft) fn check_leader(
         &self,
         leader: &Vote,
         log_ids: impl Iterator<Item = LogId>,
     ) -> Result<(), Status> {
-        if self.is_voter() {
-            return Ok(());
+        let is_voter = self.is_voter();
+        if !is_voter {
+            self.rollback().check_leader_term(leader);
         }
         self.rollback().check_leader(leader, log_ids)?;
         self.stop_after_rollback()?;
-        if self.rollback().has_later_vote_for(leader)? {
+        if !is_voter && self.rollback().has_later_vote_for(leader)? {
             return Err(Status::failed_precondition(
                 "it has seen a later term of this leader",
             ));

@@ -19,7 +19,8 @@
 //! * `--founding-wait` is long enough for a quorum to elect a leader.
 //! * An outage is total: no pod reaches the API server, or no pod reaches another.
 //! * A rollback is detected if a member with newer data is running. It restores the volume of the first
-//!   cluster, before its last write.
+//!   cluster, before its last write, but does not bring back an earlier membership. Volumes that are a quorum of
+//!   an earlier membership can serve until they meet a newer member, which no decision of a single pod prevents.
 //! * The operator deletes a claim only if its volume is lost, or on a pod's advice.
 
 mod operator;

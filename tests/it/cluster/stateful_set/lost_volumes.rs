@@ -12,6 +12,23 @@ fn lose_volume(cluster: &mut Cluster, api: &ApiServer, pod: usize) {
     api.delete_claim(&cluster.members[pod].name);
 }
 
+fn take_snapshot(cluster: &Cluster, pod: usize) {
+    let volume = cluster.members[pod].data_dir();
+    let copied = Command::new("cp")
+        .arg("-a")
+        .arg(&volume)
+        .arg(volume.with_extension("snapshot"))
+        .status();
+    assert!(copied.unwrap().success());
+}
+
+fn restore_snapshot(cluster: &mut Cluster, pod: usize) {
+    cluster.kill(pod);
+    cluster.wipe(pod);
+    let volume = cluster.members[pod].data_dir();
+    std::fs::rename(volume.with_extension("snapshot"), volume).unwrap();
+}
+
 /// Sets the value that pod `adviser` reports, restarts all pods, and waits until they serve.
 async fn recover_as_advised(cluster: &mut Cluster, api: &ApiServer, adviser: usize) -> String {
     let problem = await_problem(cluster, adviser, "recover=").await;
@@ -80,7 +97,10 @@ async fn kept_volumes_survive_the_loss_of_the_last_voter() {
     start(&mut cluster, &api, 1..3);
     recover_as_advised(&mut cluster, &api, 0).await;
     assert_has_value(&cluster, 0, "value").await;
-    cluster.await_logged(2, "kept old data").await;
+    wait_for(PATIENCE, "the other survivor to keep its data", || async {
+        (1..3).find(|pod| cluster.members[*pod].log().contains("kept old data"))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -193,16 +213,7 @@ async fn kept_volume_is_not_deleted_after_a_rollback_of_the_remaining_voters() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..3).await;
     shrink(&mut cluster, &api, 0..3).await;
-    let snapshots = [0, 1].map(|pod| {
-        (
-            cluster.members[pod].data_dir(),
-            cluster.dir().join(format!("copy-{pod}")),
-        )
-    });
-    for (volume, snapshot) in &snapshots {
-        let copied = Command::new("cp").arg("-a").args([volume, snapshot]).status();
-        assert!(copied.unwrap().success());
-    }
+    (0..2).for_each(|pod| take_snapshot(&cluster, pod));
     grow(&mut cluster, &api, 0..3).await;
     for _ in 0..20 {
         cluster
@@ -213,12 +224,48 @@ async fn kept_volume_is_not_deleted_after_a_rollback_of_the_remaining_voters() {
     }
     shrink(&mut cluster, &api, 2..3).await;
 
-    (0..2).for_each(|pod| cluster.kill(pod));
-    for (volume, snapshot) in &snapshots {
-        std::fs::remove_dir_all(volume).unwrap();
-        std::fs::rename(snapshot, volume).unwrap();
-    }
+    (0..2).for_each(|pod| restore_snapshot(&mut cluster, pod));
     grow(&mut cluster, &api, 0..2).await;
     grow(&mut cluster, &api, 2..3).await;
     cluster.await_logged(2, "kept old data").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voter_whose_writes_a_restored_quorum_lacks_stops_and_keeps_them() {
+    let (mut cluster, api) = prepare().await;
+    grow(&mut cluster, &api, 0..3).await;
+    shrink(&mut cluster, &api, 0..3).await;
+    (1..3).for_each(|pod| take_snapshot(&cluster, pod));
+    grow(&mut cluster, &api, 0..3).await;
+    for _ in 0..20 {
+        cluster.client(0).put("key", "lost").await.unwrap();
+    }
+    let term = async |cluster: &Cluster, pod| {
+        wait_for(PATIENCE, "a status", || cluster.status(pod))
+            .await
+            .raft_term
+    };
+    let old_term = term(&cluster, 0).await;
+    cluster.kill(0);
+    (1..3).for_each(|pod| restore_snapshot(&mut cluster, pod));
+    // Each start elects a leader, so the restored voters reach a later term than the first one has seen.
+    loop {
+        grow(&mut cluster, &api, 1..3).await;
+        if term(&cluster, 1).await > old_term + 1 {
+            break;
+        }
+        (1..3).for_each(|pod| cluster.kill(pod));
+    }
+    cluster.client(1).put("key", "current").await.unwrap();
+
+    cluster.spawn(0);
+    assert!(!cluster.ends(0).await.success());
+    assert!(
+        cluster.members[0]
+            .log()
+            .contains("was committed, but the leader has")
+    );
+    cluster.spawn(0);
+    assert_has_value(&cluster, 0, "current").await;
+    cluster.await_logged(0, "kept old data").await;
 }
