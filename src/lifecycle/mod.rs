@@ -436,9 +436,8 @@ async fn close(
             tracing::warn!("found the recovered cluster: the next start sets this data aside and joins it");
         }
         ShutdownReason::Recover => {
-            let cluster_id = force_new_cluster::begin(data_dir, true).context("--recover")?;
-            let cluster_id = format!("{cluster_id:x}");
-            tracing::warn!(cluster_id, "began the recovery, which the next start finishes");
+            force_new_cluster::begin(data_dir, true).context("--recover")?;
+            tracing::warn!("began the recovery, which the next start finishes");
         }
         ShutdownReason::Signal | ShutdownReason::Damaged(_) => {}
     }

@@ -170,8 +170,8 @@ pub(super) async fn describe_wait(replica: &Replica, config: &BootstrapConfig) -
     } else {
         format!(
             "waiting for the leader of cluster {cluster_id:x} to connect to {}: check that the voters are \
-             running and can reach that URL. This member has no data yet, so it can start over with a new \
-             --data-dir",
+             running and can reach that URL. If that cluster is gone, restart this member with its \
+             --data-dir moved aside",
             config.peer_urls.join(",")
         )
     }

@@ -140,10 +140,7 @@ async fn paused_bootstrap_cannot_claim_members_of_another_cluster() {
     assert!(!a.is_initialized().await, "bootstrap has not started");
     // If that bootstrapping member is lost before its cluster starts, `b` reports how to recover.
     let message = describe_wait(&b, &config).await;
-    assert!(
-        message.contains("has no data yet, so it can start over"),
-        "{message}"
-    );
+    assert!(message.contains("If that cluster is gone, restart"), "{message}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
