@@ -101,8 +101,8 @@ impl Values {
                 Ok(Some((pod.to_string(), id)))
             }
             _ => bail!(
-                "{}: expected a pod of this store and a cluster ID in hexadecimal, as in {}-0/8e9e05c52164694d; \
-                 a waiting pod logs the value",
+                "{}: expected a pod of this store and a cluster ID in hexadecimal, as in \
+                 {}-0/8e9e05c52164694d; a waiting pod logs the value",
                 self.label("recover"),
                 sets[0]
             ),

@@ -222,8 +222,8 @@ pub const SETTINGS: &[Setting] = &[
         "statefulset",
         Text,
         "",
-        "Kubernetes StatefulSet whose pods are the voters. The membership follows its replica count; replaces \
-         --initial-cluster and --join",
+        "Kubernetes StatefulSet whose pods are the voters. The membership follows its replica count; \
+         replaces --initial-cluster and --join",
     ),
     served(
         "read-replica-statefulset",
@@ -255,15 +255,15 @@ pub const SETTINGS: &[Setting] = &[
         "recover",
         Text,
         "",
-        "POD/CLUSTER: if the cluster with this ID has lost its quorum, continue from that pod's volume as a new \
-         cluster. Needs --statefulset, and has no effect on any other cluster",
+        "POD/CLUSTER: if the cluster with this ID has lost its quorum, continue from that pod's volume as a \
+         new cluster. Needs --statefulset, and has no effect on any other cluster",
     ),
     served(
         "restore-from",
         Text,
         "",
-        "Archive from which a new cluster gets its data: a directory, or s3://BUCKET/PREFIX. Ignored once the \
-         cluster exists",
+        "Archive from which a new cluster gets its data: a directory, or s3://BUCKET/PREFIX. Ignored once \
+         the cluster exists",
     ),
     served(
         "restore-at",
@@ -386,8 +386,8 @@ pub const SETTINGS: &[Setting] = &[
         "root-password-file",
         Text,
         "",
-        "Enable authentication at startup, before serving clients. If the user root does not exist, create it \
-         with the password in this file",
+        "Enable authentication at startup, before serving clients. If the user root does not exist, create \
+         it with the password in this file",
     ),
     served(
         "bcrypt-cost",
@@ -464,8 +464,8 @@ pub const SETTINGS: &[Setting] = &[
         "cache-bytes",
         Size,
         "",
-        "Memory for all caches together [default: 128 MiB, or a quarter of the cgroup's memory limit if that is \
-         less]",
+        "Memory for all caches together [default: 128 MiB, or a quarter of the cgroup's memory limit if that \
+         is less]",
     ),
     served(
         "scrub-bytes-per-second",

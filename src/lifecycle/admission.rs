@@ -22,8 +22,8 @@ pub(super) struct Admission {
     pub problem: Option<String>,
 }
 
-/// Opens `--data-dir`. A member that was removed or rolled back fails. A pod sets such data aside instead, because
-/// a StatefulSet reuses its volumes.
+/// Opens `--data-dir`. A member that was removed or rolled back fails. A pod sets such data aside instead,
+/// because a StatefulSet reuses its volumes.
 pub(super) fn open(config: &Config, pod: Option<&Arc<Pod>>) -> anyhow::Result<Admission> {
     loop {
         let data_dir = DataDir::open(&config.data_dir, &config.name, config.wal_dir.as_deref())?;

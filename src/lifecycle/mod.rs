@@ -6,7 +6,8 @@
 //! * [`environment`]: a member's file system, threads and shutdown trigger
 //! * [`listen`]: sockets, their certificates, and connections; [`ports`]: the client and metrics ports
 //! * [`data_dir`]: the member's identity and files on disk; restore from a backup; `--force-new-cluster`
-//! * [`decision`]: the rules for what a member does with that directory; [`admission`]: applies them at startup
+//! * [`decision`]: the rules for what a member does with that directory; [`admission`]: applies them at
+//!   startup
 //! * [`wiring`]: opens the replica and the server; [`repair`]: repairs corrupt files meanwhile
 //! * [`bootstrap`]: how a member with an empty directory joins a cluster or creates one
 //! * [`kubernetes`]: makes the membership follow the size of a StatefulSet
@@ -92,8 +93,17 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         }
     }
 
+    let tls = certificates.to_peers.clone();
+    let found = find_cluster(
+        &mut config,
+        &data_dir,
+        environment.feature_level,
+        status,
+        pod,
+        tls,
+    );
     let bootstrap = tokio::select! {
-        bootstrap = find_cluster(&mut config, &data_dir, environment.feature_level, status, pod, certificates.to_peers.clone()) => bootstrap?,
+        bootstrap = found => bootstrap?,
         () = signals.wait() => return Ok(()),
     };
 
@@ -223,8 +233,8 @@ async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Open
     })
 }
 
-/// Looks up the members in DNS, and joins an existing cluster, if configured. A new cluster is created later, by
-/// the replica.
+/// Looks up the members in DNS, and joins an existing cluster, if configured. A new cluster is created later,
+/// by the replica.
 async fn find_cluster(
     config: &mut Config,
     data_dir: &DataDir,

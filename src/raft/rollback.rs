@@ -24,8 +24,8 @@
 //! * the leader sends an entry that excludes a committed one. openraft would accept the request, and the
 //!   member would diverge.
 //!
-//! The last two need no reports, so they also work after a restart. A voter applies the last one too: restored
-//! voters may have elected a leader without it, and Raft cannot reconcile two committed histories.
+//! The last two need no reports, so they also work after a restart. A voter applies the last one too:
+//! restored voters may have elected a leader without it, and Raft cannot reconcile two committed histories.
 //!
 //! Members of 0.2.0 compare byte positions in the log instead. These are still reported, and are checked if a
 //! report has nothing else, so that a rollback is also detected during a rolling upgrade.

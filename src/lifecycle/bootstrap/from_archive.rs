@@ -1,7 +1,7 @@
 //! `--restore-from`: a new cluster starts with the data of an archive.
 //!
-//! Only the bootstrapping member restores, at the moment when it creates the cluster. So the setting can stay in
-//! place: a member that loses its disk later rejoins as usual, and needs no access to the archive.
+//! Only the bootstrapping member restores, at the moment when it creates the cluster. So the setting can stay
+//! in place: a member that loses its disk later rejoins as usual, and needs no access to the archive.
 
 use std::path::PathBuf;
 

@@ -7,15 +7,15 @@
 //! that `member add` registered at its URL, as the replacement for a member of the same name whose disk was
 //! lost, or, with `--join`, as a new member (see `server::members`).
 //!
-//! **Any other member** ([`steps`]) opens Raft, queries every address in `--initial-cluster` ([`survey`]), and
-//! acts on the result of [`decision`](super::decision), until it is in a cluster.
+//! **Any other member** ([`steps`]) opens Raft, queries every address in `--initial-cluster` ([`survey`]),
+//! and acts on the result of [`decision`](super::decision), until it is in a cluster.
 //!
-//! * **A cluster has a quorum:** this member's disk was wiped or replaced. It requests that the leader replace
-//!   the old id for its name with its new id. It never votes under the old id, because it has lost that id's
-//!   votes.
-//! * **No member has a cluster:** one of them, the *bootstrapping member*, creates the cluster with all of them
-//!   as voters ([`new_cluster`]). If it has a backup or an archive ([`from_archive`]), the cluster starts with
-//!   that state (`raft::bootstrap_from_backup`).
+//! * **A cluster has a quorum:** this member's disk was wiped or replaced. It requests that the leader
+//!   replace the old id for its name with its new id. It never votes under the old id, because it has lost
+//!   that id's votes.
+//! * **No member has a cluster:** one of them, the *bootstrapping member*, creates the cluster with all of
+//!   them as voters ([`new_cluster`]). If it has a backup or an archive ([`from_archive`]), the cluster
+//!   starts with that state (`raft::bootstrap_from_backup`).
 //!
 //! Even if none of them has a cluster, one may still exist. Members that joined later appear in no flag, and
 //! may still be running after the disks of the initial members were lost. However, such members keep

@@ -1,4 +1,5 @@
-//! Queries every place that may hold data, which gives [`decide`](crate::lifecycle::decision::decide) its input.
+//! Queries every place that may hold data, which gives [`decide`](crate::lifecycle::decision::decide) its
+//! input.
 
 use std::collections::BTreeSet;
 
@@ -36,8 +37,8 @@ impl Address {
     }
 }
 
-/// Queries the addresses concurrently. Fails if the flags are wrong regardless of how the silent members would
-/// respond.
+/// Queries the addresses concurrently. Fails if the flags are wrong regardless of how the silent members
+/// would respond.
 pub async fn survey(
     replica: &Replica,
     config: &BootstrapConfig,
@@ -99,8 +100,8 @@ async fn query(
                 problem = format!("{url}: this is {}", reply.name);
             }
             Ok(reply) => return Ok((url.clone(), reply)),
-            // A member always discovers itself. Its URL may be reachable only from other hosts, or only once it
-            // is serving.
+            // A member always discovers itself. Its URL may be reachable only from other hosts, or only once
+            // it is serving.
             Err(_) if is_own => return Ok((url.clone(), config.peer_info.reply(replica))),
             Err(status) => problem = format!("{url}: {}", root_cause(&status)),
         }
@@ -108,7 +109,8 @@ async fn query(
     Err(problem)
 }
 
-/// A member of a cluster may have moved to another member's address. For any other member, the name must match.
+/// A member of a cluster may have moved to another member's address. For any other member, the name must
+/// match.
 fn check_name(
     config: &BootstrapConfig,
     survey: &Survey,
@@ -196,7 +198,8 @@ fn to_report(
     }
 }
 
-/// Requests the identity of the member at `url`. The request names no cluster, so it does not count as contact.
+/// Requests the identity of the member at `url`. The request names no cluster, so it does not count as
+/// contact.
 pub async fn identify(peers: &Peers, me: &PeerInfo, url: &str) -> Result<peer::IdentifyReply, tonic::Status> {
     let request = peer::IdentifyRequest {
         token: me.token.clone(),

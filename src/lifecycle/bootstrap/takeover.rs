@@ -193,8 +193,8 @@ fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id
         // Joining could silently discard a restore.
         Some((id, reply)) => Err(format!(
             "etcd member {id} {:?} already belongs to Pontoon cluster {:x}: to join that cluster, move \
-             member/ out of this member's --data-dir and start it with --join; to restore a backup, restore it \
-             on all members",
+             member/ out of this member's --data-dir and start it with --join; to restore a backup, restore \
+             it on all members",
             reply.name, reply.cluster_id
         )),
     }
@@ -202,8 +202,8 @@ fn check_no_other_cluster(replies: &BTreeMap<Hex, DescribeReply>, own_cluster_id
 
 /// Returns the voter whose data the cluster starts with.
 fn choose_source(etcd: &Takeover, replies: &BTreeMap<Hex, DescribeReply>) -> Result<Hex, String> {
-    const FIX: &str = "choose one member's member/snap/db, run `pontoon snapshot restore --skip-hash-check` with it, and \
-                       start the other members with their data directories moved aside";
+    const FIX: &str = "choose one member's member/snap/db, run `pontoon snapshot restore --skip-hash-check` \
+                       with it, and start the other members with their data directories moved aside";
     let with_data = || {
         replies
             .values()

@@ -115,8 +115,8 @@ impl MemberFile {
         Ok(member)
     }
 
-    /// Raises the format to what the feature level needs. Older versions then refuse the directory, instead of
-    /// mistaking its state for corruption.
+    /// Raises the format to what the feature level needs. Older versions then refuse the directory, instead
+    /// of mistaking its state for corruption.
     pub fn raise_format(&mut self, feature_level: u32, dir: &Path) -> io::Result<()> {
         if feature_level < HISTORY_LEVEL || self.format == FORMAT {
             return Ok(());
@@ -174,8 +174,8 @@ impl MemberFile {
 
 pub(super) fn log_without_member(dir: &Path) -> String {
     format!(
-        "--data-dir {} holds a log but no member.toml: restore that file, or move the directory aside to start a \
-         new member",
+        "--data-dir {} holds a log but no member.toml: restore that file, or move the directory aside to \
+         start a new member",
         dir.display()
     )
 }

@@ -88,7 +88,8 @@ impl DataDir {
         lock.add_lock_file(&path)?;
         if path.join(RESTORE_MARKER).exists() {
             bail!(
-                "--data-dir {} is incomplete because a restore was interrupted: move it aside and restore again",
+                "--data-dir {} is incomplete because a restore was interrupted: move it aside and restore \
+                 again",
                 root.display()
             );
         }
@@ -277,8 +278,8 @@ impl DataDir {
         self.member().set_recovery(cluster_id, recovery, &self.path)
     }
 
-    /// Records that the volume belongs to the StatefulSet with this token. Returns false, and changes nothing,
-    /// if it has the data of another one.
+    /// Records that the volume belongs to the StatefulSet with this token. Returns false, and changes
+    /// nothing, if it has the data of another one.
     pub fn claim_for_release(&self, token: &str) -> anyhow::Result<bool> {
         let mut member = self.member();
         match &member.release {

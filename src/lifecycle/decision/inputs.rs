@@ -202,8 +202,8 @@ impl Survey {
             .map(Report::volume)
     }
 
-    /// Whether enough voters of `cluster` responded to elect a leader. Only the newest log can win an election,
-    /// so its membership counts.
+    /// Whether enough voters of `cluster` responded to elect a leader. Only the newest log can win an
+    /// election, so its membership counts.
     pub(super) fn can_elect(&self, cluster: u64) -> bool {
         let members = self.reports().filter(|report| report.cluster == cluster);
         let newest = members.max_by_key(|report| report.last_entry);

@@ -1,18 +1,18 @@
-//! Decides what a member does with its data directory: resume, join, bootstrap, restore, recover, set aside or
-//! wait.
+//! Decides what a member does with its data directory: resume, join, bootstrap, restore, recover, set aside
+//! or wait.
 //!
-//! A member sees only part of the world, and only for a moment. [`decide`] therefore acts on evidence, never on
-//! silence, and is called again until the member serves. It has no I/O and no clock. The rules are:
+//! A member sees only part of the world, and only for a moment. [`decide`] therefore acts on evidence, never
+//! on silence, and is called again until the member serves. It has no I/O and no clock. The rules are:
 //!
 //! 1. **Nothing automatic destroys the last copy.** Data that must not run again is set aside. It is deleted
 //!    only when this member has caught up with a history that contains it ([`may_delete`]).
-//! 2. **A cluster is bootstrapped once.** A new cluster id is created only after every volume that may hold data
-//!    has responded, and none belongs to another cluster. Any evidence of an earlier cluster, and any
+//! 2. **A cluster is bootstrapped once.** A new cluster id is created only after every volume that may hold
+//!    data has responded, and none belongs to another cluster. Any evidence of an earlier cluster, and any
 //!    configured archive, rules out an empty one. Pods that find two clusters are unready.
 //! 3. **A copy never harms the original.** A volume of another release does not run until the operator adopts
 //!    it. `raft::replica::duplicates` refuses a new address for a member that responds at its old one.
-//! 4. **Only voters can stop a member, and only for a real loss.** `raft::rollback` decides that, and the result
-//!    arrives here as [`Data::RolledBack`].
+//! 4. **Only voters can stop a member, and only for a real loss.** `raft::rollback` decides that, and the
+//!    result arrives here as [`Data::RolledBack`].
 //! 5. **A directory holds one history.** `data_dir::history_id` ties the state to its log. A member of one
 //!    cluster never joins another with its data, and never joins a cluster that would discard its backup.
 //!
@@ -43,7 +43,8 @@ pub enum Decision {
     Bootstrap,
     /// Create a cluster with the data of `--restore-from`.
     Restore,
-    /// Create a cluster with this member's data, or with the data that it set aside, as `pontoon recover` does.
+    /// Create a cluster with this member's data, or with the data that it set aside, as `pontoon recover`
+    /// does.
     Recover,
     /// Keep the data, but continue with an empty directory.
     SetAside,
@@ -54,8 +55,9 @@ pub enum Decision {
 }
 
 impl Decision {
-    /// Whether this creates a cluster id. The caller must get such a decision repeatedly for `--founding-wait`
-    /// before it acts, so that an existing cluster has time to elect a leader and to make contact.
+    /// Whether this creates a cluster id. The caller must get such a decision repeatedly for
+    /// `--founding-wait` before it acts, so that an existing cluster has time to elect a leader and to make
+    /// contact.
     pub fn creates_cluster(&self) -> bool {
         matches!(self, Decision::Bootstrap | Decision::Restore | Decision::Recover)
     }
@@ -75,8 +77,9 @@ pub fn decide(me: &Member, survey: &Survey) -> Decision {
     decision.unwrap_or_else(Decision::Wait)
 }
 
-/// Whether a member that has caught up with `cluster` may delete data that it set aside. A log that removes the
-/// old member has every entry that this member had committed, unless a rollback made the histories diverge.
+/// Whether a member that has caught up with `cluster` may delete data that it set aside. A log that removes
+/// the old member has every entry that this member had committed, unless a rollback made the histories
+/// diverge.
 pub fn may_delete(aside: &Aside, cluster: u64) -> bool {
     aside.cluster == cluster && aside.is_removed && !aside.is_rolled_back && !aside.is_contradicted
 }
@@ -143,7 +146,8 @@ fn recover(me: &Member, survey: &Survey) -> Option<Result<Decision, Wait>> {
     })
 }
 
-/// The decision for a member that has no cluster to join. `mine` is the cluster that it began to bootstrap, or 0.
+/// The decision for a member that has no cluster to join. `mine` is the cluster that it began to bootstrap,
+/// or 0.
 fn create(me: &Member, mine: u64, survey: &Survey) -> Result<Decision, Wait> {
     if mine == 0
         && let Some(decision) = recover(me, survey)
@@ -219,8 +223,8 @@ fn check_no_earlier_cluster(survey: &Survey, mine: u64) -> Result<(), Wait> {
     }
 }
 
-/// The voter that creates the cluster, and whose data the others receive: the first by name that has a backup,
-/// or else an archive, or else nothing.
+/// The voter that creates the cluster, and whose data the others receive: the first by name that has a
+/// backup, or else an archive, or else nothing.
 fn choose_source(survey: &Survey) -> Result<&Report, Wait> {
     let backups = Vec::from_iter(survey.voters().filter_map(|report| match &report.seed {
         Seed::Backup(hash) => Some((report.name.clone(), hash.clone())),

@@ -1,7 +1,7 @@
 //! Why a member waits, and what the operator can do about it.
 //!
-//! A waiting member has not seen a healthy majority that has its data, so no message advises deleting anything,
-//! except as an explicit choice to discard it.
+//! A waiting member has not seen a healthy majority that has its data, so no message advises deleting
+//! anything, except as an explicit choice to discard it.
 
 use super::{Sought, Volume};
 
@@ -57,8 +57,8 @@ impl Wait {
             ),
             Wait::Bootstrap(name) => format!("waiting for the bootstrapping member, {name}"),
             Wait::Recovery(name) => format!(
-                "waiting for {name} to recover the cluster: see its log, and delete the pod if it predates the \
-                 chart value `recover`"
+                "waiting for {name} to recover the cluster: see its log, and delete the pod if it predates \
+                 the chart value `recover`"
             ),
             Wait::NoQuorum(survivor) if is_pod => format!(
                 "cluster {:x} has no quorum: start its other voters, by scaling up if necessary. If their \
@@ -67,16 +67,16 @@ impl Wait {
                 recover(survivor)
             ),
             Wait::NoQuorum(Volume { name, cluster }) => format!(
-                "cluster {cluster:x} has no quorum, so it cannot admit this member: start its other voters. If \
-                 their data is lost, stop {name} and run `pontoon recover` on it"
+                "cluster {cluster:x} has no quorum, so it cannot admit this member: start its other voters. \
+                 If their data is lost, stop {name} and run `pontoon recover` on it"
             ),
             Wait::Election(cluster) => format!(
-                "waiting for cluster {cluster:x} to elect a leader: a majority of its voters is running, so check \
-                 that they can reach each other"
+                "waiting for cluster {cluster:x} to elect a leader: a majority of its voters is running, so \
+                 check that they can reach each other"
             ),
             Wait::NoData(cluster) => format!(
-                "cluster {cluster:x} has no quorum, and no running member has its data: start its other voters. If \
-                 their data is lost, {}, and restore a backup or start empty",
+                "cluster {cluster:x} has no quorum, and no running member has its data: start its other \
+                 voters. If their data is lost, {}, and restore a backup or start empty",
                 if is_pod {
                     "delete all volume claims and pods"
                 } else {
@@ -84,7 +84,8 @@ impl Wait {
                 }
             ),
             Wait::TwoClusters(one, other) => format!(
-                "{} belongs to cluster {:x}, but {} belongs to cluster {:x}: decide which cluster to keep, and {}",
+                "{} belongs to cluster {:x}, but {} belongs to cluster {:x}: decide which cluster to keep, \
+                 and {}",
                 one.name,
                 one.cluster,
                 other.name,
@@ -112,14 +113,14 @@ impl Wait {
                 recover(volume)
             ),
             Wait::EarlierData(Volume { name, cluster }) => format!(
-                "{name} has seen cluster {cluster:x} running, so an empty cluster will not start: start a member \
-                 of that cluster, or restore a backup. To start empty anyway, stop all members and start them \
-                 again"
+                "{name} has seen cluster {cluster:x} running, so an empty cluster will not start: start a \
+                 member of that cluster, or restore a backup. To start empty anyway, stop all members and \
+                 start them again"
             ),
             Wait::EarlierRecord(Volume { name, cluster }) => format!(
-                "the volume claim of {name} records cluster {cluster:x}, but the volume is empty: restore its \
-                 content, or set the chart value restore.location. To start an empty store, delete all volume \
-                 claims and pods"
+                "the volume claim of {name} records cluster {cluster:x}, but the volume is empty: restore \
+                 its content, or set the chart value restore.location. To start an empty store, delete all \
+                 volume claims and pods"
             ),
             Wait::Foreign(volume) => format!(
                 "this volume belongs to another release. To adopt it as the data of a new cluster, {}. To \
@@ -127,13 +128,13 @@ impl Wait {
                 recover(volume)
             ),
             Wait::DifferentBackups(backups) => format!(
-                "the members were restored from different backups ({}): restore the same file, in the same way, \
-                 for each",
+                "the members were restored from different backups ({}): restore the same file, in the same \
+                 way, for each",
                 list(backups, |name, hash| format!("{name}: {hash:.12}"))
             ),
             Wait::OtherData(url) => format!(
-                "this member was restored for a new cluster, but {url} belongs to a cluster with different data: \
-                 stop that cluster, or restore and start with a unique --initial-cluster-token"
+                "this member was restored for a new cluster, but {url} belongs to a cluster with different \
+                 data: stop that cluster, or restore and start with a unique --initial-cluster-token"
             ),
         }
     }

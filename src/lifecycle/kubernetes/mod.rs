@@ -3,9 +3,9 @@
 //! Kubernetes creates and deletes pods, but does not change the Raft membership. There is no operator either.
 //! Instead, the members read the desired counts from the API server ([`api`]):
 //!
-//! * **A pod with an empty volume** queries the other pods, and lists the volume claims. It joins their cluster
-//!   or replaces the member of its name. If no volume has data, the voters' pods bootstrap a cluster together
-//!   (`lifecycle::bootstrap`).
+//! * **A pod with an empty volume** queries the other pods, and lists the volume claims. It joins their
+//!   cluster or replaces the member of its name. If no volume has data, the voters' pods bootstrap a cluster
+//!   together (`lifecycle::bootstrap`).
 //! * **A pod with data** keeps comparing its cluster with those of the other pods ([`monitor`]).
 //! * **A surplus pod,** whose ordinal is at or above the count, is removed by the leader ([`scale_down`]).
 //! * **A terminating pod** waits for that removal, or while the quorum depends on it ([`termination`]).
@@ -86,8 +86,8 @@ impl Pod {
             .collect()
     }
 
-    /// The places that this member must query before it joins or creates a cluster. An error describes what it
-    /// is waiting for.
+    /// The places that this member must query before it joins or creates a cluster. An error describes what
+    /// it is waiting for.
     pub async fn addresses_for_new_member(&self) -> Result<Vec<Address>, String> {
         let scales = self.scales().await.map_err(|error| error.to_string())?;
         if scales.is_stopped() || scales.is_surplus(&self.name) {

@@ -1,8 +1,8 @@
 //! Repeats the decision for a pod that has data.
 //!
-//! Such a pod resumes at once, so that it needs neither the API server nor the other pods to start. Meanwhile it
-//! queries them, and becomes ready only if they are not in another cluster. If its own cluster has lost the
-//! quorum, it logs the next step, or takes the one that `--recover` names.
+//! Such a pod resumes at once, so that it needs neither the API server nor the other pods to start. Meanwhile
+//! it queries them, and becomes ready only if they are not in another cluster. If its own cluster has lost
+//! the quorum, it logs the next step, or takes the one that `--recover` names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ const WARNING_DELAY: Duration = Duration::from_secs(5);
 /// The time between warnings about the same problem.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Keeps the readiness check `single_cluster` up to date. Returns when the member must restart with other data.
+/// Keeps the readiness check `single_cluster` up to date. Returns when the member must restart with other
+/// data.
 pub async fn run(pod: Arc<Pod>, server: Server, config: BootstrapConfig) -> ShutdownReason {
     let replica = server.replica();
     let mut quiet_period = QuietPeriod::new(config.founding_wait);

@@ -1,8 +1,8 @@
 //! Removes the members of surplus pods before Kubernetes kills them.
 //!
 //! A StatefulSet that shrinks from five pods to one terminates four at once. If they exited, the last would
-//! never reach a quorum again. So they keep running after SIGTERM (see `termination`), while the leader removes
-//! them one by one.
+//! never reach a quorum again. So they keep running after SIGTERM (see `termination`), while the leader
+//! removes them one by one.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,13 +1,13 @@
 //! Delays the shutdown of a terminating pod, within its grace period.
 //!
-//! Kubernetes terminates pods regardless of the quorum: a rolling update proceeds while another voter is down,
-//! and a scale-down terminates all surplus pods at once. So a surplus member waits for its removal, and any
-//! other voter waits while the quorum depends on it. That also covers a scale-down that the pod cannot see
-//! because the API server is down.
+//! Kubernetes terminates pods regardless of the quorum: a rolling update proceeds while another voter is
+//! down, and a scale-down terminates all surplus pods at once. So a surplus member waits for its removal, and
+//! any other voter waits while the quorum depends on it. That also covers a scale-down that the pod cannot
+//! see because the API server is down.
 //!
-//! Several voters may terminate together. Each announces that it is leaving *before* it queries the others, so
-//! of any two, at least one sees the other's announcement. A voter that must wait withdraws its announcement
-//! and retries after a random delay.
+//! Several voters may terminate together. Each announces that it is leaving *before* it queries the others,
+//! so of any two, at least one sees the other's announcement. A voter that must wait withdraws its
+//! announcement and retries after a random delay.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -29,10 +29,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const SHUTDOWN_TIME: Duration = Duration::from_secs(5);
 /// Kubernetes's default.
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// The chart of 0.2.0 does not pass its grace period, but allows at least this much for a scale-down by default.
+/// The chart of 0.2.0 does not pass its grace period, but allows at least this much for a scale-down by
+/// default.
 const DEFAULT_SCALE_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(105);
-/// An API server that is starting may refuse requests briefly. A longer refusal means that an uninstall has deleted
-/// the role or the service account.
+/// An API server that is starting may refuse requests briefly. A longer refusal means that an uninstall has
+/// deleted the role or the service account.
 const REFUSAL_LIMIT: Duration = Duration::from_secs(15);
 /// A read replica is not needed for the quorum. It waits only to record the removal in its volume.
 const READ_REPLICA_LIMIT: Duration = Duration::from_secs(10);

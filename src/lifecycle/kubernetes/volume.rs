@@ -1,4 +1,5 @@
-//! What a serving pod does to its volume: it records the cluster on the claim, and deletes data that it set aside.
+//! What a serving pod does to its volume: it records the cluster on the claim, and deletes data that it set
+//! aside.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -75,8 +76,8 @@ fn delete_obsolete(server: &Server, root: &Path) -> anyhow::Result<()> {
             tracing::warn!(
                 %path,
                 cluster_id = format!("{:x}", old.cluster_id),
-                "kept old data that may have writes that this cluster lacks: it goes away with the volume, which is safe \
-                 to replace only while the other voters have a quorum"
+                "kept old data that may have writes that this cluster lacks: it goes away with the volume, \
+                 which is safe to replace only while the other voters have a quorum"
             );
         }
     }

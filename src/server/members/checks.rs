@@ -257,8 +257,8 @@ mod tests {
 
     use super::*;
 
-    /// Builds a member from keywords: `voter`, `learner`, `replica` or `added` (a voter that cannot vote yet),
-    /// optionally with `down` or `unstarted`.
+    /// Builds a member from keywords: `voter`, `learner`, `replica` or `added` (a voter that cannot vote
+    /// yet), optionally with `down` or `unstarted`.
     fn member(id: u64, what: &str) -> MemberEntry {
         let has = |word| what.split(' ').any(|w| w == word);
         MemberEntry {

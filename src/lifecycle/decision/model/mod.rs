@@ -1,10 +1,11 @@
 //! Checks [`decide`](super::decide) against every sequence of up to six operator actions on a Helm release.
 //!
-//! [`world`] is the release: three voter pods and one read replica, their volumes, and an abstraction of Raft.
-//! [`operator`] has the actions, and follows the advice of waiting pods. Between any two actions, the stopped
-//! pods start in every order, or stay stopped. Every reachable state must have these properties:
+//! [`world`] is the release: three voter pods and one read replica, their volumes, and an abstraction of
+//! Raft. [`operator`] has the actions, and follows the advice of waiting pods. Between any two actions, the
+//! stopped pods start in every order, or stay stopped. Every reachable state must have these properties:
 //!
-//! * At most one cluster is ready, and no cluster is created while the volumes could form a quorum of another.
+//! * At most one cluster is ready, and no cluster is created while the volumes could form a quorum of
+//!   another.
 //! * No empty store starts while a copy, a record of a cluster, or a configured archive exists.
 //! * No pod deletes the last copy of a write.
 //! * A volume of another release never runs.
@@ -13,14 +14,16 @@
 //! The model assumes the following. Other tests cover what it leaves out.
 //!
 //! * Raft is correct: a cluster serves exactly when a majority of its voters runs.
-//! * The log shows whether it has lost a removed member's writes. In reality, it does so only until it is purged.
-//! * A bootstrap, a join and a recovery are atomic. Running pods act, in ordinal order, until nothing changes,
-//!   before the next pod starts or the next action is taken.
+//! * The log shows whether it has lost a removed member's writes. In reality, it does so only until it is
+//!   purged.
+//! * A bootstrap, a join and a recovery are atomic. Running pods act, in ordinal order, until nothing
+//!   changes, before the next pod starts or the next action is taken.
 //! * `--founding-wait` is long enough for a quorum to elect a leader.
 //! * An outage is total: no pod reaches the API server, or no pod reaches another.
 //! * A rollback is detected if a member with newer data is running. It restores the volume of the first
-//!   cluster, before its last write, but does not bring back an earlier membership. Volumes that are a quorum of
-//!   an earlier membership can serve until they meet a newer member, which no decision of a single pod prevents.
+//!   cluster, before its last write, but does not bring back an earlier membership. Volumes that are a quorum
+//!   of an earlier membership can serve until they meet a newer member, which no decision of a single pod
+//!   prevents.
 //! * The operator deletes a claim only if its volume is lost, or on a pod's advice.
 
 mod operator;

@@ -126,8 +126,8 @@ impl Action {
     }
 }
 
-/// Ends the outage, starts all pods, and follows their advice until they are ready. `healed` has the states for
-/// which this has succeeded.
+/// Ends the outage, starts all pods, and follows their advice until they are ready. `healed` has the states
+/// for which this has succeeded.
 pub fn heal(mut world: World, without: Option<Rule>, healed: &mut HashSet<World>) -> Result<(), Violation> {
     world.outage = Outage::None;
     if world.voters == 0 {
