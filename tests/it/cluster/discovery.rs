@@ -201,7 +201,7 @@ async fn member_without_srv_record_does_not_bootstrap() {
     cluster.spawn(0);
     cluster.await_serving(0).await;
     wait_for(PATIENCE, "a refusal", || async {
-        tail(&log).contains("to join cluster").then_some(())
+        tail(&log).contains("requested to join").then_some(())
     })
     .await;
     let list = cluster.member_list(0).await.unwrap().members;
