@@ -18,8 +18,8 @@ from commands import Failure
 from random_steps import random_steps_lose_no_write
 from release import create_namespace, save_diagnostics
 
-# The tests mostly wait for pods, and each has its own releases.
-CONCURRENT_TESTS = 3
+# The fixed scenarios mostly wait for pods, and each has its own releases. The pods of a third would saturate two cores.
+CONCURRENT_TESTS = 2
 
 
 def passes(name: str, test: Callable[[], None], seed: int) -> bool:
@@ -63,8 +63,12 @@ def main() -> int:
     # Polling with kubectl must not take CPU time from the pods.
     os.nice(5)
     create_namespace()
-    with ThreadPoolExecutor(CONCURRENT_TESTS) as pool:
-        results = list(pool.map(lambda name: passes(name, tests[name], options.seed), selected))
+    # The random steps run last and alone, because they expect every read to succeed at the first attempt.
+    alone = [name for name in selected if name == random_steps_lose_no_write.__name__]
+    results: list[bool] = []
+    for names in [[name for name in selected if name not in alone], alone]:
+        with ThreadPoolExecutor(CONCURRENT_TESTS) as pool:
+            results += pool.map(lambda name: passes(name, tests[name], options.seed), names)
     return 0 if all(results) else 1
 
 
