@@ -171,6 +171,9 @@ fn to_report(
         2 * set.ids.iter().filter(responds).count() > set.ids.len()
     };
     let quorum_responds = !reply.voter_sets.is_empty() && reply.voter_sets.iter().all(is_majority);
+    // A leader that has lost its quorum still sends heartbeats, so its followers report contact. Only a pod
+    // queries all voters, and can therefore refute that. 0.2.0 reports no voters.
+    let is_refuted = config.pod.is_some() && !reply.voter_sets.is_empty() && !quorum_responds;
     let position = |entry: peer::LogId| (entry.term, entry.index);
     let is_sought = reply.sought_by != 0 && !config.founding_wait.is_zero();
     Report {
@@ -178,7 +181,7 @@ fn to_report(
         url,
         member_id: reply.member_id,
         cluster: reply.cluster_id,
-        has_quorum: !reply.lacks_quorum,
+        has_quorum: !reply.lacks_quorum && !is_refuted,
         quorum_responds,
         last_entry: reply.last_entry.map(position),
         earlier_last_entry: reply.earlier_last_entry.map(position),

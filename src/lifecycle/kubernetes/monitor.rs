@@ -41,7 +41,9 @@ pub async fn run(pod: Arc<Pod>, server: Server, config: BootstrapConfig) -> Shut
             continue;
         };
         let survey = survey_pods(&pod, replica, &config, cluster).await;
-        let has_quorum = replica.has_quorum_contact();
+        let has_quorum = survey
+            .reports()
+            .any(|report| report.name == pod.name && report.has_quorum);
         let data = Data::Member { cluster, has_quorum };
         let wait = match quiet_period.confirm(decide(&config.member(data), &survey), Instant::now()) {
             Decision::Recover => return ShutdownReason::Recover,

@@ -107,6 +107,10 @@ async fn kept_volumes_survive_the_loss_of_the_last_voter() {
 async fn lost_majority_is_recovered_once() {
     let (mut cluster, api) = prepare().await;
     grow(&mut cluster, &api, 0..5).await;
+    // The surviving leader keeps sending heartbeats to the other survivor.
+    cluster
+        .pontoon(0, &["move-leader", &member_id(&cluster, 4).await])
+        .await;
     cluster.client(4).put("key", "old").await.unwrap();
     (0..3).for_each(|pod| lose_volume(&mut cluster, &api, pod));
     start(&mut cluster, &api, 0..3);
