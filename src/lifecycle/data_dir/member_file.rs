@@ -130,7 +130,7 @@ impl MemberFile {
         self.cluster_id != "0"
     }
 
-    /// Records the progress of a recovery, which starts a new cluster that belongs to whoever runs it.
+    /// Records the progress of a recovery, which starts a new cluster that any release may claim.
     pub fn set_recovery(&mut self, cluster_id: u64, recovery: Recovery, dir: &Path) -> anyhow::Result<()> {
         self.cluster_id = format!("{cluster_id:x}");
         self.recovery = recovery;

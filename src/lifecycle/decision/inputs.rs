@@ -7,7 +7,7 @@
 pub struct Member {
     pub name: String,
     pub data: Data,
-    /// `--statefulset`. Nobody can move a pod's files by hand, so it does that itself.
+    /// `--statefulset`. The image has no shell, so a pod moves its own files.
     pub is_pod: bool,
     /// `--recover`.
     pub recover: Option<Volume>,

@@ -76,8 +76,8 @@ fn delete_obsolete(server: &Server, root: &Path) -> anyhow::Result<()> {
             tracing::warn!(
                 %path,
                 cluster_id = format!("{:x}", old.cluster_id),
-                "kept old data that may have writes that this cluster lacks: it goes away with the volume, \
-                 which is safe to replace only while the other voters have a quorum"
+                "kept old data that may have writes that this cluster lacks: to free its space, replace the \
+                 volume, but only while the other voters have a quorum"
             );
         }
     }
