@@ -155,8 +155,7 @@ pub struct MembershipStatus {
 impl MembershipStatus {
     /// Whether these members form a quorum.
     pub fn is_quorum(&self, members: &BTreeSet<u64>) -> bool {
-        let is_majority = |set: &BTreeSet<u64>| 2 * set.intersection(members).count() > set.len();
-        !self.voter_sets.is_empty() && self.voter_sets.iter().all(is_majority)
+        !self.voter_sets.is_empty() && super::read_index::is_quorum(&self.voter_sets, members)
     }
 
     /// Whether member `id` is a read replica.
