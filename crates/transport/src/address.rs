@@ -8,10 +8,14 @@ use http::Uri;
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
 
+use crate::host::Host;
+
 /// A connection without TLS.
 pub type Stream = Either<TcpStream, UnixStream>;
 
 /// The address in a URL, `http://host:port`, `https://host:port`, `unix://path` or `unixs://path`.
+///
+/// Clones share their DNS lookups and the results, so keep an address in order to reconnect to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     /// Whether connections use TLS: `https` and `unixs`.
@@ -21,12 +25,7 @@ pub struct Address {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Target {
-    /// An IPv6 `host` is stored without brackets.
-    Host {
-        uri: Uri,
-        host: String,
-        port: u16,
-    },
+    Host { uri: Uri, host: Host },
     Socket(PathBuf),
 }
 
@@ -52,16 +51,26 @@ impl Address {
     /// The name that the server's certificate must match.
     pub fn host(&self) -> &str {
         match &self.target {
-            Target::Host { host, .. } => host,
+            Target::Host { host, .. } => host.name(),
             Target::Socket(_) => "localhost",
         }
     }
 
-    /// Connects, without TLS. Names are resolved each time.
+    /// Why the latest DNS lookup failed, or `None` if it succeeded. Connections may still open, to the
+    /// previous addresses.
+    pub fn lookup_error(&self) -> Option<String> {
+        match &self.target {
+            Target::Host { host, .. } => host.lookup_error(),
+            Target::Socket(_) => None,
+        }
+    }
+
+    /// Connects, without TLS and without a timeout. A name is resolved each time, but its previous addresses
+    /// are used if the lookup fails or is slow.
     pub async fn connect(&self) -> io::Result<Stream> {
         match &self.target {
-            Target::Host { host, port, .. } => {
-                let stream = TcpStream::connect((host.as_str(), *port)).await?;
+            Target::Host { host, .. } => {
+                let stream = host.connect().await?;
                 stream.set_nodelay(true)?;
                 Ok(Either::Left(stream))
             }
@@ -73,7 +82,7 @@ impl Address {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.target {
-            Target::Host { host, port, .. } => write!(f, "{host}:{port}"),
+            Target::Host { host, .. } => host.fmt(f),
             Target::Socket(path) => path.display().fmt(f),
         }
     }
@@ -93,11 +102,9 @@ impl TryFrom<Uri> for Address {
             }
         };
         let host = uri.host().unwrap_or_default();
-        let target = Target::Host {
-            host: host.trim_start_matches('[').trim_end_matches(']').to_string(),
-            port: uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }),
-            uri,
-        };
+        let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
+        let host = Host::new(host.trim_start_matches('[').trim_end_matches(']'), port);
+        let target = Target::Host { uri, host };
         Ok(Address { is_encrypted, target })
     }
 }

@@ -6,6 +6,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`address`] | parses a URL into a host and port, or a Unix socket |
+//! | `host` | connects to a host name, even while DNS is slow or down |
 //! | [`coalescing_writer`] | combines small writes into one system call |
 //! | [`deferred_flush`] | flushes once per wake-up of a connection, not once per frame |
 //! | [`connection_task`] | runs a connection and its requests in one task |
@@ -22,6 +23,7 @@ pub mod connection_task;
 pub mod deferred_flush;
 pub mod dns;
 pub mod grpc_frame;
+mod host;
 pub mod peer_channel;
 pub mod root_cause;
 pub mod tls;
