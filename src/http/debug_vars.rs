@@ -7,6 +7,7 @@ use tonic::body::Body;
 use super::response::json_response;
 use crate::journal::{Id, Role};
 use crate::server::Server;
+use crate::server::member_status::ReportStatus;
 
 /// Returns the etcd variables that apply to Pontoon. `memstats` is omitted, as there is no garbage collector.
 pub fn respond(server: &Server) -> Response<Body> {
@@ -14,13 +15,13 @@ pub fn respond(server: &Server) -> Response<Body> {
     let state = match status.role {
         Role::Leader => "StateLeader",
         Role::Candidate => "StateCandidate",
-        Role::Learner | Role::Follower | Role::Stopped => "StateFollower",
+        Role::Learner | Role::Follower | Role::Stopped | Role::Unknown => "StateFollower",
     };
     let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let progress = status
         .matched
         .iter()
-        .map(|(id, matched)| (id.clone(), json!({"match": matched})));
+        .map(|(id, matched)| (format!("{id:?}"), json!({"match": matched})));
     let raft = json!({
         "id": Id(server.member_id()),
         "term": status.term,

@@ -10,6 +10,9 @@ use super::event::{
 
 type Names = BTreeMap<u64, String>;
 
+/// For the values that stand for those of later versions. This member never records them.
+const UNKNOWN: &str = "unknown";
+
 fn name(id: Id, names: &Names) -> String {
     names.get(&id.0).cloned().unwrap_or_else(|| format!("{id:?}"))
 }
@@ -43,6 +46,7 @@ fn role(role: Role) -> &'static str {
         Role::Candidate => "candidate",
         Role::Leader => "leader",
         Role::Stopped => "stopped",
+        Role::Unknown => UNKNOWN,
     }
 }
 
@@ -71,6 +75,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
                 PreviousExit::Clean => "after a graceful shutdown",
                 PreviousExit::Killed => "after it was killed",
                 PreviousExit::PowerCut => "after the machine stopped",
+                PreviousExit::Unknown => UNKNOWN,
             };
             format!("{name} started {after}, version {version}")
         }
@@ -133,6 +138,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
                 ),
                 LeaderLossReason::NoMajority => "has lost contact with the majority".to_string(),
                 LeaderLossReason::SteppedDown => "has stepped down".to_string(),
+                LeaderLossReason::Unknown => UNKNOWN.to_string(),
             };
             format!("{}, leader of term {term}, {what}", name(leader))
         }
@@ -201,6 +207,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
                 name(from)
             ),
         },
+        Event::Unknown => UNKNOWN.to_string(),
         Event::LinkUp { peer } => format!("{} is reachable", name(peer)),
         Event::LinkDown { peer, why } => format!("{} is unreachable: {why}", name(peer)),
         Event::SlowSync { of, took_ms, more } => {
@@ -230,6 +237,7 @@ fn transfer_reason(reason: TransferReason) -> &'static str {
         TransferReason::Slow => "this member is much slower than the others",
         TransferReason::PacketLoss => "this member loses packets",
         TransferReason::Priority => "the successor has a higher --leader-priority",
+        TransferReason::Unknown => UNKNOWN,
     }
 }
 
@@ -245,6 +253,7 @@ pub fn describe_problem(problem: &Problem, names: &Names) -> String {
         ProblemKind::PacketLoss => format!("{member} loses packets on its links to {peers}"),
         ProblemKind::SlowLog => format!("{member} has a slow or hung disk: writes to its log wait for {lag}"),
         ProblemKind::SlowApply => format!("{member} applies committed entries {lag} late"),
+        ProblemKind::Unknown => UNKNOWN.to_string(),
     }
 }
 
@@ -300,6 +309,7 @@ pub fn explain(event: &Event) -> &'static str {
                 "Only data synced to disk survives a power failure, so the applied state is rebuilt from \
                  the snapshot and the log."
             }
+            PreviousExit::Unknown => UNKNOWN,
         },
         Event::Serving {} => {
             "The member has joined its cluster and accepts requests. Writes are forwarded to the leader."
@@ -328,6 +338,7 @@ pub fn explain(event: &Event) -> &'static str {
                 "All writes go through the leader's log, so every member applies them in the same order."
             }
             Role::Stopped => "Raft is no longer running on this member.",
+            Role::Unknown => UNKNOWN,
         },
         Event::Term { .. } => {
             "Each election starts a new term, which has at most one leader. A member that sees a later term \
@@ -396,6 +407,7 @@ pub fn explain(event: &Event) -> &'static str {
             LeaderLossReason::SteppedDown => {
                 "A later term has started, which has or will soon have a new leader."
             }
+            LeaderLossReason::Unknown => UNKNOWN,
         },
         Event::HandingOver { .. } => {
             "The successor starts an election at once, so writes pause for only milliseconds."
@@ -422,6 +434,7 @@ pub fn explain(event: &Event) -> &'static str {
         Event::SnapshotSent { .. } | Event::SnapshotReceived { .. } => {
             "The snapshot is sent again from the beginning."
         }
+        Event::Unknown => UNKNOWN,
         Event::LinkUp { .. } => "Requests to this member succeed.",
         Event::LinkDown { .. } => {
             "The peer may be down, paused or partitioned. This member cannot distinguish these cases."

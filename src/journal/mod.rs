@@ -20,40 +20,22 @@
 //!   numbered from 1.
 //! * **Public.** Records contain no keys and no values.
 //!
-//! [`event`] defines the events, and [`descriptions`] their texts.
+//! [`event`] defines the events, and [`descriptions`] their texts. The types are shared with the tools that
+//! read them, so they come from [`status`] in the CLI crate.
 
 mod descriptions;
-pub mod event;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-use serde::Serialize;
+pub use pontoon_cli::status::{self, event};
 use tokio::time::Instant;
 
-pub use self::event::{Event, Id, PreviousExit, Role};
+pub use self::event::{Event, Id, PreviousExit, Record, Role};
 
 /// How many records are kept.
 pub const CAPACITY: usize = 4096;
-
-/// One event, with its time and description.
-#[derive(Debug, Clone, Serialize)]
-pub struct Record {
-    /// A random id for the run of the process.
-    pub run: u64,
-    /// The sequence number, starting at 1 in each run.
-    pub seq: u64,
-    /// Milliseconds since the Unix epoch.
-    pub at: u64,
-    /// What happened.
-    #[serde(flatten)]
-    pub event: Event,
-    /// A one-line description.
-    pub says: String,
-    /// An explanation for readers who are new to Raft.
-    pub explain: &'static str,
-}
 
 /// The journal of one run of a member.
 #[derive(Debug)]
@@ -119,7 +101,7 @@ impl Journal {
             seq: journal.last + 1,
             at: self.now(),
             says: descriptions::describe(&event, &journal.names),
-            explain: descriptions::explain(&event),
+            explain: descriptions::explain(&event).into(),
             event,
         };
         log(&record);

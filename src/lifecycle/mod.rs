@@ -64,6 +64,7 @@ use crate::server::auth::jwt::Jwt;
 use crate::server::auth::root_password::RootPassword;
 use crate::server::components::Components;
 use crate::server::maintenance::{corruption, feature_level};
+use crate::server::member_status;
 use crate::server::members::addresses::{AdvertisedPeers, Exclusion, track_peers};
 use crate::server::resources::fd_limit;
 use crate::server::{Server, StartupStatus};
@@ -126,6 +127,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         bootstrap.peer_info.clone(),
         membership_requests,
         primary_lessor,
+        member_status::reply,
     );
     serve_peers(&replica, peer_service, &bootstrap, peers, &stopping, &environment)?;
     // Before this member announces or publishes its addresses.

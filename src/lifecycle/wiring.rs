@@ -15,13 +15,13 @@ use super::listen::certificates::Certificates;
 use super::repair;
 use crate::config::{self, Config};
 use crate::journal::Event;
+use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
 use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::network::Peers;
 use crate::raft::peer_service::PeerInfo;
-use crate::raft::replica::Options;
-use crate::raft::replica::member_status::{ResourceReport, Resources};
+use crate::raft::replica::{Options, ResourceReport};
 use crate::server::StartupStatus;
 use crate::server::auth::TokenStore;
 use crate::server::auth::jwt::Jwt;
@@ -52,7 +52,7 @@ pub async fn start(
         .set_member_names([(data_dir.member_id()?, config.name.clone())]);
     metrics.journal.record(Event::Started {
         name: config.name.clone(),
-        version: env!("CARGO_PKG_VERSION"),
+        version: env!("CARGO_PKG_VERSION").to_string(),
         left: data_dir.previous_exit(),
     });
     environment.consensus.measure_delays(metrics.clone());

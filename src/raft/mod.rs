@@ -47,6 +47,7 @@ pub mod snapshot;
 #[cfg(test)]
 mod tests;
 
+pub use openraft::EntryPayload;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::command::reply::Response;
 

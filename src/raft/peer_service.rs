@@ -105,6 +105,9 @@ pub trait LeaseClock: Send + Sync {
     async fn respond(&self, request: peer::LeaseClockRequest) -> peer::LeaseClockReply;
 }
 
+/// Builds the response to a status request; implemented by the server.
+pub type StatusReply = fn(&Replica, peer::LookRequest) -> peer::LookReply;
+
 /// The gRPC service for peer requests.
 pub struct PeerService {
     replica: Replica,
@@ -113,6 +116,7 @@ pub struct PeerService {
     info: PeerInfo,
     membership_requests: mpsc::Sender<MembershipRequest>,
     lease_clock: Arc<dyn LeaseClock>,
+    status_reply: StatusReply,
     /// Runs state reads and slow work, because this service shares a runtime with votes and heartbeats.
     background: Handle,
 }
@@ -124,6 +128,7 @@ impl PeerService {
         info: PeerInfo,
         membership_requests: mpsc::Sender<MembershipRequest>,
         lease_clock: Arc<dyn LeaseClock>,
+        status_reply: StatusReply,
     ) -> PeerServer<PeerService> {
         let service = PeerService {
             raft: replica.raft().clone(),
@@ -132,6 +137,7 @@ impl PeerService {
             info,
             membership_requests,
             lease_clock,
+            status_reply,
             background: Handle::current(),
         };
         PeerServer::new(service)
@@ -447,8 +453,8 @@ impl Peer for PeerService {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;
         let replica = self.replica.clone();
-        let reply =
-            self.run_in_background(async move { replica.member_status_reply(request.run, request.after) });
+        let status_reply = self.status_reply;
+        let reply = self.run_in_background(async move { status_reply(&replica, request) });
         Ok(Response::new(reply.await?))
     }
 

@@ -22,9 +22,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
 use super::cluster_health::{ClusterHealth, MemberSnapshot, assess};
+use super::member_status::{MAX_JOURNAL_RECORDS, ReportStatus};
 use crate::journal::Id;
 use crate::raft::Node;
-use crate::raft::replica::{MAX_JOURNAL_RECORDS, Replica};
+use crate::raft::replica::Replica;
 
 /// Interval for polling the other members and updating subscribers.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);

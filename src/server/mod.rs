@@ -14,6 +14,7 @@
 //! * [`members`]: membership changes and member addresses
 //! * [`maintenance`]: backups, automatic compaction, corruption checks
 //! * [`resources`]: the storage quota, full-disk handling, fsync latency, file descriptors
+//! * [`member_status`]: the state of this member, for the web page and the tools
 //! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
 
 pub mod auth;
@@ -22,6 +23,7 @@ pub mod cluster_monitor;
 pub mod components;
 pub mod lessor;
 pub mod maintenance;
+pub mod member_status;
 pub mod members;
 pub mod proposals;
 pub mod read_barrier;

@@ -10,6 +10,7 @@ use super::member::Member;
 use crate::journal::{Event, Record};
 use crate::raft::Role;
 use crate::raft::replica::Replica;
+use crate::server::member_status::ReportStatus;
 use crate::storage::fs::Fs;
 
 /// The size of the two length fields at the start of a value file record.

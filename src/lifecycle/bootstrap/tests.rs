@@ -19,7 +19,7 @@ use crate::raft::Timing;
 use crate::raft::identity::Identity;
 use crate::raft::peer_service::{LeaseClock, MembershipRequest, PeerInfo, PeerService};
 use crate::raft::replica::{Options, Replica};
-use crate::server::StartupStatus;
+use crate::server::{StartupStatus, member_status};
 use crate::state::FEATURE_LEVEL;
 use crate::storage::EngineDirs;
 use crate::storage::fs::RealFs;
@@ -106,7 +106,13 @@ async fn member_without_cluster(
         ..config().peer_info
     };
     let (requests, join_requests) = tokio::sync::mpsc::channel(1);
-    let service = PeerService::server(replica.clone(), peer_info, requests, Arc::new(NoClock));
+    let service = PeerService::server(
+        replica.clone(),
+        peer_info,
+        requests,
+        Arc::new(NoClock),
+        member_status::reply,
+    );
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let connections = TcpListenerStream::new(listener);

@@ -17,7 +17,7 @@
 //! | `disk_space` | free disk space on this member and its peers |
 //! | `housekeeping` | takes snapshots and purges the log |
 //! | `checksum` | compares the contents of members |
-//! | [`member_status`] | a member's state as JSON, for the web page and `pontoon top` |
+//! | `progress` | the role and log positions that openraft reports |
 
 mod checksum;
 mod disk_space;
@@ -25,10 +25,10 @@ mod duplicates;
 mod health;
 mod housekeeping;
 mod leadership;
-pub mod member_status;
 mod membership;
 pub mod open;
 mod peer_rpc;
+mod progress;
 pub mod repair;
 mod rollback;
 mod scrub;
@@ -52,9 +52,7 @@ pub(in crate::raft) use self::health::InboundProbes;
 pub use self::health::{Health, Interrupted};
 pub use self::leadership::LeaderBackoff;
 use self::leadership::Leadership;
-use self::member_status::ResourceReport;
 use self::open::{Recovered, recover};
-pub use self::peer_rpc::MAX_JOURNAL_RECORDS;
 pub use self::scrub::Damage;
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
@@ -75,12 +73,16 @@ use super::read_index::{ReadIndexBatcher, ReadIndexError};
 use super::rollback::RollbackCheck;
 use super::snapshot::SnapshotStore;
 use super::{LogId, Node, Raft, Reply, Timing, Types, Vote};
+use crate::journal::status::member::Resources;
 use crate::metrics::Metrics;
 use crate::state::{self, DefragResult, Reader, SnapshotSource};
 use crate::storage::fs::Fs;
 use crate::storage::wal::{Wal, WalError, WalOptions};
 use crate::storage::{DiskBudget, EngineDirs};
 use crate::tasks::threads;
+
+/// Returns the current resources.
+pub type ResourceReport = Arc<dyn Fn() -> Resources + Send + Sync>;
 
 /// Options for opening a replica.
 #[derive(Clone)]
@@ -397,6 +399,11 @@ impl Replica {
     /// Counters and the journal.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.inner.metrics
+    }
+
+    /// The current machine resources and settings.
+    pub fn resources(&self) -> Resources {
+        (self.inner.resources)()
     }
 
     /// Errors that must stop this member.

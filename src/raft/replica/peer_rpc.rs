@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::Stream;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::peer_channel::is_connect_error;
@@ -19,9 +18,6 @@ use crate::raft::proposals::forward_codec::ForwardResult;
 use crate::raft::proposals::forwarded::ProposalOutcome;
 use crate::raft::proposals::forwarded_traces::ForwardedTraces;
 use crate::raft::{LogId, Node};
-
-/// Maximum journal records per response.
-pub const MAX_JOURNAL_RECORDS: usize = 1000;
 
 impl Replica {
     /// Proposes commands that another member forwarded, if this member is the leader in the batch's term (0
@@ -161,23 +157,6 @@ impl Replica {
         };
         let mut client = self.inner.peers.client(id, node, ChannelKind::Forward)?;
         with_timeout(limit, client.look(request)).await
-    }
-
-    /// Builds the response to a status request.
-    pub fn member_status_reply(&self, run: u64, after: u64) -> peer::LookReply {
-        let journal = &self.metrics().journal;
-        let after = if run == journal.run_id() { after } else { 0 };
-        let records = journal.records_after(after, MAX_JOURNAL_RECORDS);
-        let json = |value: Result<Vec<u8>, _>| Bytes::from(value.unwrap_or_default());
-        peer::LookReply {
-            figures: json(serde_json::to_vec(&self.member_status())),
-            run: journal.run_id(),
-            after: records.last().map_or(after, |record| record.seq),
-            records: records
-                .iter()
-                .map(|record| json(serde_json::to_vec(record)))
-                .collect(),
-        }
     }
 
     /// Journals and counts a snapshot that `from` sent.

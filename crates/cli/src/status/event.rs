@@ -3,12 +3,13 @@
 //! They are serialized as JSON for `/ui/journal` and `pontoon events --save`, so variant and field names
 //! are part of a stable format.
 
+use std::borrow::Cow;
 use std::fmt;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The id of a member. Printed in hexadecimal, as clients do.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id(pub u64);
 
 impl fmt::Debug for Id {
@@ -23,8 +24,42 @@ impl Serialize for Id {
     }
 }
 
+impl<'de> Deserialize<'de> for Id {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Id, D::Error> {
+        let hex = String::deserialize(deserializer)?;
+        u64::from_str_radix(&hex, 16)
+            .map(Id)
+            .map_err(serde::de::Error::custom)
+    }
+}
+
+/// One event, with its time and description.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Record {
+    /// A random id for the run of the process.
+    #[serde(default)]
+    pub run: u64,
+    /// The sequence number, starting at 1 in each run.
+    #[serde(default)]
+    pub seq: u64,
+    /// Milliseconds since the Unix epoch.
+    pub at: u64,
+    /// What happened.
+    #[serde(flatten, deserialize_with = "event_or_unknown")]
+    pub event: Event,
+    /// A one-line description.
+    pub says: String,
+    /// An explanation for readers who are new to Raft.
+    #[serde(default)]
+    pub explain: Cow<'static, str>,
+}
+
+fn event_or_unknown<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Event, D::Error> {
+    Ok(Event::deserialize(deserializer).unwrap_or(Event::Unknown))
+}
+
 /// How the previous run of the process ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PreviousExit {
     /// There was no previous run.
@@ -35,10 +70,13 @@ pub enum PreviousExit {
     Killed,
     /// The machine stopped.
     PowerCut,
+    /// A value of a later version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// The role of a member in Raft.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
     /// Has no vote.
@@ -51,10 +89,14 @@ pub enum Role {
     Leader,
     /// Raft has stopped.
     Stopped,
+    /// A value of a later version.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// Why a leader is considered lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LeaderLossReason {
     /// No message for an election timeout.
@@ -69,10 +111,13 @@ pub enum LeaderLossReason {
     NoMajority,
     /// This member was the leader, and has stepped down.
     SteppedDown,
+    /// A value of a later version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Why a leader transfers leadership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum TransferReason {
     /// It is shutting down.
@@ -91,6 +136,9 @@ pub enum TransferReason {
     PacketLoss,
     /// The successor has a higher `--leader-priority`.
     Priority,
+    /// A value of a later version.
+    #[serde(other)]
+    Unknown,
 }
 
 impl TransferReason {
@@ -101,7 +149,7 @@ impl TransferReason {
 }
 
 /// What is wrong with a running member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ProblemKind {
     /// It reaches these peers, but their connections to it do not work.
@@ -116,17 +164,20 @@ pub enum ProblemKind {
     SlowLog,
     /// It applies committed entries much later than a majority.
     SlowApply,
+    /// A value of a later version.
+    #[serde(other)]
+    Unknown,
 }
 
 /// A problem of one member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
     /// The member.
     pub member: Id,
     /// The kind.
     pub problem: ProblemKind,
     /// The other ends of the affected links.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<Id>,
     /// The lag of the log or of the apply loop.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -134,7 +185,7 @@ pub struct Problem {
 }
 
 /// The response to a vote request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum VoteOutcome {
     /// The vote was granted.
@@ -146,7 +197,7 @@ pub enum VoteOutcome {
 }
 
 /// Why a vote was refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "refusal")]
 pub enum VoteRefusal {
     /// The voter is in a later term.
@@ -171,7 +222,7 @@ pub enum VoteRefusal {
 }
 
 /// What was being synced to disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SyncTarget {
     /// The write-ahead log.
@@ -181,14 +232,14 @@ pub enum SyncTarget {
 }
 
 /// What happened. Fields that end in `_ms` are milliseconds.
-#[derive(Debug, Clone, PartialEq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 #[allow(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Event {
     /// The process started.
     Started {
         name: String,
-        version: &'static str,
+        version: String,
         left: PreviousExit,
     },
     /// The member serves clients.
@@ -250,7 +301,11 @@ pub enum Event {
     /// The problem is gone.
     ProblemCleared(Problem),
     /// This member cannot serve writes and linearizable reads, and fails them quickly.
-    Unavailable { why: &'static str },
+    Unavailable {
+        /// Readers find this text in [`Record::says`].
+        #[serde(skip_deserializing)]
+        why: &'static str,
+    },
     /// This member can serve requests again.
     Available {},
     /// The membership changed.
@@ -281,6 +336,8 @@ pub enum Event {
     LinkDown { peer: Id, why: String },
     /// A sync to disk was slow; `more` counts the other slow syncs since the last record.
     SlowSync { of: SyncTarget, took_ms: u64, more: u64 },
+    /// An event that this version cannot read. Its record still has a time and a description.
+    Unknown,
 }
 
 impl Event {
@@ -313,6 +370,7 @@ impl Event {
             Event::LinkUp { .. } => "link-up",
             Event::LinkDown { .. } => "link-down",
             Event::SlowSync { .. } => "slow-sync",
+            Event::Unknown => "unknown",
         }
     }
 
@@ -363,6 +421,28 @@ mod tests {
         ] {
             let json = serde_json::to_value(&event).unwrap();
             assert_eq!(json["kind"], event.kind());
+            assert_eq!(serde_json::from_value::<Event>(json).unwrap(), event);
         }
+    }
+
+    #[test]
+    fn records_of_later_versions_are_readable() {
+        let read = |fields: &str| {
+            let json = format!(r#"{{"run":1,"seq":2,"at":3,"says":"text",{fields}}}"#);
+            serde_json::from_str::<Record>(&json).unwrap().event
+        };
+        assert_eq!(read(r#""kind":"new-kind","detail":1"#), Event::Unknown);
+        assert_eq!(
+            read(r#""kind":"slow-sync","of":"new","took_ms":1,"more":0"#),
+            Event::Unknown
+        );
+        let transfer = Event::HandingOver {
+            to: Id(0xa1),
+            why: TransferReason::Unknown,
+        };
+        assert_eq!(
+            read(r#""kind":"handing-over","to":"a1","why":"new","detail":1"#),
+            transfer
+        );
     }
 }

@@ -1,0 +1,118 @@
+//! The status of one member.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::event::{Id, Problem, Role};
+
+/// A member's status. Field names are the JSON keys.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberStatus {
+    /// Identifies the process run.
+    pub run: u64,
+    /// The member's clock, in milliseconds since the Unix epoch.
+    pub now: u64,
+    /// Leader, follower, candidate or learner.
+    pub role: Role,
+    /// The current term.
+    pub term: u64,
+    /// The leader or candidate that it voted for in this term.
+    pub voted_for: Id,
+    /// The leader, while the member is in contact with it.
+    pub leader: Option<Id>,
+    /// Time since the last contact with the leader or, on the leader, with a majority.
+    pub silence_ms: Option<u64>,
+    /// The first index in the log.
+    pub first: u64,
+    /// The last index in the log.
+    pub last: u64,
+    /// The local commit index.
+    pub committed: u64,
+    /// The applied index.
+    pub applied: u64,
+    /// The last index in the current snapshot.
+    pub snapshot: u64,
+    /// The revision of the store.
+    pub revision: i64,
+    /// Keys in the store.
+    pub keys: usize,
+    /// Bytes of the applied state.
+    pub bytes: u64,
+    /// Client requests served since startup.
+    pub requests: u64,
+    /// The match index of each member; only a leader has it.
+    pub matched: BTreeMap<Id, u64>,
+    /// The links to the other members.
+    pub links: BTreeMap<Id, LinkStatus>,
+    /// The last entries of the log.
+    pub tail: Vec<TailEntry>,
+    /// The cluster's alarms in the applied state, such as `NOSPACE`.
+    pub alarms: Vec<String>,
+    /// The persistent problems of all members whose reports reach this one.
+    pub problems: Vec<DescribedProblem>,
+    /// Why it cannot serve writes and linearizable reads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unavailable: Option<String>,
+    /// `--leader-priority`.
+    pub leader_priority: i32,
+    /// The damage that was repaired when this run started.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repair: Option<String>,
+    /// Machine resources and settings.
+    #[serde(flatten)]
+    pub resources: Resources,
+}
+
+/// A problem of a member, with its description.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DescribedProblem {
+    /// The problem.
+    #[serde(flatten)]
+    pub problem: Problem,
+    /// One sentence, with the names of members.
+    pub says: String,
+}
+
+/// The machine resources and settings that the server reports.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Resources {
+    /// `--quota-backend-bytes`, or 0 for no quota.
+    pub quota: u64,
+    /// Free bytes of the disk, if that is known.
+    pub free_disk: Option<u64>,
+    /// The earliest expiry of its certificates, in seconds since the Unix epoch.
+    pub certificate_expires: Option<i64>,
+}
+
+/// The link to another member.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkStatus {
+    /// Whether it responds, if that is known.
+    pub up: Option<bool>,
+    /// Whether its probes arrive.
+    pub inbound: bool,
+    /// The estimated packet loss.
+    pub loss_percent: u32,
+    /// Round-trip time in microseconds.
+    pub rtt_us: Option<u64>,
+    /// When `up` last changed, in milliseconds since the Unix epoch.
+    pub since: Option<u64>,
+}
+
+/// One log entry.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct TailEntry {
+    /// The index.
+    pub i: u64,
+    /// The term.
+    pub t: u64,
+    /// The kind of command.
+    pub what: String,
+    /// The key, if the command has one and authentication is off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+}

@@ -1,0 +1,198 @@
+//! The state of a member as JSON: for the web page, `pontoon top` and other members.
+//!
+//! It is computed only on request. It contains no values, and keys only while authentication is disabled, so
+//! it is safe to expose to anyone who may read the metrics.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use pontoon_proto::pb::pontoon::command::Command;
+use pontoon_proto::pb::pontoon::command::command::Op;
+use pontoon_proto::pb::pontoon::peer;
+use prost::Message;
+
+use crate::journal::Id;
+use crate::journal::status::member::{DescribedProblem, LinkStatus, MemberStatus, TailEntry};
+use crate::metrics::peer_traffic::PeerTraffic;
+use crate::raft::replica::Replica;
+use crate::raft::{Entry, EntryPayload};
+
+/// Maximum journal records per response.
+pub const MAX_JOURNAL_RECORDS: usize = 1000;
+/// Number of entries in `tail`.
+const TAIL_ENTRIES: u64 = 14;
+/// Maximum characters of a key that are shown.
+const MAX_KEY_CHARS: usize = 40;
+
+/// Adds the status to [`Replica`], which contains no presentation code.
+pub trait ReportStatus {
+    /// This member's state.
+    fn member_status(&self) -> MemberStatus;
+}
+
+impl ReportStatus for Replica {
+    fn member_status(&self) -> MemberStatus {
+        let status = self.status();
+        let progress = self.progress();
+        let counters = self.metrics();
+        let reader = self.reader();
+        let link = |(id, exchange): (&u64, &Arc<PeerTraffic>)| {
+            let rtt = exchange.last_round_trip();
+            let link = self.peers().link(*id);
+            let report = self.health().link(*id).unwrap_or_default();
+            let status = LinkStatus {
+                inbound: report.inbound,
+                loss_percent: report.loss_percent,
+                up: link.map(|link| link.is_up),
+                rtt_us: rtt.map(|rtt| rtt.as_micros() as u64),
+                since: link.map(|link| link.since),
+            };
+            (Id(*id), status)
+        };
+        let describe = |problem| DescribedProblem {
+            says: counters.journal.describe_problem(&problem),
+            problem,
+        };
+        let responded = counters
+            .all_calls()
+            .iter()
+            .map(|calls| calls.handled.iter().map(|code| code.get()).sum::<u64>())
+            .sum();
+        MemberStatus {
+            run: counters.journal.run_id(),
+            now: counters.journal.now(),
+            role: progress.role,
+            term: progress.term,
+            voted_for: progress.voted_for,
+            leader: status.leader.filter(|_| self.has_quorum_contact()).map(Id),
+            silence_ms: self
+                .since_last_contact()
+                .map(|silence| silence.as_millis() as u64),
+            first: progress.first,
+            last: progress.last,
+            committed: status.committed,
+            applied: status.applied,
+            snapshot: progress.snapshot,
+            revision: reader.revision(),
+            keys: reader.key_count(),
+            bytes: reader.size(),
+            requests: responded,
+            matched: progress.matched,
+            links: counters.peer_traffic.all().iter().map(link).collect(),
+            tail: tail(self, progress.last),
+            alarms: reader
+                .alarms()
+                .iter()
+                .map(|alarm| alarm.alarm().as_str_name().to_string())
+                .collect(),
+            problems: self.health().problems().into_iter().map(describe).collect(),
+            unavailable: self.health().unavailable().map(String::from),
+            leader_priority: self.health().priority(),
+            repair: counters.repair.get().cloned(),
+            resources: self.resources(),
+        }
+    }
+}
+
+/// The response to another member's request for this member's status and new journal records.
+pub fn reply(replica: &Replica, request: peer::LookRequest) -> peer::LookReply {
+    let journal = &replica.metrics().journal;
+    let after = if request.run == journal.run_id() {
+        request.after
+    } else {
+        0
+    };
+    let records = journal.records_after(after, MAX_JOURNAL_RECORDS);
+    let json = |value: Result<Vec<u8>, _>| Bytes::from(value.unwrap_or_default());
+    peer::LookReply {
+        figures: json(serde_json::to_vec(&replica.member_status())),
+        run: journal.run_id(),
+        after: records.last().map_or(after, |record| record.seq),
+        records: records
+            .iter()
+            .map(|record| json(serde_json::to_vec(record)))
+            .collect(),
+    }
+}
+
+/// The last entries of the log. Entries that are purged meanwhile are left out.
+fn tail(replica: &Replica, last: u64) -> Vec<TailEntry> {
+    let with_keys = !replica.reader().auth().enabled();
+    let from = (last + 1).saturating_sub(TAIL_ENTRIES);
+    let entries = replica.log().entries(from, last + 1).unwrap_or_default();
+    entries.iter().map(|entry| describe(entry, with_keys)).collect()
+}
+
+fn describe(entry: &Entry, with_key: bool) -> TailEntry {
+    let (what, key) = match &entry.payload {
+        EntryPayload::Blank => ("new leader", None),
+        EntryPayload::Membership(_) => ("membership", None),
+        EntryPayload::Normal(command) => match Command::decode(command.0.clone()) {
+            Ok(command) => op(command.op),
+            Err(_) => ("unreadable", None),
+        },
+    };
+    TailEntry {
+        i: entry.log_id.index,
+        t: entry.log_id.leader_id.term,
+        what: what.to_string(),
+        key: key.filter(|_| with_key).map(|key| {
+            String::from_utf8_lossy(&key)
+                .chars()
+                .take(MAX_KEY_CHARS)
+                .collect()
+        }),
+    }
+}
+
+/// The name of a command, and its key.
+fn op(op: Option<Op>) -> (&'static str, Option<Bytes>) {
+    match op {
+        Some(Op::Put(put)) => ("put", Some(put.key)),
+        Some(Op::DeleteRange(delete)) => ("delete", Some(delete.key)),
+        Some(Op::Txn(_)) => ("txn", None),
+        Some(Op::Compact(_)) => ("compact", None),
+        Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_)) => ("member", None),
+        Some(Op::Auth(_)) => ("auth change", None),
+        Some(Op::Authenticate(_)) => ("authenticate", None),
+        Some(Op::LeaseGrant(_)) => ("lease grant", None),
+        Some(Op::LeaseRevoke(_)) => ("lease revoke", None),
+        Some(Op::LeaseExpire(_)) => ("lease expiry", None),
+        Some(Op::LeaseCheckpoint(_)) => ("lease checkpoint", None),
+        Some(Op::Alarm(_)) => ("alarm", None),
+        Some(Op::SetFeatureLevel(_) | Op::RequireFeatureLevel(_)) => ("feature level", None),
+        None => ("no-op", None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::entry::RaftEntry;
+    use pontoon_proto::pb::etcdserverpb::PutRequest;
+
+    use super::*;
+    use crate::raft::CommandBytes;
+    use crate::raft::entry::new_log_id;
+
+    #[test]
+    fn entry_key_is_shown_only_without_authentication() {
+        let put = PutRequest {
+            key: "colour".repeat(20).into(),
+            value: "secret".into(),
+            ..PutRequest::default()
+        };
+        let command = Command {
+            op: Some(Op::Put(put)),
+            ..Command::default()
+        };
+        let payload = EntryPayload::Normal(CommandBytes(command.encode_to_vec().into()));
+        let entry = Entry::new(new_log_id(3, 1, 9), payload);
+        let shown = serde_json::to_string(&describe(&entry, true)).unwrap();
+        assert!(
+            shown.starts_with(r#"{"i":9,"t":3,"what":"put","key":"colourcolour"#),
+            "{shown}"
+        );
+        assert!(shown.len() < 90 && !shown.contains("secret"), "{shown}");
+        assert_eq!(describe(&entry, false).key, None);
+    }
+}
