@@ -45,9 +45,14 @@ impl Certificates {
                 .transpose()
                 .context("--peer-cert-file")?,
         };
+        let clients = server(clients, "--cert-file")?;
+        let peers = server(peers, "--peer-cert-file")?;
+        // Peer connections belong to the consensus runtime, where a slow handshake would delay heartbeats.
+        let peers = peers.map(ServerTls::with_handshake_thread).transpose()?;
+        let to_peers = to_peers.map(ClientTls::with_handshake_thread).transpose()?;
         Ok(Certificates {
-            clients: server(clients, "--cert-file")?,
-            peers: server(peers, "--peer-cert-file")?,
+            clients: clients.map(Arc::new),
+            peers: peers.map(Arc::new),
             to_peers: to_peers.map(Arc::new),
         })
     }
@@ -73,10 +78,10 @@ fn shown_by(certificate: Option<&(PathBuf, PathBuf)>, mut options: Options) -> O
 
 /// TLS for accepting connections, if there is a certificate. A member that only connects to `https://` needs
 /// none.
-fn server(options: Option<Options>, flag: &str) -> anyhow::Result<Option<Arc<ServerTls>>> {
+fn server(options: Option<Options>, flag: &str) -> anyhow::Result<Option<ServerTls>> {
     let options = options.filter(|options| !options.files.cert.as_os_str().is_empty());
     let tls = options.map(ServerTls::new).transpose();
-    Ok(tls.with_context(|| flag.to_string())?.map(Arc::new))
+    tls.with_context(|| flag.to_string())
 }
 
 fn options(tls: &Tls, urls: &[String], data_dir: &Path, port: &str) -> anyhow::Result<Option<Options>> {

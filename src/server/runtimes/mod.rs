@@ -14,7 +14,8 @@
 //! Bulk reads also pause, so that other work finds an idle core ([`bulk_throttle`]).
 //!
 //! Of the peer requests, only Raft's own run on the consensus runtime;
-//! [`PeerService`](crate::raft::peer_service::PeerService) hands off the others.
+//! [`PeerService`](crate::raft::peer_service::PeerService) hands off the others. The TLS handshakes of peer
+//! connections run on two more threads, one for each direction.
 //! [`ConsensusRuntime::measure_delays`] records the scheduling delay of that runtime, which shows whether
 //! anything is blocking consensus.
 

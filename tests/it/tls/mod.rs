@@ -2,6 +2,7 @@
 
 mod admission;
 mod differential;
+mod handshakes;
 mod legacy_certificates;
 mod mutual;
 mod per_url;

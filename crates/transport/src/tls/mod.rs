@@ -8,12 +8,15 @@
 //! chain to the CA (`chain`), is not revoked (`revocation`), and has an allowed name ([`admission`]). The
 //! goal is to accept no certificate that etcd rejects, and to derive the same user name from it. [`protocol`]
 //! selects the TLS versions and cipher suites.
+//!
+//! Handshakes between members run on their own threads (`handshake_thread`).
 
 pub mod admission;
 mod certificate;
 mod chain;
 mod ecdsa;
 pub mod files;
+mod handshake_thread;
 mod name_constraints;
 pub mod protocol;
 mod refusal;
@@ -44,6 +47,7 @@ pub use self::admission::Admission;
 use self::admission::common_name;
 pub use self::files::Files;
 use self::files::{Reloading, is_unset};
+use self::handshake_thread::HandshakeThread;
 pub use self::protocol::Protocol;
 use self::refusal::with_plain_reason;
 pub use self::verifier::system_certificates;
@@ -75,6 +79,7 @@ impl From<Files> for Options {
 pub struct ServerTls {
     certificate: Reloading<LoadedCertificate>,
     admission: Admission,
+    thread: HandshakeThread,
 }
 
 /// A configuration and the expiry of its certificate.
@@ -108,7 +113,14 @@ impl ServerTls {
                 })
             })?,
             admission: options.admission,
+            thread: HandshakeThread::default(),
         })
+    }
+
+    /// Moves the handshakes from the caller's task to a new thread.
+    pub fn with_handshake_thread(self) -> io::Result<Self> {
+        let thread = HandshakeThread::start("tls accept")?;
+        Ok(ServerTls { thread, ..self })
     }
 
     /// The expiry of the current certificate, in seconds since the Unix epoch.
@@ -117,15 +129,26 @@ impl ServerTls {
     }
 
     /// Performs the handshake. Returns the client's common name, if it presented a certificate.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<(ServerStream, Option<CommonName>)> {
+    pub async fn accept(
+        self: &Arc<Self>,
+        stream: TcpStream,
+    ) -> io::Result<(ServerStream, Option<CommonName>)> {
         let remote = stream.peer_addr()?;
         let (stream, name) = self.handshake(stream, remote).await?;
         Ok((Either::Right(stream), name))
     }
 
     /// Performs the handshake on any kind of stream from `remote`.
-    pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
-        &self,
+    pub async fn handshake<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+        self: &Arc<Self>,
+        stream: S,
+        remote: SocketAddr,
+    ) -> io::Result<(server::TlsStream<S>, Option<CommonName>)> {
+        self.thread.run(self.clone().admit(stream, remote)).await
+    }
+
+    async fn admit<S: AsyncRead + AsyncWrite + Unpin>(
+        self: Arc<Self>,
         stream: S,
         remote: SocketAddr,
     ) -> io::Result<(server::TlsStream<S>, Option<CommonName>)> {
@@ -182,6 +205,7 @@ fn certified_key(files: &Files, provider: &CryptoProvider) -> anyhow::Result<Sin
 pub struct ClientTls {
     config: Reloading<Arc<ClientConfig>>,
     admission: Admission,
+    thread: HandshakeThread,
 }
 
 impl fmt::Debug for ClientTls {
@@ -209,11 +233,19 @@ impl ClientTls {
                 client_config(files, &protocol, verifier(files)?)
             })?,
             admission: options.admission,
+            thread: HandshakeThread::default(),
         })
     }
 
-    async fn connect(&self, host: &str, stream: Stream) -> io::Result<client::TlsStream<Stream>> {
-        let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
+    /// Moves the handshakes from the caller's task to a new thread. It is not shared with a [`ServerTls`], so
+    /// outgoing connections never queue behind unauthenticated clients.
+    pub fn with_handshake_thread(self) -> io::Result<Self> {
+        let thread = HandshakeThread::start("tls dial")?;
+        Ok(ClientTls { thread, ..self })
+    }
+
+    async fn connect(self: Arc<Self>, host: String, stream: Stream) -> io::Result<client::TlsStream<Stream>> {
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
         let stream = TlsConnector::from(self.config.get())
             .connect(name, stream)
             .await
@@ -296,7 +328,10 @@ pub async fn dial_address(address: &Address, tls: Option<Arc<ClientTls>>) -> io:
     let stream = address.connect().await?;
     match (address.is_encrypted, tls) {
         (false, _) => Ok(Either::Left(stream)),
-        (true, Some(tls)) => tls.connect(address.host(), stream).await.map(Either::Right),
+        (true, Some(tls)) => {
+            let handshake = tls.clone().connect(address.host().to_string(), stream);
+            tls.thread.run(handshake).await.map(Either::Right)
+        }
         (true, None) => Err(io::Error::other("https:// needs certificates to be configured")),
     }
 }
