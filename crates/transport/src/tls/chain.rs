@@ -5,6 +5,10 @@
 //! last certificate is checked like the others. A client certificate in the CA file therefore authenticates
 //! its holder, but cannot issue other certificates.
 //!
+//! Unlike Go, this module verifies a signature only with a key that a trusted CA has certified. An
+//! unauthenticated client could otherwise cause a hundred verifications with the slowest kind of key.
+//! Skipped certificates do not count toward [`MAX_SIGNATURE_CHECKS`], whereas Go counts them.
+//!
 //! `tests/it/tls/differential` compares these rules with a real etcd.
 
 use std::collections::BTreeMap;
@@ -73,7 +77,7 @@ impl Roots {
         if same_subject.iter().any(|root| root.as_ref() == leaf.der) {
             return check_chain(&[leaf], usage, now);
         }
-        let mut search = Search {
+        let new_search = || Search {
             roots: self,
             intermediates,
             usage,
@@ -81,10 +85,14 @@ impl Roots {
             signature_checks: 0,
             refusal: None,
         };
-        if search.completes(&[leaf]) {
+        let mut downward = new_search();
+        let certified = downward.certified_intermediates();
+        let mut upward = new_search();
+        if upward.completes(&[leaf], &certified) {
             return Ok(());
         }
-        Err(search.refusal.unwrap_or(CertificateError::UnknownIssuer))
+        let refusal = upward.refusal.or(downward.refusal);
+        Err(refusal.unwrap_or(CertificateError::UnknownIssuer))
     }
 }
 
@@ -99,9 +107,42 @@ struct Search<'a> {
     refusal: Option<Refusal>,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    /// The intermediates to which signatures lead from a root, in the order presented. No other intermediate
+    /// can be part of a valid chain.
+    fn certified_intermediates(&mut self) -> Vec<&'a Certificate<'a>> {
+        let intermediates = self.intermediates;
+        let mut is_certified: Vec<bool> = intermediates
+            .iter()
+            .map(|ca| self.is_signed_by_root(ca))
+            .collect();
+        let mut issuers: Vec<usize> = (0..intermediates.len()).filter(|&at| is_certified[at]).collect();
+        while let Some(issuer) = issuers.pop() {
+            let issuer = &intermediates[issuer];
+            for (at, ca) in intermediates.iter().enumerate() {
+                let names_issuer = ca.issuer.encoded == issuer.subject.encoded;
+                if !is_certified[at] && names_issuer && self.extends(&[ca], issuer) {
+                    is_certified[at] = true;
+                    issuers.push(at);
+                }
+            }
+        }
+        let marked = intermediates.iter().zip(is_certified);
+        marked
+            .filter_map(|(ca, is_certified)| is_certified.then_some(ca))
+            .collect()
+    }
+
+    fn is_signed_by_root(&mut self, certificate: &Certificate<'_>) -> bool {
+        let roots = self.roots.with_subject(certificate.issuer.encoded);
+        roots.iter().any(|root| {
+            self.record(Certificate::parse(root))
+                .is_some_and(|root| self.extends(&[certificate], &root))
+        })
+    }
+
     /// Whether `chain`, which starts at the leaf, can be extended to a valid one.
-    fn completes(&mut self, chain: &[&Certificate<'_>]) -> bool {
+    fn completes(&mut self, chain: &[&Certificate<'_>], certified: &[&Certificate<'_>]) -> bool {
         let issuer = chain[chain.len() - 1].issuer.encoded;
         for root in self.roots.with_subject(issuer) {
             let Some(root) = self.record(Certificate::parse(root)) else {
@@ -114,10 +155,10 @@ impl Search<'_> {
                 }
             }
         }
-        self.intermediates.iter().any(|ca| {
+        certified.iter().any(|&ca| {
             ca.subject.encoded == issuer
                 && self.extends(chain, ca)
-                && self.completes(&[chain, &[ca]].concat())
+                && self.completes(&[chain, &[ca]].concat(), certified)
         })
     }
 
@@ -276,5 +317,71 @@ fn check_critical_extensions(certificate: &Certificate<'_>) -> Result<(), Refusa
              reissue it without that extension"
         ),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+
+    use super::*;
+
+    /// A self-signed root, and `length` CAs below it, from the top down.
+    fn chain(length: usize) -> Vec<CertificateDer<'static>> {
+        let mut issuer: Option<Issuer<'_, KeyPair>> = None;
+        let issue = |depth: usize| {
+            let mut params = CertificateParams::default();
+            params
+                .distinguished_name
+                .push(DnType::CommonName, depth.to_string());
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let key = KeyPair::generate().unwrap();
+            let certificate = match &issuer {
+                Some(issuer) => params.signed_by(&key, issuer),
+                None => params.self_signed(&key),
+            };
+            issuer = Some(Issuer::new(params, key));
+            certificate.unwrap().der().clone()
+        };
+        (0..=length).map(issue).collect()
+    }
+
+    fn parse<'a>(chain: &'a [CertificateDer<'_>]) -> Vec<Certificate<'a>> {
+        chain.iter().map(|der| Certificate::parse(der).unwrap()).collect()
+    }
+
+    #[test]
+    fn longest_chain_is_accepted_in_any_order() {
+        let chain = chain(MAX_SIGNATURE_CHECKS + 1);
+        let mut roots = Roots::default();
+        roots.add(chain[0].clone()).unwrap();
+        for (length, is_valid) in [(MAX_SIGNATURE_CHECKS, true), (MAX_SIGNATURE_CHECKS + 1, false)] {
+            let mut presented = parse(&chain[1..=length]);
+            let leaf = presented.pop().unwrap();
+            presented[length / 2..].reverse();
+            let result = roots.verify(&leaf, &presented, Usage::Client, UnixTime::now());
+            assert_eq!(result.is_ok(), is_valid, "{length}: {result:?}");
+        }
+    }
+
+    #[test]
+    fn forged_chain_costs_one_signature_check() {
+        let mut roots = Roots::default();
+        roots.add(chain(0).remove(0)).unwrap();
+        // Its root has the same subject as the trusted one.
+        let forged = chain(20);
+        let mut presented = parse(&forged[1..]);
+        let leaf = presented.pop().unwrap();
+        let mut search = Search {
+            roots: &roots,
+            intermediates: &presented,
+            usage: Usage::Client,
+            now: UnixTime::now(),
+            signature_checks: 0,
+            refusal: None,
+        };
+        let certified = search.certified_intermediates();
+        assert!(!search.completes(&[&leaf], &certified));
+        assert_eq!(search.signature_checks, 1);
     }
 }
