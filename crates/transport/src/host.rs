@@ -157,11 +157,7 @@ impl Host {
                 state.addresses = addresses;
                 state.lookup_error = None;
             }
-            Err(error) => {
-                let error = error.to_string();
-                let cause = error.trim_start_matches("failed to lookup address information: ");
-                state.lookup_error = Some(format!("DNS lookup of {} failed: {cause}", self.name));
-            }
+            Err(error) => state.lookup_error = Some(describe_failed_lookup(&self.name, &error)),
         }
     }
 
@@ -204,6 +200,13 @@ impl Host {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// The message for an error of the system resolver, which does not name the host.
+pub(crate) fn describe_failed_lookup(name: &str, error: &io::Error) -> String {
+    let error = error.to_string();
+    let cause = error.trim_start_matches("failed to lookup address information: ");
+    format!("DNS lookup of {} failed: {cause}", name.escape_debug())
 }
 
 type Dialed = Result<TcpStream, (SocketAddr, io::Error)>;

@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use rustls::pki_types::{CertificateDer, ServerName};
 
 use super::certificate::Certificate;
+use crate::host::describe_failed_lookup;
 
 /// The restrictions on the peer's certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,10 +55,10 @@ impl Admission {
         let names = Names::of(certificate).ok_or_else(|| refused("can't be read"))?;
         // A dual-stack listener reports IPv4 clients with mapped addresses.
         let address = remote.ip().to_canonical();
-        if names.is_empty() || names.addresses.contains(&address) || names.resolve_to(address).await {
+        if names.is_empty() || names.addresses.contains(&address) {
             return Ok(());
         }
-        Err(refused("is not valid for this address"))
+        names.check_dns(address).await
     }
 }
 
@@ -99,13 +100,28 @@ impl Names {
         self.addresses.is_empty() && self.dns.is_empty()
     }
 
-    async fn resolve_to(&self, remote: IpAddr) -> bool {
+    /// Fails unless a DNS name matches `remote`. The error includes the first failed lookup, as the cause may
+    /// be a DNS outage rather than the certificate.
+    async fn check_dns(&self, remote: IpAddr) -> io::Result<()> {
+        let mut failure = None;
         for name in self.dns.iter().filter(|name| !name.starts_with("*.")) {
-            let resolved = tokio::net::lookup_host((name.as_str(), 0)).await;
-            if resolved.is_ok_and(|mut found| found.any(|found| found.ip().to_canonical() == remote)) {
-                return true;
+            match tokio::net::lookup_host((name.as_str(), 0)).await {
+                Ok(mut found) => {
+                    if found.any(|found| found.ip().to_canonical() == remote) {
+                        return Ok(());
+                    }
+                }
+                Err(error) => failure = failure.or_else(|| Some(describe_failed_lookup(name, &error))),
             }
         }
+        if self.matches_reverse_name(remote).await {
+            return Ok(());
+        }
+        let cause = failure.map(|failure| format!("; {failure}")).unwrap_or_default();
+        Err(refused(&format!("is not valid for this address{cause}")))
+    }
+
+    async fn matches_reverse_name(&self, remote: IpAddr) -> bool {
         if self.dns.is_empty() {
             return false;
         }
