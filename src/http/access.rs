@@ -3,6 +3,8 @@
 //! The whitelist protects against DNS rebinding: a malicious page can't reach this member through its own
 //! domain name.
 
+use std::net::IpAddr;
+
 use http::{HeaderMap, HeaderValue, Request, header};
 use pontoon_transport::tls::Encrypted;
 
@@ -38,7 +40,16 @@ pub(super) fn is_host_allowed<B>(options: &HttpOptions, request: &Request<B>) ->
     options
         .hosts
         .iter()
-        .any(|allowed| allowed == "*" || allowed == name)
+        .any(|allowed| allowed == "*" || is_same_host(allowed, name))
+}
+
+/// Compares IP addresses by value: brackets are optional, and a mapped address equals its IPv4 address.
+fn is_same_host(a: &str, b: &str) -> bool {
+    let ip = |host: &str| {
+        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        Some(bare.unwrap_or(host).parse::<IpAddr>().ok()?.to_canonical())
+    };
+    a == b || ip(a).is_some_and(|a| Some(a) == ip(b))
 }
 
 /// The options of a metrics port. As in etcd, the whitelist does not apply there: probes and Prometheus use

@@ -123,10 +123,14 @@ pub fn is_encrypted(urls: &str) -> bool {
 }
 
 /// The remote address of a connection. The peer of a Unix socket is on this machine, so it is reported as
-/// loopback.
+/// loopback. An IPv4 client of a dual-stack socket is reported with its IPv4 address, not the mapped one.
 pub fn remote(stream: &Stream) -> io::Result<SocketAddr> {
     match stream {
-        Either::Left(stream) => stream.peer_addr(),
+        Either::Left(stream) => {
+            let mut remote = stream.peer_addr()?;
+            remote.set_ip(remote.ip().to_canonical());
+            Ok(remote)
+        }
         Either::Right(_) => Ok((Ipv4Addr::LOCALHOST, 0).into()),
     }
 }

@@ -1,6 +1,9 @@
 //! Binds the sockets that a member listens on. Each URL has one or more sockets, and its scheme determines
 //! whether they use TLS.
 //!
+//! `0.0.0.0` and `[::]` both accept IPv4 and IPv6. The exception is a port that is listed with several
+//! addresses, perhaps with different schemes: each wildcard then covers only its own family.
+//!
 //! Sockets are bound before anything is written to disk, so that a port conflict is detected first.
 //! Certificates are added later, as they may be in the data directory.
 
@@ -94,7 +97,7 @@ pub async fn bind(urls: &[String], flag: &str) -> anyhow::Result<Vec<BoundListen
             same.for_each(|bound| bound.has_both_schemes |= is_encrypted(&bound.url) != is_encrypted(url));
             continue;
         }
-        let listeners = bind_one(url, flag).await?;
+        let listeners = bind_one(url, urls, flag).await?;
         bound.extend(listeners.into_iter().map(|listener| BoundListener {
             listener,
             url: url.clone(),
@@ -110,7 +113,16 @@ fn address(url: &str) -> &str {
     address.trim_end_matches('/')
 }
 
-async fn bind_one(url: &str, flag: &str) -> anyhow::Result<Vec<Listener>> {
+/// The other addresses in `urls` that have the same port as `url`.
+fn sharing_port<'a>(url: &str, urls: &'a [String]) -> Vec<&'a str> {
+    let port = |url: &str| url.trim_end_matches('/').rsplit(':').next()?.parse::<u16>().ok();
+    let tcp = urls.iter().filter(|other| socket_path(other).is_none());
+    tcp.filter(|other| port(other) == port(url) && address(other) != address(url))
+        .map(|other| address(other))
+        .collect()
+}
+
+async fn bind_one(url: &str, urls: &[String], flag: &str) -> anyhow::Result<Vec<Listener>> {
     if let Some((_, path)) = socket_path(url) {
         return match Listener::unix(path) {
             Ok(listener) => Ok(vec![listener]),
@@ -120,6 +132,8 @@ async fn bind_one(url: &str, flag: &str) -> anyhow::Result<Vec<Listener>> {
             Err(error) => bail!("{flag}: cannot listen on {url}: {error}"),
         };
     }
+    let others = sharing_port(url, urls);
+    let has_ipv4_wildcard = others.iter().any(|other| other.starts_with("0.0.0.0:"));
     let address = address(url);
     let resolved: Vec<SocketAddr> = tokio::net::lookup_host(address)
         .await
@@ -129,11 +143,19 @@ async fn bind_one(url: &str, flag: &str) -> anyhow::Result<Vec<Listener>> {
     let mut problem = None;
     let mut listeners = Vec::new();
     for address in resolved {
-        match Listener::tcp(address) {
+        let is_wildcard = address.ip().is_unspecified();
+        let listener = if is_wildcard && others.is_empty() {
+            Listener::dual_stack(address)
+        } else {
+            Listener::tcp(address)
+        };
+        match listener {
             Ok(listener) => listeners.push(listener),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 bail!("{flag}: {address} is in use by another process: stop it, or choose another port")
             }
+            // This host has no IPv6, and `0.0.0.0` already is the fallback for `[::]`.
+            Err(_) if is_wildcard && has_ipv4_wildcard => return Ok(Vec::new()),
             Err(error) => problem = Some(error),
         }
     }

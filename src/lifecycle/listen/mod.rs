@@ -305,7 +305,7 @@ async fn open(stream: Stream, remote: SocketAddr, encryption: &Encryption) -> io
         Either::Right(stream) => stream.readable().await?,
     }
     let address = match &stream {
-        Either::Left(_) => ClientName::new(&remote.ip().to_canonical().to_string()),
+        Either::Left(_) => ClientName::new(&remote.ip().to_string()),
         Either::Right(_) => ClientName::new("unix"),
     };
     let tls = match encryption {

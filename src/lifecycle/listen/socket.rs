@@ -1,11 +1,12 @@
 //! A listener on a TCP port or a Unix socket.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use pontoon_transport::address::Stream;
+use rustix::net::sockopt::set_ipv6_v6only;
 use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio_util::either::Either;
 
@@ -33,12 +34,38 @@ impl Drop for SocketFile {
 }
 
 impl Listener {
-    /// Binds a port.
+    /// Binds a port on exactly this address. A wildcard address covers only its own family.
     pub fn tcp(address: SocketAddr) -> io::Result<Listener> {
         let socket = match address {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
+            SocketAddr::V6(address) => ipv6_socket(address.ip().is_unspecified())?,
         };
+        Listener::listen(socket, address)
+    }
+
+    /// Binds a port on every IPv4 and IPv6 address, as etcd does for both `0.0.0.0` and `[::]`. A host
+    /// without IPv6 gets an IPv4 socket.
+    pub fn dual_stack(wildcard: SocketAddr) -> io::Result<Listener> {
+        let port = wildcard.port();
+        let both = ipv6_socket(false)
+            .and_then(|socket| Listener::listen(socket, (Ipv6Addr::UNSPECIFIED, port).into()));
+        match both {
+            Ok(listener) => Ok(listener),
+            Err(error) if error.kind() != ErrorKind::AddrInUse => {
+                Listener::tcp((Ipv4Addr::UNSPECIFIED, port).into())
+            }
+            // The conflict may be only in the family that the URL does not name.
+            Err(_) => Listener::tcp(wildcard).inspect(|_| {
+                let family = if wildcard.is_ipv4() { "IPv4" } else { "IPv6" };
+                tracing::warn!(
+                    address = %wildcard,
+                    "listening on {family} only: the port is in use in the other address family"
+                );
+            }),
+        }
+    }
+
+    fn listen(socket: TcpSocket, address: SocketAddr) -> io::Result<Listener> {
         // A restarted member must be able to bind while its old connections are in TIME_WAIT.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
@@ -82,6 +109,13 @@ impl Listener {
             Listener::Unix(_, SocketFile(path)) => path.display().to_string(),
         }
     }
+}
+
+/// Always sets `IPV6_V6ONLY`, because its default depends on the system (`net.ipv6.bindv6only`).
+fn ipv6_socket(is_ipv6_only: bool) -> io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v6()?;
+    set_ipv6_v6only(&socket, is_ipv6_only)?;
+    Ok(socket)
 }
 
 fn is_abandoned(path: &Path) -> bool {

@@ -1,5 +1,6 @@
 //! Bootstrap, membership changes and replication.
 
+mod addresses;
 pub mod catch_up;
 mod clone;
 mod discovery;
