@@ -392,8 +392,14 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let batches = request.into_inner().scan((), |(), batch| ready(batch.ok()));
         let replica = self.replica.clone();
+        // The sender takes a refusal for the outcome of all later batches, so none of them may be proposed.
+        let mut checked = Ok(());
         let propose = move |batch: peer::ForwardRequest| {
-            let (replica, checked) = (replica.clone(), check_target(&replica, batch.target));
+            if checked.is_ok() {
+                checked = check_target(&replica, batch.target);
+            }
+            let replica = replica.clone();
+            let checked = checked.clone();
             async move {
                 checked?;
                 let (results, committed) = replica.propose_forwarded(batch).await;
@@ -406,6 +412,22 @@ impl Peer for PeerService {
         Ok(Response::new(Box::pin(
             batches.map(propose).buffered(MAX_CONCURRENT),
         )))
+    }
+
+    async fn fence(
+        &self,
+        request: Request<peer::FenceRequest>,
+    ) -> Result<Response<peer::FenceReply>, Status> {
+        let request = request.into_inner();
+        check_target(&self.replica, request.target)?;
+        let stream = request
+            .stream
+            .ok_or_else(|| Status::invalid_argument("fence without a stream"))?;
+        let last = self.replica.fence(request.term, stream).await;
+        let last = last.ok_or_else(|| Status::aborted("not the leader of that term, or too many fences"))?;
+        Ok(Response::new(peer::FenceReply {
+            last: Some(to_wire_log_id(&last)),
+        }))
     }
 
     async fn read_index(

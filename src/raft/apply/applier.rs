@@ -203,7 +203,7 @@ impl Applier {
             .send_replace(applied_meta.applied.map_or(0, |log_id| log_id.index));
         context
             .forwarded_proposals
-            .snapshot_installed(applied_meta.applied.map(|applied| applied.leader_id));
+            .snapshot_installed(applied_meta.applied);
         let persist_thread = start_persist_thread(&state, &context);
         Applier {
             state,
@@ -265,7 +265,7 @@ impl Applier {
         if let Some(applied) = &self.applied_meta.applied {
             self.context
                 .forwarded_proposals
-                .applied(applied.leader_id, responses.forwarded);
+                .applied(*applied, responses.forwarded);
             let times = BatchTimes {
                 arrived_at,
                 started_at,
@@ -427,7 +427,7 @@ impl Applier {
         self.publish();
         self.context
             .forwarded_proposals
-            .snapshot_installed(self.applied_meta.applied.map(|applied| applied.leader_id));
+            .snapshot_installed(self.applied_meta.applied);
         if !is_injected(InjectedBug::WatchSkipsSnapshot) {
             self.context
                 .change_feed

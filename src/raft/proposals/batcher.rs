@@ -9,14 +9,18 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use openraft::errors::ClientWriteError;
+use openraft::ServerState;
+use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
+use openraft::raft::responder::Responder as _;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
+use pontoon_proto::pb::pontoon::peer::ForwardStreamId;
 use prost::Message;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
+use super::fence::Fences;
 use super::forwarded::ProposalOutcome;
 use crate::raft::ProposeError;
 use crate::raft::entry::LeaderId;
@@ -35,8 +39,19 @@ type Responder = ProgressResponder<Types, ClientWriteResult<Types>>;
 /// Receives openraft's result for a command. Closed without one if Raft stops.
 pub type WriteResultReceiver = oneshot::Receiver<ClientWriteResult<Types>>;
 
+enum Request {
+    Propose(Proposal),
+    Fence {
+        leader: LeaderId,
+        stream: ForwardStreamId,
+        last_tx: oneshot::Sender<Option<LogId>>,
+    },
+}
+
 struct Proposal {
     leader: Option<LeaderId>,
+    /// The stream on which a follower forwarded the command.
+    stream: Option<ForwardStreamId>,
     /// Has spare capacity for the time.
     command: Vec<u8>,
     responder: Responder,
@@ -44,7 +59,7 @@ struct Proposal {
 
 /// Appends commands to the log in batches, while this member is the leader.
 pub struct ProposalBatcher {
-    queue: mpsc::Sender<Proposal>,
+    queue: mpsc::Sender<Request>,
 }
 
 impl ProposalBatcher {
@@ -62,38 +77,91 @@ impl ProposalBatcher {
     /// Proposes a command. If `leader` is set, the command is appended only if this member is still that
     /// leader, in that term.
     pub async fn propose(&self, leader: Option<LeaderId>, command: Bytes) -> WriteResultReceiver {
+        self.propose_from(None, leader, command).await
+    }
+
+    /// Like `propose`, but the command is refused if `stream` is fenced.
+    pub async fn propose_from(
+        &self,
+        stream: Option<ForwardStreamId>,
+        leader: Option<LeaderId>,
+        command: Bytes,
+    ) -> WriteResultReceiver {
         let (responder, result) = ProgressResponder::complete_only();
         // The caller's thread makes the copy, so that large commands do not delay consensus.
         let mut copy = Vec::with_capacity(command.len() + MAX_TIME_LEN);
         copy.extend_from_slice(&command);
         let proposal = Proposal {
             leader,
+            stream,
             command: copy,
             responder,
         };
         // If Raft has stopped, the responder is dropped, which closes the receiver.
-        let _ = self.queue.send(proposal).await;
+        let _ = self.queue.send(Request::Propose(proposal)).await;
         result
+    }
+
+    /// Fences a stream, and returns the last entry that may have one of its commands. Returns `None` unless
+    /// this member is `leader` and has room for the fence.
+    pub async fn fence(&self, leader: LeaderId, stream: ForwardStreamId) -> Option<LogId> {
+        let (last_tx, last) = oneshot::channel();
+        let request = Request::Fence {
+            leader,
+            stream,
+            last_tx,
+        };
+        self.queue.send(request).await.ok()?;
+        last.await.ok()?
     }
 }
 
-async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Proposal>) {
-    let mut proposals = Vec::new();
-    while gather(&mut queue, &mut proposals, BATCH_MAX).await {
+async fn run_batches(raft: Raft, mut queue: mpsc::Receiver<Request>) {
+    let mut requests = Vec::new();
+    let mut fences = Fences::default();
+    while gather(&mut queue, &mut requests, BATCH_MAX).await {
         let time = encode_time(SystemTime::now());
-        for mut proposal in proposals.drain(..) {
-            proposal.command.extend_from_slice(&time);
-            let mut write = raft
-                .write(CommandBytes(proposal.command.into()))
-                .responder(proposal.responder);
-            if let Some(leader) = proposal.leader {
-                write = write.with_leader(leader);
-            }
-            if write.await.is_err() {
-                return;
+        for request in requests.drain(..) {
+            match request {
+                Request::Propose(proposal) if proposal.stream.is_some_and(|id| fences.contains(id)) => {
+                    let refused = ClientWriteError::ForwardToLeader(ForwardToLeader::empty());
+                    proposal.responder.on_complete(Err(refused));
+                }
+                Request::Propose(mut proposal) => {
+                    proposal.command.extend_from_slice(&time);
+                    let mut write = raft
+                        .write(CommandBytes(proposal.command.into()))
+                        .responder(proposal.responder);
+                    if let Some(leader) = proposal.leader {
+                        write = write.with_leader(leader);
+                    }
+                    if write.await.is_err() {
+                        return;
+                    }
+                }
+                Request::Fence {
+                    leader,
+                    stream,
+                    last_tx,
+                } => {
+                    let last = last_entry_as(&raft, leader).await;
+                    // The follower may have stopped waiting.
+                    let _ = last_tx.send(last.filter(|_| fences.add(leader, stream)));
+                }
             }
         }
     }
+}
+
+/// The last entry of the log, if this member is `leader`. openraft handles its messages in order, so every
+/// earlier write has been appended or refused by then.
+async fn last_entry_as(raft: &Raft, leader: LeaderId) -> Option<LogId> {
+    let last = raft.with_raft_state(move |state| {
+        // The vote alone is not enough: a leader that restarted may have lost entries that others still have.
+        let is_leader = state.server_state == ServerState::Leader && state.vote_ref().leader_id == leader;
+        state.log_ids.last().copied().filter(|_| is_leader)
+    });
+    last.await.ok()?
 }
 
 /// Encodes the time as a suffix for an encoded command. Protobuf merges it into the command's header. Every

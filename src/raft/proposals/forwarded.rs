@@ -9,6 +9,7 @@
 //!   an entry with the command's id is applied ──► applied: the reply is the outcome
 //!   the leader refuses it ──────────────────────► not proposed: may be proposed again
 //!   an entry of a later leader is applied ──────► not proposed: may be proposed again
+//!   the last entry before a fence is applied ───► not proposed: may be proposed again
 //! ```
 //!
 //! As a result, no request waits for a leader that is paused, partitioned or killed. A client that wrote
@@ -19,16 +20,18 @@
 //! **Why the third rule is safe.** The leader appends a forwarded command under the leader id that it is
 //! registered with, or not at all: openraft compares the two as it appends, in the task that also steps down
 //! ([`ProposalBatcher::propose`]). The command can therefore only be in an entry of leader L, and only once,
-//! as it is sent to L again only after L refused it. Leader ids never decrease along a log. If an entry of a
-//! later leader is committed, every entry of L that will ever be committed precedes it. A member that has
+//! as it is sent to L again only after L refused or fenced it. Leader ids never decrease along a log. If a
+//! later leader's entry is committed, every entry of L that is ever committed precedes it. A member that has
 //! applied that entry has applied those too, so a command that was not among them never will be. This covers
 //! entries of L that its successor commits (they precede the successor's first), and requests that sit in L's
 //! socket until it wakes, even if it is the leader again by then, because that is another term.
 //!
+//! The fourth rule covers a stream that broke without a leader change; `fence.rs` explains it.
+//!
 //! **Assumptions.** A command is registered before it is sent, so its entry is applied after that. Installing
 //! a snapshot skips entries, so for commands registered before it, a missing entry proves nothing, and the
-//! third rule reports their outcome as unknown. A leader that runs an older version does not compare leader
-//! ids, which matters during one rolling upgrade only.
+//! last two rules report their outcome as unknown. A leader that runs an older version does not compare
+//! leader ids, which matters during one rolling upgrade only.
 //!
 //! [`ProposalBatcher::propose`]: super::batcher::ProposalBatcher::propose
 
@@ -40,7 +43,7 @@ use tokio::sync::oneshot;
 
 use crate::raft::ProposeError;
 use crate::raft::Reply;
-use crate::raft::entry::LeaderId;
+use crate::raft::entry::{LeaderId, LogId};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// The reply from apply, or the reason why there is none.
@@ -61,12 +64,16 @@ pub struct ForwardedProposals {
 struct Table {
     /// Keyed by command id.
     pending: HashMap<u64, PendingCommand, foldhash::fast::FixedState>,
-    /// The leader that appended the last entry applied here.
-    applied: Option<LeaderId>,
+    /// The last entry applied here.
+    applied: Option<LogId>,
+    /// The highest `fenced_at` so far.
+    last_fence: Option<LogId>,
 }
 
 struct PendingCommand {
     leader: LeaderId,
+    /// The last entry that may have the command, once its stream is fenced.
+    fenced_at: Option<LogId>,
     /// Whether a snapshot has skipped entries since registration, in which case a missing entry proves
     /// nothing.
     entries_skipped: bool,
@@ -86,13 +93,14 @@ impl ForwardedProposals {
         if outcome_tx.is_closed() {
             return false;
         }
-        if table.applied.is_some_and(|applied| applied > leader) {
+        if table.applied.is_some_and(|applied| applied.leader_id > leader) {
             drop(table);
             let _ = outcome_tx.send(Err(not_proposed()));
             return false;
         }
         let pending = PendingCommand {
             leader,
+            fenced_at: None,
             entries_skipped: false,
             acknowledged: None,
             outcome_tx,
@@ -119,6 +127,33 @@ impl ForwardedProposals {
         send_outcomes(resolved);
     }
 
+    /// Whether any of these commands is still registered for `leader`.
+    pub fn is_any_pending(&self, leader: LeaderId, ids: &[u64]) -> bool {
+        let table = self.lock();
+        let mut found = ids.iter().filter_map(|id| table.pending.get(id));
+        found.any(|pending| pending.leader == leader)
+    }
+
+    /// Records that `leader` has fenced the stream of these commands, and that its log then ended at `last`.
+    pub fn record_fence(&self, leader: LeaderId, ids: &[u64], last: LogId) {
+        let mut table = self.lock();
+        for id in ids {
+            // The same command may have been registered again for a later leader.
+            if let Some(pending) = table
+                .pending
+                .get_mut(id)
+                .filter(|pending| pending.leader == leader)
+            {
+                pending.fenced_at = Some(last);
+            }
+        }
+        table.last_fence = table.last_fence.max(Some(last));
+        let resolved = table.take_missing();
+        self.update_count(&table);
+        drop(table);
+        send_outcomes(resolved);
+    }
+
     /// Removes the command of a cancelled request.
     pub fn cancel(&self, id: u64) {
         let mut table = self.lock();
@@ -136,34 +171,33 @@ impl ForwardedProposals {
         self.has_pending() && self.lock().pending.contains_key(&id)
     }
 
-    /// Records that entries were applied up to one from leader `upto`. `commands` must include every
-    /// registered command among them.
-    pub fn applied(&self, upto: LeaderId, commands: impl IntoIterator<Item = (u64, Reply)>) {
+    /// Records that entries were applied up to `upto`. `commands` must include every registered command
+    /// among them.
+    pub fn applied(&self, upto: LogId, commands: impl IntoIterator<Item = (u64, Reply)>) {
         let mut table = self.lock();
         let mut resolved: Vec<(OutcomeSender, ProposalOutcome)> = commands
             .into_iter()
             .filter_map(|(id, reply)| table.take(id, |_| true).zip(Some(Ok(reply))))
             .collect();
-        if table.applied.replace(upto) != Some(upto) {
-            resolved.extend(table.take_superseded(upto));
+        let before = table.applied.replace(upto);
+        if before.is_none_or(|before| before.leader_id != upto.leader_id) || before < table.last_fence {
+            resolved.extend(table.take_missing());
         }
         self.update_count(&table);
         drop(table);
         send_outcomes(resolved);
     }
 
-    /// Records that a snapshot replaced the entries up to one from leader `upto`. Their contents are unknown
-    /// here, except for commands that the leader has acknowledged.
-    pub fn snapshot_installed(&self, upto: Option<LeaderId>) {
+    /// Records that a snapshot replaced the entries up to `upto`. Their contents are unknown here, except for
+    /// commands that the leader has acknowledged.
+    pub fn snapshot_installed(&self, upto: Option<LogId>) {
         let mut table = self.lock();
         table.applied = upto;
         for pending in table.pending.values_mut() {
             pending.entries_skipped = true;
         }
         let mut resolved = table.take_acknowledged();
-        if let Some(upto) = upto {
-            resolved.extend(table.take_superseded(upto));
-        }
+        resolved.extend(table.take_missing());
         self.update_count(&table);
         drop(table);
         send_outcomes(resolved);
@@ -220,20 +254,24 @@ impl Table {
         }
     }
 
-    /// Removes the unacknowledged commands of leaders before `upto`, whose entries can no longer arrive.
-    fn take_superseded(&mut self, upto: LeaderId) -> Vec<(OutcomeSender, ProposalOutcome)> {
-        let superseded = self
-            .pending
-            .extract_if(|_, pending| pending.leader < upto && pending.acknowledged.is_none());
+    /// Removes the unacknowledged commands whose entries can no longer arrive.
+    fn take_missing(&mut self) -> Vec<(OutcomeSender, ProposalOutcome)> {
+        let Some(applied) = self.applied else {
+            return Vec::new();
+        };
+        let missing = self.pending.extract_if(|_, pending| {
+            let is_past_fence = pending.fenced_at.is_some_and(|last| last <= applied);
+            (pending.leader < applied.leader_id || is_past_fence) && pending.acknowledged.is_none()
+        });
         let resolve = |(_, pending): (u64, PendingCommand)| {
             let error = if pending.entries_skipped {
-                ProposeError::Unknown("the leader changed, and a snapshot skipped its entries".to_string())
+                ProposeError::Unknown("a snapshot skipped the entries that may have the command".to_string())
             } else {
                 not_proposed()
             };
             (pending.outcome_tx, Err(error))
         };
-        superseded.map(resolve).collect()
+        missing.map(resolve).collect()
     }
 
     /// Removes the commands that the leader has acknowledged.
@@ -256,7 +294,7 @@ fn send_outcomes(resolved: Vec<(OutcomeSender, ProposalOutcome)>) {
 }
 
 fn not_proposed() -> ProposeError {
-    ProposeError::NotProposed("the leader changed before the command was committed".to_string())
+    ProposeError::NotProposed("the log continued without the command".to_string())
 }
 
 #[cfg(test)]
@@ -269,6 +307,11 @@ mod tests {
 
     fn reply() -> Reply {
         Reply(Ok(Response::Done(Done {})), None)
+    }
+
+    /// The first entry of a leader.
+    fn first_of(leader: LeaderId) -> LogId {
+        LogId::new(leader, 10 * leader.term)
     }
 
     fn register(
@@ -295,7 +338,7 @@ mod tests {
             [(7, Ok(reply())), (8, Err(ProposeError::Unknown(String::new())))],
         );
         assert!(open.iter_mut().all(|outcome| outcome.try_recv().is_err()));
-        proposals.applied(leader, [(7, reply()), (8, reply())]);
+        proposals.applied(first_of(leader), [(7, reply()), (8, reply())]);
         let resolved = open
             .each_mut()
             .map(|outcome| matches!(outcome.try_recv(), Ok(Ok(_))));
@@ -313,9 +356,9 @@ mod tests {
         let leader = leader_id(3, 1);
         let mut acknowledged = register(&proposals, 7, leader);
         proposals.record_responses(leader, [(7, Ok(reply()))]);
-        proposals.applied(leader_id(4, 1), []);
+        proposals.applied(first_of(leader_id(4, 1)), []);
         assert!(acknowledged.try_recv().is_err() && proposals.has_pending());
-        proposals.applied(leader_id(4, 1), [(7, reply())]);
+        proposals.applied(first_of(leader_id(4, 1)), [(7, reply())]);
         assert!(matches!(acknowledged.try_recv(), Ok(Ok(_))));
     }
 
@@ -325,7 +368,7 @@ mod tests {
         let leader = leader_id(3, 1);
         let [mut before, mut behind, mut open] = [7, 8, 9].map(|id| register(&proposals, id, leader));
         proposals.record_responses(leader, [(7, Ok(reply()))]);
-        proposals.snapshot_installed(Some(leader));
+        proposals.snapshot_installed(Some(first_of(leader)));
         assert!(matches!(before.try_recv(), Ok(Ok(_))));
         proposals.record_responses(leader, [(8, Ok(reply()))]);
         assert!(matches!(behind.try_recv(), Ok(Ok(_))));
@@ -349,7 +392,7 @@ mod tests {
         let mut kept = register(&proposals, 8, leader_id(3, 2));
         let mut acknowledged = register(&proposals, 9, leader_id(3, 1));
         // Within a term the larger node id is the later leader, as in openraft.
-        proposals.applied(leader_id(3, 2), [(9, reply())]);
+        proposals.applied(first_of(leader_id(3, 2)), [(9, reply())]);
         assert!(is_not_proposed(lost));
         assert!(matches!(acknowledged.try_recv(), Ok(Ok(_))));
         assert!(kept.try_recv().is_err());
@@ -366,12 +409,12 @@ mod tests {
         let leader = leader_id(4, 2);
         let mut superseded = register(&proposals, 6, leader_id(3, 1));
         let [mut applied, mut skipped] = [7, 8].map(|id| register(&proposals, id, leader));
-        proposals.snapshot_installed(Some(leader));
+        proposals.snapshot_installed(Some(first_of(leader)));
         assert!(is_unknown(&mut superseded));
         let after = register(&proposals, 9, leader);
-        proposals.applied(leader, [(7, reply())]);
+        proposals.applied(first_of(leader), [(7, reply())]);
         assert!(matches!(applied.try_recv(), Ok(Ok(_))) && skipped.try_recv().is_err());
-        proposals.applied(leader_id(5, 1), []);
+        proposals.applied(first_of(leader_id(5, 1)), []);
         assert!(is_unknown(&mut skipped) && is_not_proposed(after));
     }
 
@@ -381,11 +424,47 @@ mod tests {
         let first = leader_id(3, 1);
         let second = leader_id(4, 2);
         let lost = register(&proposals, 7, first);
-        proposals.applied(second, []);
+        proposals.applied(first_of(second), []);
         assert!(is_not_proposed(lost));
         let mut again = register(&proposals, 7, second);
         proposals.record_responses(first, [(7, Err(not_proposed()))]);
+        proposals.record_fence(first, &[7], first_of(first));
         assert!(again.try_recv().is_err() && proposals.has_pending());
+    }
+
+    #[test]
+    fn fenced_command_is_resolved_once_the_last_entry_is_applied() {
+        let proposals = ForwardedProposals::default();
+        let leader = leader_id(3, 1);
+        let entry = |index| LogId::new(leader, index);
+        let [mut appended, mut lost, mut unfenced] = [7, 8, 9].map(|id| register(&proposals, id, leader));
+        proposals.applied(entry(30), []);
+        proposals.record_fence(leader, &[7, 8], entry(32));
+        proposals.applied(entry(31), []);
+        assert!(appended.try_recv().is_err() && lost.try_recv().is_err());
+        proposals.applied(entry(32), [(7, reply())]);
+        assert!(matches!(appended.try_recv(), Ok(Ok(_))) && is_not_proposed(lost));
+        assert!(!proposals.is_any_pending(leader, &[7, 8]));
+
+        let mut again = register(&proposals, 8, leader);
+        proposals.record_fence(leader, &[], entry(33));
+        proposals.applied(entry(33), []);
+        assert!(again.try_recv().is_err() && unfenced.try_recv().is_err());
+        proposals.record_fence(leader, &[9], entry(33));
+        assert!(is_not_proposed(unfenced), "the entry is already applied");
+    }
+
+    #[test]
+    fn fenced_command_is_unknown_after_a_snapshot() {
+        let proposals = ForwardedProposals::default();
+        let leader = leader_id(3, 1);
+        let [before, after] = [7, 8].map(|id| register(&proposals, id, leader));
+        proposals.record_fence(leader, &[7], LogId::new(leader, 32));
+        proposals.snapshot_installed(Some(LogId::new(leader, 40)));
+        proposals.record_fence(leader, &[8], LogId::new(leader, 40));
+        for mut outcome in [before, after] {
+            assert!(matches!(outcome.try_recv(), Ok(Err(ProposeError::Unknown(_)))));
+        }
     }
 
     #[test]

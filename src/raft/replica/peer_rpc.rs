@@ -30,6 +30,7 @@ impl Replica {
             term,
             commands,
             traces,
+            stream,
             ..
         } = batch;
         let mut traces = ForwardedTraces::start(&self.metrics().traces, traces);
@@ -40,7 +41,7 @@ impl Replica {
         let leader = (term > 0).then(|| leader_id(term, self.inner.identity.member_id()));
         let mut proposed = Vec::with_capacity(commands.len());
         for command in commands {
-            proposed.push(self.inner.batcher.propose(leader, command).await);
+            proposed.push(self.inner.batcher.propose_from(stream, leader, command).await);
         }
         let mut results = Vec::with_capacity(proposed.len());
         let mut committed = None;
@@ -71,6 +72,35 @@ impl Replica {
         let replies = client.forward(batches).await.map_err(request_error)?.into_inner();
         let replica = self.clone();
         Ok(ForwardResponses { replica, replies })
+    }
+
+    /// Fences another member's stream, if this member is the leader in `term`. Returns the last entry that
+    /// may have a command of that stream.
+    pub(in crate::raft) async fn fence(&self, term: u64, stream: peer::ForwardStreamId) -> Option<LogId> {
+        let leader = leader_id(term, self.inner.identity.member_id());
+        self.inner.batcher.fence(leader, stream).await
+    }
+
+    /// Requests a fence for a stream to `leader`. Returns the last entry that may have a command of that
+    /// stream.
+    pub async fn request_fence(
+        &self,
+        leader: LeaderId,
+        node: &Node,
+        stream: peer::ForwardStreamId,
+    ) -> Result<LogId, tonic::Status> {
+        let request = peer::FenceRequest {
+            target: Some(self.inner.peers.target(leader.node_id)),
+            term: leader.term,
+            stream: Some(stream),
+        };
+        let mut client = self
+            .inner
+            .peers
+            .client(leader.node_id, node, ChannelKind::Forward)?;
+        let reply = with_timeout(self.timing().stream_idle(), client.fence(request)).await?;
+        let last = reply.last.map(from_wire_log_id);
+        last.ok_or_else(|| tonic::Status::internal("fence reply without a log id"))
     }
 
     /// Forwards a membership change to the leader.

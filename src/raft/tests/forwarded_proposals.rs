@@ -11,6 +11,7 @@ use openraft::async_runtime::WatchReceiver;
 use pontoon_proto::pb::etcdserverpb::PutRequest;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::{Command, Header};
+use pontoon_proto::pb::pontoon::peer::ForwardStreamId;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -118,7 +119,9 @@ async fn entry_committed_by_next_leader_is_applied() {
 async fn command_arriving_in_a_later_term_is_rejected() {
     let (cluster, leader) = led_by_0().await;
     cluster.elect(1).await;
-    cluster.must_put(1, "meanwhile").await;
+    let meanwhile = cluster.must_put(1, "meanwhile").await;
+    // Member 0 cannot win an election without this entry.
+    cluster.all_applied(meanwhile.index).await;
     cluster.elect(0).await;
     until("member 0 to become leader in a new term", || {
         leader_of(&cluster, 0).is_some_and(|now| now > leader)
@@ -138,6 +141,39 @@ async fn command_arriving_in_a_later_term_is_rejected() {
             .register(8, leader, outcome_tx)
     );
     assert!(matches!(outcome.await, Ok(Err(ProposeError::NotProposed(_)))));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fence_follows_queued_commands_and_refuses_later_ones() {
+    let (cluster, leader) = led_by_0().await;
+    let proposals = &cluster.members[0].proposals;
+    let stream = |number| ForwardStreamId { forwarder: 7, number };
+    let propose =
+        |number, key| proposals.propose_from(Some(stream(number)), Some(leader), put_command(1, key));
+    let queued = propose(1, "queued").await;
+    let last = proposals.fence(leader, stream(1)).await;
+    assert_eq!(last, Some(await_entry(queued).await.unwrap().0));
+
+    // Like a batch that was waiting for room in the log.
+    let late = await_outcome(propose(1, "late").await).await;
+    assert!(matches!(late, Err(ProposeError::NotProposed(_))));
+    await_outcome(propose(2, "next").await).await.unwrap();
+    assert!(cluster.holds(0, "next") && !cluster.holds(0, "late"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_leader_of_the_term_grants_a_fence() {
+    let (mut cluster, leader) = led_by_0().await;
+    let stream = ForwardStreamId {
+        forwarder: 7,
+        number: 1,
+    };
+    assert_eq!(cluster.members[1].proposals.fence(leader, stream).await, None);
+    cluster.lose_power(0, |_| false).await;
+    assert_eq!(cluster.members[0].proposals.fence(leader, stream).await, None);
+    cluster.elect(1).await;
+    let old_term = leader_id(leader.term, 1);
+    assert_eq!(cluster.members[1].proposals.fence(old_term, stream).await, None);
 }
 
 /// Keys by the outcome of their puts.

@@ -7,7 +7,9 @@
 //!
 //! While batches are in flight, commands queue up for the next one. A response carries the commit index,
 //! which lets this member apply the entries. That resolves most commands
-//! ([`crate::raft::proposals::forwarded`]); a rejection by the leader resolves the others.
+//! ([`crate::raft::proposals::forwarded`]); a rejection by the leader resolves the others. If the stream
+//! breaks, its reader requests a fence for the commands without a response, while new commands already use
+//! the next stream.
 
 use std::sync::Arc;
 
@@ -15,11 +17,12 @@ use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
 
 use crate::raft::Node;
 use crate::raft::entry::LeaderId;
 use crate::raft::proposals::forwarded::{ForwardedProposals, OutcomeSender};
-use crate::raft::replica::{ProposeError, Replica};
+use crate::raft::replica::{LeaderBackoff, ProposeError, Replica};
 use crate::tasks::batch::gather;
 
 /// The maximum number of commands and bytes in a batch: well below the size limit of peer messages.
@@ -47,8 +50,12 @@ pub(crate) struct PendingProposal {
 pub(crate) async fn run_forwarder(replica: Replica, mut queue: mpsc::Receiver<PendingProposal>) {
     let mut queued = Vec::new();
     let mut in_use = None;
+    let mut last_stream = peer::ForwardStreamId {
+        forwarder: rand::random(),
+        number: 0,
+    };
     while let Some(batch) = next_batch(&mut queue, &mut queued).await {
-        match stream_to_leader(&replica, in_use.take()).await {
+        match stream_to_leader(&replica, in_use.take(), &mut last_stream).await {
             Ok((stream, slot)) => {
                 stream
                     .send_batch(replica.forwarded_proposals(), batch, slot)
@@ -87,6 +94,7 @@ async fn next_batch(
 async fn stream_to_leader(
     replica: &Replica,
     mut in_use: Option<LeaderStream>,
+    last_stream: &mut peer::ForwardStreamId,
 ) -> Result<(LeaderStream, OwnedSemaphorePermit), &'static str> {
     loop {
         let (leader, node) = replica.leader_and_term().ok_or("no leader is known")?;
@@ -95,7 +103,10 @@ async fn stream_to_leader(
         }
         let stream = match in_use.take().filter(|stream| stream.is_open_to(leader)) {
             Some(stream) => stream,
-            None => LeaderStream::open(replica, leader, node),
+            None => {
+                last_stream.number += 1;
+                LeaderStream::open(replica, leader, node, *last_stream)
+            }
         };
         if let Some(slot) = stream.slot(replica).await {
             return Ok((stream, slot));
@@ -118,6 +129,7 @@ struct InFlightBatch {
 
 /// The stream to one leader. Batches in flight still receive their responses after it is dropped.
 struct LeaderStream {
+    id: peer::ForwardStreamId,
     leader: LeaderId,
     slots: Arc<Semaphore>,
     requests: mpsc::Sender<peer::ForwardRequest>,
@@ -126,7 +138,7 @@ struct LeaderStream {
 }
 
 impl LeaderStream {
-    fn open(replica: &Replica, leader: LeaderId, node: Node) -> Self {
+    fn open(replica: &Replica, leader: LeaderId, node: Node, id: peer::ForwardStreamId) -> Self {
         let (requests, to_send) = mpsc::channel(MAX_IN_FLIGHT_BATCHES);
         // The number of slots bounds this channel.
         let (in_flight, batches) = mpsc::unbounded_channel();
@@ -134,10 +146,12 @@ impl LeaderStream {
         let reader = ResponseReader {
             replica: replica.clone(),
             leader,
+            stream: id,
             in_flight: batches,
         };
         tokio::spawn(reader.run(node, to_send, slots.clone()));
         LeaderStream {
+            id,
             leader,
             slots,
             requests,
@@ -168,6 +182,7 @@ impl LeaderStream {
         let mut request = peer::ForwardRequest {
             target: Some(self.target),
             term: self.leader.term,
+            stream: Some(self.id),
             ..peer::ForwardRequest::default()
         };
         let ids = register_all(forwarded, self.leader, batch, &mut request);
@@ -177,7 +192,7 @@ impl LeaderStream {
         if let Err(unsent) = self.in_flight.send(InFlightBatch { ids, _slot: slot }) {
             // The reader has ended, so nothing is sent.
             let ended = ProposeError::NotProposed("the stream to the leader has ended".to_string());
-            return fail_batch(forwarded, self.leader, unsent.0, &ended);
+            return fail_all(forwarded, self.leader, &unsent.0.ids, &ended);
         }
         // If the stream has ended, the reader is about to fail the batch.
         let _ = self.requests.send(request).await;
@@ -207,8 +222,8 @@ fn register_all(
     ids
 }
 
-fn fail_batch(forwarded: &ForwardedProposals, leader: LeaderId, batch: InFlightBatch, why: &ProposeError) {
-    let outcomes = batch.ids.into_iter().map(|id| (id, Err(why.clone())));
+fn fail_all(forwarded: &ForwardedProposals, leader: LeaderId, ids: &[u64], why: &ProposeError) {
+    let outcomes = ids.iter().map(|id| (*id, Err(why.clone())));
     forwarded.record_responses(leader, outcomes);
 }
 
@@ -216,6 +231,7 @@ fn fail_batch(forwarded: &ForwardedProposals, leader: LeaderId, batch: InFlightB
 struct ResponseReader {
     replica: Replica,
     leader: LeaderId,
+    stream: peer::ForwardStreamId,
     in_flight: mpsc::UnboundedReceiver<InFlightBatch>,
 }
 
@@ -229,8 +245,26 @@ impl ResponseReader {
         let why = self.read_responses(&node, requests).await;
         slots.close();
         self.in_flight.close();
+        let mut ids = Vec::new();
         while let Some(batch) = self.in_flight.recv().await {
-            fail_batch(self.replica.forwarded_proposals(), self.leader, batch, &why);
+            ids.extend(batch.ids);
+        }
+        fail_all(self.replica.forwarded_proposals(), self.leader, &ids, &why);
+        self.fence(&node, &ids).await;
+    }
+
+    /// Requests a fence for as long as any of these commands has an unknown outcome and a waiting request.
+    async fn fence(&self, node: &Node, ids: &[u64]) {
+        let forwarded = self.replica.forwarded_proposals();
+        let mut backoff = LeaderBackoff::default();
+        while forwarded.is_any_pending(self.leader, ids) {
+            match self.replica.request_fence(self.leader, node, self.stream).await {
+                Ok(last) => return forwarded.record_fence(self.leader, ids, last),
+                // The leader runs 0.2.0, or has refused. Only the log can resolve the commands now.
+                Err(status) if matches!(status.code(), Code::Unimplemented | Code::Aborted) => return,
+                Err(status) => tracing::debug!(%status, "cannot fence a forwarding stream yet"),
+            }
+            backoff.wait(&self.replica).await;
         }
     }
 

@@ -1,10 +1,10 @@
 //! Proposes writes: directly if this member is the leader, and otherwise by forwarding them to the leader.
 //!
 //! **Retries.** A proposal that certainly had no effect is retried until the request times out. That is the
-//! case when there is no leader, when the leader changes before the proposal is sent, and when a later
-//! leader's log continues without it. So clients see an election as a slow write, not as an error. A proposal
-//! whose outcome is unknown is never retried, as it may have been applied. A member that cannot serve at all
-//! fails requests early ([`Health::limit`](crate::raft::replica::Health::limit)).
+//! case when there is no leader, when the leader changes before the proposal is sent, and when the log
+//! continues without it after an election or a connection reset. So clients see either as a slow write, not
+//! as an error. A proposal whose outcome is unknown is never retried, as it may have been applied. A member
+//! that cannot serve fails requests early ([`Health::limit`](crate::raft::replica::Health::limit)).
 //!
 //! **Forwarding.** A follower sends its commands to the leader in batches ([`forwarder`]). It gets each
 //! command's outcome from its own log ([`crate::raft::proposals::forwarded`]). So a client that wrote through

@@ -3,6 +3,7 @@
 mod checkers;
 pub mod crash;
 mod failover;
+mod forwarding;
 mod locks;
 mod power_loss;
 mod watches;
