@@ -22,6 +22,8 @@ use openraft::{EntryPayload, Membership};
 use pontoon_proto::pb::pontoon::peer;
 use prost::Message;
 
+use crate::storage::wal::EntryPrefix;
+
 /// A term and its leader.
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 /// Identifies an entry: the leader that appended it, and its index.
@@ -211,6 +213,13 @@ fn get_log_id(buf: &mut &[u8]) -> LogId {
     let leader = buf.get_u64_le();
     let index = buf.get_u64_le();
     new_log_id(term, leader, index)
+}
+
+/// The id of the entry at `index`, whose encoding begins with `prefix`.
+pub fn log_id_from_prefix(index: u64, prefix: EntryPrefix) -> LogId {
+    let mut buf = &prefix[..];
+    let term = buf.get_u64_le();
+    new_log_id(term, buf.get_u64_le(), index)
 }
 
 /// The id of the entry at `index` that `leader` appended in `term`.

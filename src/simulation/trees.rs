@@ -95,6 +95,7 @@ impl Tree for Arc<SimTree> {
     }
 
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>> {
+        crate::tasks::threads::simulated::check_state_read();
         self.current.floor(from, key)
     }
 

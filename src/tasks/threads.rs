@@ -103,7 +103,7 @@ pub fn spawn_blocking<T: Send + 'static>(
     if simulated::is_enabled() {
         return tokio::spawn(async move {
             simulated::take_disk_time().await;
-            work()
+            simulated::run_as(simulated::Runner::Blocking, work)
         });
     }
     tokio::task::spawn_blocking(work)
@@ -113,9 +113,18 @@ pub fn spawn_blocking<T: Send + 'static>(
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(test)]
     if simulated::is_enabled() {
-        return work();
+        return simulated::run_as(simulated::Runner::Blocking, work);
     }
     tokio::task::block_in_place(work)
+}
+
+/// Runs work on the state from a task of the consensus runtime. A simulation fails if it reads the disk.
+pub fn without_disk_reads<T>(work: impl FnOnce() -> T) -> T {
+    #[cfg(test)]
+    if simulated::is_enabled() {
+        return simulated::run_as(simulated::Runner::Consensus, work);
+    }
+    work()
 }
 
 /// Whether everything must run on the current thread, in which case no runtime may start its own threads.
@@ -142,6 +151,43 @@ pub mod simulated {
     thread_local! {
         static IS_ON: Cell<bool> = const { Cell::new(false) };
         static DISK_DELAY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+        static RUNNER: Cell<Runner> = const { Cell::new(Runner::AnyRuntime) };
+    }
+
+    /// Where the current code would run in a real member.
+    #[derive(Clone, Copy, PartialEq, Eq)]
+    pub enum Runner {
+        /// A thread that may block.
+        Blocking,
+        /// The consensus runtime.
+        Consensus,
+        /// One of the runtimes, which are all the same one in a simulation.
+        AnyRuntime,
+    }
+
+    pub(super) fn run_as<T>(runner: Runner, work: impl FnOnce() -> T) -> T {
+        let before = RUNNER.replace(runner);
+        let result = work();
+        RUNNER.set(before);
+        result
+    }
+
+    /// Panics if a read of the log or a snapshot could block the consensus runtime. The runtimes cannot be
+    /// told apart, so no task may read these files. Startup and the checkers run outside tasks.
+    pub fn check_raft_read() {
+        let may_block = RUNNER.get() == Runner::Blocking || tokio::task::try_id().is_none();
+        assert!(
+            !is_enabled() || may_block,
+            "a task read the log or a snapshot from disk"
+        );
+    }
+
+    /// Panics if a read of the applied state blocks the consensus runtime. Client requests may read it.
+    pub fn check_state_read() {
+        assert!(
+            RUNNER.get() != Runner::Consensus,
+            "the consensus runtime read the state from disk"
+        );
     }
 
     /// The name of the thread that is subject to the disk delay.
@@ -216,7 +262,7 @@ pub mod simulated {
         fn poll(&self, cx: &mut Context<'_>) -> Poll<()> {
             let mut state = self.lock();
             if let State::Running(work) = &mut *state {
-                let Poll::Ready(done) = work.as_mut().poll(cx) else {
+                let Poll::Ready(done) = run_as(Runner::Blocking, || work.as_mut().poll(cx)) else {
                     return Poll::Pending;
                 };
                 *state = State::Ended(Some(done));
@@ -286,5 +332,16 @@ mod tests {
         assert_eq!(thread.join(), Some(5));
         assert_eq!(spawn_blocking(|| 7).await.unwrap(), 7);
         assert_eq!(block_in_place(|| 7), 7);
+    }
+
+    #[tokio::test]
+    async fn simulation_fails_on_disk_reads_that_could_block_consensus() {
+        use simulated::{check_raft_read, check_state_read};
+        simulated::enable();
+        let passes = async |read: fn()| tokio::spawn(async move { read() }).await.is_ok();
+        assert!(spawn_blocking(check_raft_read).await.is_ok());
+        assert!(passes(check_state_read).await);
+        assert!(!passes(check_raft_read).await);
+        assert!(!passes(|| without_disk_reads(check_state_read)).await);
     }
 }

@@ -120,7 +120,7 @@ impl StateMachine {
         if self.unfinished.load(Ordering::Acquire) == 0 {
             let mut applier = lock(&self.applier);
             if !applier.is_ahead() {
-                applier.apply(arrived_at, &mut batch, Some(deadline))?;
+                threads::without_disk_reads(|| applier.apply(arrived_at, &mut batch, Some(deadline)))?;
             }
         }
         if batch.is_empty() {

@@ -10,6 +10,9 @@
 //! | `save_vote` | is durable |
 //! | `truncate_after`, `purge` | is queued: a later append or vote makes it durable first |
 //! | `save_committed` | is queued: if it is lost, a restart applies fewer entries until a leader makes contact |
+//!
+//! openraft reads the log on the thread that also sends heartbeats and votes, so no read may block it. The
+//! vote and all log ids are in memory, and entries that are not cached are read on a blocking thread.
 
 use std::fmt::Debug;
 use std::io;
@@ -26,11 +29,12 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::backlog::Backlog;
-use crate::raft::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote};
+use crate::raft::entry::{decode_log_id, decode_vote, encode_log_id, encode_vote, log_id_from_prefix};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Types, Vote};
 use crate::storage::wal::LogPosition;
 use crate::storage::wal::Wal;
+use crate::tasks::threads;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Maximum bytes that one read returns to replication or apply: below the peer message limit, but large
@@ -146,20 +150,25 @@ impl LogStore {
         self.vote_write.subscribe()
     }
 
-    /// The log id of the last entry, or of the last purged one.
+    /// The log id of the last entry, or of the last purged one. Never reads the disk.
     pub fn last_log_id(&self) -> io::Result<Option<LogId>> {
-        let state = self.wal.state();
-        let last = state.last.or(state.purged.map(|(index, _)| index));
-        last.map_or(Ok(None), |index| self.log_id_at(index))
+        match self.wal.last_prefix() {
+            Some((index, prefix)) => Ok(Some(log_id_from_prefix(index, prefix))),
+            None => self.last_purged(),
+        }
     }
 
-    /// The log id of the entry at `index`, or of the last purged entry.
+    /// The log id of the entry at `index`, or of the last purged entry. Never reads the disk.
     pub fn log_id_at(&self, index: u64) -> io::Result<Option<LogId>> {
-        let purged = self.wal.state().purged.filter(|(upto, _)| *upto == index);
-        match purged {
-            Some((_, mark)) => decode_log_id(&mark).map(Some),
-            None => Ok(self.read(index, index + 1)?.first().map(|entry| entry.log_id())),
+        match self.wal.prefix_at(index) {
+            Some(prefix) => Ok(Some(log_id_from_prefix(index, prefix))),
+            None => Ok(self.last_purged()?.filter(|purged| purged.index == index)),
         }
+    }
+
+    fn last_purged(&self) -> io::Result<Option<LogId>> {
+        let purged = self.wal.state().purged;
+        purged.map(|(_, mark)| decode_log_id(&mark)).transpose()
     }
 
     /// Makes the log continue from a snapshot. A snapshot from a leader is durable before the log entries
@@ -183,14 +192,11 @@ impl LogStore {
         Ok(())
     }
 
-    /// The entries of `from..to` that are in the log, limited to the size of one read.
+    /// The entries of `from..to` that are in the log, limited to the size of one read. It may block on the
+    /// disk, so it must not run on the consensus runtime.
     pub fn entries(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let (from, to) = self.bounds(&(from..to));
-        if from < to {
-            self.read(from, to)
-        } else {
-            Ok(Vec::new())
-        }
+        decode_all(self.wal.read(from, to, READ_BYTES)?)
     }
 
     /// Visits all entries in order, without holding them in memory.
@@ -230,19 +236,21 @@ impl LogStore {
             .map_err(|_| io::Error::other("the write-ahead log stopped"))?
     }
 
-    fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
-        self.wal
-            .read(from, to, READ_BYTES)?
-            .into_iter()
-            .map(|(_, bytes)| Entry::decode(bytes))
-            .collect()
+    /// Reads entries for openraft, limited to the size of one read.
+    async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        let read = self.wal.start_read(from, to, READ_BYTES);
+        if read.disk_reads() == 0 {
+            return decode_all(read.finish()?);
+        }
+        let entries = threads::spawn_blocking(move || decode_all(read.finish()?));
+        entries.await.map_err(io::Error::other)?
     }
 
-    fn read_all(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+    async fn read_all(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let mut entries = Vec::new();
         let mut next = from;
         while next < to {
-            let chunk = self.read(next, to)?;
+            let chunk = self.read(next, to).await?;
             let Some(last) = chunk.last() else { break };
             next = last.index() + 1;
             entries.extend(chunk);
@@ -268,17 +276,24 @@ impl LogStore {
     }
 }
 
+fn decode_all(entries: Vec<(u64, Bytes)>) -> io::Result<Vec<Entry>> {
+    entries
+        .into_iter()
+        .map(|(_, bytes)| Entry::decode(bytes))
+        .collect()
+}
+
 impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = self.bounds(&range);
-        self.read_all(from, to)
+        self.read_all(from, to).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start, end)
+        self.read(start, end).await
     }
 
     /// Read in chunks, so that a long log is not held in memory when it is replayed after a restart.
@@ -294,7 +309,7 @@ impl RaftLogReader<Types> for LogStore {
                 if next >= to {
                     return Ok::<_, io::Error>(None);
                 }
-                let entries = log.read(next, to)?;
+                let entries = log.read(next, to).await?;
                 let Some(last) = entries.last() else {
                     return Ok(None);
                 };
@@ -314,9 +329,8 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let purged = self.wal.state().purged;
         Ok(LogState {
-            last_purged_log_id: purged.map(|(_, mark)| decode_log_id(&mark)).transpose()?,
+            last_purged_log_id: self.last_purged()?,
             last_log_id: self.last_log_id()?,
         })
     }
@@ -390,8 +404,8 @@ impl RaftLogStorage<Types> for LogStore {
         if let Some(committed) = self.read_committed().await?.filter(is_removed) {
             // The log may not contain this entry, because a snapshot commits entries that replace those in
             // the log.
-            let found = self.entries(committed.index, committed.index + 1)?;
-            let found = found.first().map(Entry::log_id);
+            let prefix = self.wal.prefix_at(committed.index);
+            let found = prefix.map(|prefix| log_id_from_prefix(committed.index, prefix));
             assert_ne!(found, Some(committed), "a committed entry is truncated");
         }
         self.wal.truncate_after(last.map(|log_id| log_id.index));

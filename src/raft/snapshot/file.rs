@@ -10,7 +10,7 @@ use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::format::{Format, FrameEncoder, FrameReader, encode_head, is_damage, write};
+use super::format::{Format, FrameEncoder, FrameReader, OpenFiles, encode_head, is_damage, write};
 use super::loaded::LoadedState;
 use super::names::ReservedNames;
 use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
@@ -157,12 +157,11 @@ impl SnapshotFile {
     /// A reader with all files open, so that the snapshot can be read to the end even if it is replaced
     /// meanwhile.
     fn frames(&self) -> io::Result<FrameReader> {
-        let opened = FrameReader::open(self.fs.clone(), &self.path).and_then(|mut frames| {
-            for number in self.value_files.keys() {
-                frames.value_file(*number)?;
-            }
-            Ok(frames)
-        });
+        FrameReader::start(self.open()?).inspect_err(|error| self.damage.note(error))
+    }
+
+    fn open(&self) -> io::Result<OpenFiles> {
+        let opened = OpenFiles::open(self.fs.clone(), &self.path, &self.value_files);
         opened.inspect_err(|error| self.damage.note(error))
     }
 
@@ -181,25 +180,25 @@ impl SnapshotFile {
         })
     }
 
-    /// The snapshot with all records inline, as messages for a peer. The first message describes it.
+    /// The snapshot with all records inline, as messages for a peer. The first message describes it. All
+    /// reads happen on another thread, because a leader calls this on the consensus runtime.
     pub fn chunks(
         &self,
         target: Option<Target>,
         vote: Option<&Vote>,
     ) -> io::Result<ReceiverStream<SnapshotChunk>> {
-        let frames = self.frames()?;
+        let files = self.open()?;
         let head = SnapshotHead {
             target,
             vote: vote.map(to_wire_vote),
-            last: frames.meta.last_log_id.as_ref().map(to_wire_log_id),
-            membership: encode_stored_membership(&frames.meta.last_membership),
             snapshot_id: self.name(),
             size: self.size,
+            ..SnapshotHead::default()
         };
         let (tx, rx) = tokio::sync::mpsc::channel(CHUNKS_AHEAD);
         let damage = self.damage.clone();
         Thread::start("send-snapshot", async move {
-            if let Err(error) = send_chunks(frames, head, &tx).await {
+            if let Err(error) = send_chunks(files, head, &tx).await {
                 // The stream ends early, which the receiver detects from the size.
                 tracing::error!(%error, "cannot read a snapshot that is being sent");
                 damage.note(&error);
@@ -210,12 +209,13 @@ impl SnapshotFile {
 }
 
 /// Stops early if the receiver is gone.
-async fn send_chunks(
-    mut frames: FrameReader,
-    head: SnapshotHead,
-    to: &Sender<SnapshotChunk>,
-) -> io::Result<()> {
-    let mut head = Some(head);
+async fn send_chunks(files: OpenFiles, head: SnapshotHead, to: &Sender<SnapshotChunk>) -> io::Result<()> {
+    let mut frames = FrameReader::start(files)?;
+    let mut head = Some(SnapshotHead {
+        last: frames.meta.last_log_id.as_ref().map(to_wire_log_id),
+        membership: encode_stored_membership(&frames.meta.last_membership),
+        ..head
+    });
     let mut offset = 0;
     let mut encoder = FrameEncoder::new(frames.format);
     encoder.frame(&encode_head(&frames.meta))?;

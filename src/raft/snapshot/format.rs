@@ -273,14 +273,57 @@ pub struct ValueFile {
     length: u64,
 }
 
+impl ValueFile {
+    fn open(fs: &dyn Fs, path: PathBuf) -> io::Result<ValueFile> {
+        let file = fs.open(&path).map_err(|error| in_file(&path, &error))?;
+        let length = file.length()?;
+        Ok(ValueFile { path, file, length })
+    }
+}
+
+/// The files of a snapshot, opened but not read yet. They stay readable if the snapshot is replaced.
+pub struct OpenFiles {
+    fs: Arc<dyn Fs>,
+    path: PathBuf,
+    file: Box<dyn File>,
+    value_files: BTreeMap<u32, ValueFile>,
+}
+
+impl OpenFiles {
+    pub fn open(fs: Arc<dyn Fs>, path: &Path, links: &BTreeMap<u32, PathBuf>) -> io::Result<Self> {
+        let file = fs.open(path).map_err(|error| in_file(path, &error))?;
+        let mut value_files = BTreeMap::new();
+        for (number, link) in links {
+            value_files.insert(*number, ValueFile::open(&*fs, link.clone())?);
+        }
+        Ok(OpenFiles {
+            fs,
+            path: path.to_path_buf(),
+            file,
+            value_files,
+        })
+    }
+}
+
 impl FrameReader {
     /// Opens the file and reads the head.
     pub fn open(fs: Arc<dyn Fs>, path: &Path) -> io::Result<Self> {
-        FrameReader::read_head(fs, path).map_err(|error| in_file(path, &error))
+        FrameReader::start(OpenFiles::open(fs, path, &BTreeMap::new())?)
     }
 
-    fn read_head(fs: Arc<dyn Fs>, path: &Path) -> io::Result<Self> {
-        let file = fs.open(path)?;
+    /// Reads the head.
+    pub fn start(files: OpenFiles) -> io::Result<Self> {
+        let path = files.path.clone();
+        FrameReader::read_head(files).map_err(|error| in_file(&path, &error))
+    }
+
+    fn read_head(files: OpenFiles) -> io::Result<Self> {
+        let OpenFiles {
+            fs,
+            path,
+            file,
+            value_files,
+        } = files;
         let size = file.length()?;
         if size < PREAMBLE_LEN {
             return Err(corrupt("the file is truncated"));
@@ -298,7 +341,7 @@ impl FrameReader {
         }
         let mut frames = FrameReader {
             fs,
-            path: path.to_path_buf(),
+            path,
             file,
             meta: SnapshotMeta::default(),
             format: Format(format.max(FORMAT_WITHOUT_STAMPS)),
@@ -309,7 +352,7 @@ impl FrameReader {
             chain: format,
             count: 0,
             is_ended: false,
-            value_files: BTreeMap::new(),
+            value_files,
         };
         match frames.read_frame()? {
             Some(Frame::Inline(head)) => frames.meta = decode_head(&head)?,
@@ -392,9 +435,7 @@ impl FrameReader {
             Entry::Occupied(entry) => Ok(entry.into_mut()),
             Entry::Vacant(entry) => {
                 let path = self.path.with_file_name(value_file_name(&self.meta, number));
-                let file = self.fs.open(&path).map_err(|error| in_file(&path, &error))?;
-                let length = file.length()?;
-                Ok(entry.insert(ValueFile { path, file, length }))
+                Ok(entry.insert(ValueFile::open(&*self.fs, path)?))
             }
         }
     }

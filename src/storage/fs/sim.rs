@@ -15,6 +15,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::{File, Fs};
+use crate::tasks::threads::simulated;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Unit of atomic writes, in bytes.
@@ -406,18 +407,12 @@ impl Fs for SimFs {
             file,
             path: path.to_path_buf(),
         })?;
-        Ok(Box::new(SimFile {
-            fs: self.clone(),
-            file,
-        }))
+        Ok(SimFile::boxed(self, file, path))
     }
 
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>> {
         let file = *self.lock().disk.names.get(path).ok_or_else(|| not_found(path))?;
-        Ok(Box::new(SimFile {
-            fs: self.clone(),
-            file,
-        }))
+        Ok(SimFile::boxed(self, file, path))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -483,6 +478,18 @@ impl Fs for SimFs {
 struct SimFile {
     fs: SimFs,
     file: usize,
+    /// Whether it was opened as a part of the applied state.
+    is_state: bool,
+}
+
+impl SimFile {
+    fn boxed(fs: &SimFs, file: usize, path: &Path) -> Box<dyn File> {
+        Box::new(SimFile {
+            fs: fs.clone(),
+            file,
+            is_state: path.iter().any(|dir| dir == "state"),
+        })
+    }
 }
 
 impl File for SimFile {
@@ -497,6 +504,11 @@ impl File for SimFile {
     }
 
     fn read_at(&self, offset: u64, length: usize) -> io::Result<Bytes> {
+        if self.is_state {
+            simulated::check_state_read();
+        } else {
+            simulated::check_raft_read();
+        }
         let inner = self.fs.lock();
         let bytes = inner
             .disk

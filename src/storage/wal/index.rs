@@ -30,6 +30,14 @@ pub struct LogState {
     pub last: Option<u64>,
 }
 
+/// The first bytes of an entry, padded with zeros. Raft stores the term and the leader there, so long runs of
+/// entries share a prefix, and the index can keep the prefixes of all entries in memory.
+pub type EntryPrefix = [u8; 16];
+
+fn prefix_of(entry: &[u8]) -> EntryPrefix {
+    std::array::from_fn(|at| entry.get(at).copied().unwrap_or(0))
+}
+
 /// An entry in the index.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EntrySlot {
@@ -56,6 +64,8 @@ pub(super) struct Index {
     pub(super) purged: Option<(u64, Bytes)>,
     pub(super) first: u64,
     pub(super) slots: ChunkedDeque<EntrySlot>,
+    /// The prefix of each run of entries, by the index at which the run begins.
+    prefixes: BTreeMap<u64, EntryPrefix>,
     pub(super) appends: u64,
     /// A committed log id that is not on disk yet, and the sequence number of the last append before it.
     pub(super) unsaved_committed: Option<(Bytes, u64)>,
@@ -117,8 +127,13 @@ impl Index {
     pub(super) fn push(&mut self, index: u64, bytes: Bytes) -> u64 {
         if self.slots.is_empty() {
             self.first = index;
+            self.prefixes.clear();
         }
         assert_eq!(index, self.next(), "entries must be contiguous");
+        let prefix = prefix_of(&bytes);
+        if self.prefixes.values().next_back() != Some(&prefix) {
+            self.prefixes.insert(index, prefix);
+        }
         self.appends += 1;
         self.cached_bytes += bytes.len();
         self.cached.push_back(bytes);
@@ -146,22 +161,10 @@ impl Index {
         self.cached.get(usize::try_from(at).ok()?)
     }
 
-    /// Returns the entries of `from..to`, stopping at the first that is not cached. The result is limited to
-    /// `max_bytes`, except that the first entry may be of any size.
-    pub(super) fn cached_entries(&self, from: u64, to: u64, max_bytes: usize) -> Vec<(u64, Bytes)> {
-        let mut bytes = 0;
-        let mut fits = |entry: &Bytes| {
-            let is_first = bytes == 0;
-            bytes += entry.len();
-            is_first || bytes <= max_bytes
-        };
-        (from..to)
-            .map_while(|index| {
-                self.bytes(index)
-                    .filter(|entry| fits(entry))
-                    .map(|entry| (index, entry.clone()))
-            })
-            .collect()
+    /// Returns the prefix of an entry, whether or not it is cached.
+    pub(super) fn prefix_at(&self, index: u64) -> Option<EntryPrefix> {
+        let (_, prefix) = self.prefixes.range(..=index).next_back()?;
+        (self.first..self.next()).contains(&index).then_some(*prefix)
     }
 
     /// Removes the entries after `last`.
@@ -172,6 +175,7 @@ impl Index {
             self.forget_bytes(removed);
             self.cached_bytes -= self.cached.pop_back().map_or(0, |bytes| bytes.len());
         }
+        self.prefixes.split_off(&self.next());
     }
 
     /// Removes the entries up to `upto`, which may be past the end of the log after a snapshot was installed.
@@ -189,6 +193,9 @@ impl Index {
                 None => self.first = upto + 1,
             }
             self.forget_bytes(removed);
+        }
+        if let Some((&first_run, _)) = self.prefixes.range(..=self.first).next_back() {
+            self.prefixes = self.prefixes.split_off(&first_run);
         }
         self.purged = Some((upto, log_id));
     }

@@ -39,6 +39,7 @@
 //! | file | content |
 //! |---|---|
 //! | `index` | the in-memory index: entry locations and the cache |
+//! | `read` | reads of entries from the cache and from disk |
 //! | `io_thread` | batching, writes, syncs, callbacks and segment rotation |
 //! | `carried_state` | the state carried over into each new segment |
 //! | `record` | formats of records and segment headers |
@@ -50,6 +51,7 @@ mod carried_state;
 mod closed_file;
 mod index;
 mod io_thread;
+mod read;
 mod record;
 mod recovery;
 mod segment_files;
@@ -62,12 +64,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-pub use self::index::LogState;
-use self::index::{Index, RecordLocation};
+use self::index::Index;
+pub use self::index::{EntryPrefix, LogState};
 use self::io_thread::{IoThread, Job};
+pub use self::read::PendingRead;
 pub use self::record::LogPosition;
 use self::record::Record;
-use self::segment_files::segment_name;
 use super::fs::Fs;
 use crate::tasks::threads::{Sender, Thread, channel};
 
@@ -143,7 +145,7 @@ pub struct Wal {
     shared: Arc<Shared>,
     jobs: Arc<Mutex<Sender<Job>>>,
     thread: Arc<Mutex<Option<Thread<io::Result<()>>>>>,
-    dir: PathBuf,
+    dir: Arc<PathBuf>,
 }
 
 impl Wal {
@@ -160,7 +162,7 @@ impl Wal {
             shared,
             jobs: Arc::new(Mutex::new(jobs)),
             thread: Arc::new(Mutex::new(Some(thread))),
-            dir: dir.to_path_buf(),
+            dir: Arc::new(dir.to_path_buf()),
         })
     }
 
@@ -242,54 +244,27 @@ impl Wal {
         });
     }
 
-    /// Reads the entries `from..to`. The result is limited to `max_bytes`, except that the first entry may be
-    /// of any size.
+    /// Looks up the entries `from..to`, without reading the disk. The result is limited to `max_bytes`,
+    /// except that the first entry may be of any size.
+    pub fn start_read(&self, from: u64, to: u64, max_bytes: usize) -> PendingRead {
+        PendingRead::new(&mut self.shared.lock(), self.dir.clone(), from, to, max_bytes)
+    }
+
+    /// Like `start_read`, but blocks until the entries are read.
     pub fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<(u64, Bytes)>> {
-        let cached = self.shared.lock().cached_entries(from, to, max_bytes);
-        if !cached.is_empty() {
-            return Ok(cached);
-        }
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        for index in from..to {
-            let Some(entry) = self.read_one(index)? else { break };
-            bytes += entry.len();
-            if bytes > max_bytes && !entries.is_empty() {
-                break;
-            }
-            entries.push((index, entry));
-        }
-        Ok(entries)
+        self.start_read(from, to, max_bytes).finish()
     }
 
-    fn read_one(&self, index: u64) -> io::Result<Option<Bytes>> {
-        let (location, file) = {
-            let mut log = self.shared.lock();
-            if let Some(bytes) = log.bytes(index) {
-                return Ok(Some(bytes.clone()));
-            }
-            let Some(location) = log.slot(index).and_then(|slot| slot.location) else {
-                return Ok(None);
-            };
-            (location, log.files.get(&location.segment).cloned())
-        };
-        let file = file.ok_or_else(|| self.corrupt(location, "its segment is missing"))?;
-        let bytes = file.read_at(location.offset, location.length as usize)?;
-        match Record::decode(&bytes, location.chain) {
-            Ok((Record::Entry(found, entry), _, _)) if found == index => Ok(Some(entry)),
-            Ok(_) => Err(self.corrupt(location, "found a different record at that position")),
-            Err(what) => Err(self.corrupt(location, what)),
-        }
+    /// The prefix of the entry at `index`, from memory.
+    pub fn prefix_at(&self, index: u64) -> Option<EntryPrefix> {
+        self.shared.lock().prefix_at(index)
     }
 
-    fn corrupt(&self, at: RecordLocation, what: &str) -> io::Error {
-        let file = self.dir.join(segment_name(at.segment));
-        let text = format!(
-            "the log is corrupt: {what} ({}, offset {})",
-            file.display(),
-            at.offset
-        );
-        io::Error::new(io::ErrorKind::InvalidData, text)
+    /// The index and prefix of the last entry, from memory.
+    pub fn last_prefix(&self) -> Option<(u64, EntryPrefix)> {
+        let log = self.shared.lock();
+        let last = log.next().checked_sub(1)?;
+        Some((last, log.prefix_at(last)?))
     }
 
     /// Finds the longest suffix of the log within `max_entries` and `max_bytes`. Returns its first index and

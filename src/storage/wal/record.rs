@@ -22,6 +22,8 @@ pub const FORMAT: u32 = 1;
 pub const HEADER_LEN: u64 = 44;
 /// Length of a record without its payload.
 pub const RECORD_HEADER_LEN: usize = 9;
+/// Length of an entry's record without the entry.
+pub const ENTRY_OVERHEAD: usize = RECORD_HEADER_LEN + 8;
 const SYNC_PAYLOAD: usize = 52;
 
 /// A position in the log: segment number, and offset in its file.

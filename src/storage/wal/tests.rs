@@ -521,6 +521,53 @@ fn entries_are_read_from_cache_and_disk() {
     assert!((0..200).any(|index| wal.read(index, index + 1, 1).is_err()));
 }
 
+/// A log without a cache, with one sync per entry.
+fn uncached_log(fs: &SimFs, entries: u64) -> Wal {
+    let options = WalOptions {
+        cache_bytes: 0,
+        ..options()
+    };
+    let wal = Wal::open(Arc::new(fs.clone()), &dir(), options).unwrap();
+    (0..entries).for_each(|index| append(&wal, index).unwrap());
+    wal
+}
+
+#[test]
+fn pending_read_takes_one_disk_read_per_segment_and_survives_a_purge() {
+    let fs = SimFs::default();
+    let wal = uncached_log(&fs, 200);
+    let read = wal.start_read(0, 200, 1 << 20);
+    assert!((2..=fs.disk().names.len()).contains(&read.disk_reads()));
+    wal.purge(150, Bytes::from_static(b"purged"));
+    wal.truncate_after(Some(160));
+    append(&wal, 161).unwrap();
+    let expected = (0..200).map(|index: u64| (index, Bytes::from(index.to_string())));
+    assert_eq!(read.finish().unwrap(), expected.collect::<Vec<_>>());
+}
+
+#[test]
+fn prefixes_follow_truncation_purge_and_recovery() {
+    let fs = SimFs::default();
+    let wal = uncached_log(&fs, 0);
+    let push = |range: std::ops::Range<u64>, term: u8| {
+        let entries = range.map(|index| (index, Bytes::from(vec![term; 20])));
+        wal.append(entries.collect(), Box::new(|_| {}));
+    };
+    assert_eq!(wal.last_prefix(), None);
+    push(0..2, 1);
+    push(2..6, 2);
+    push(6..8, 3);
+    wal.truncate_after(Some(4));
+    assert_eq!(wal.last_prefix(), Some((4, [2; 16])));
+    push(5..7, 4);
+    wal.purge(2, Bytes::from_static(b"purged"));
+    wal.close().unwrap();
+    for wal in [wal.clone(), uncached_log(&fs, 0)] {
+        let terms = [2, 3, 4, 5, 6, 7].map(|index| wal.prefix_at(index).map(|prefix| prefix[0]));
+        assert_eq!(terms, [None, Some(2), Some(2), Some(4), Some(4), None]);
+    }
+}
+
 #[test]
 fn purge_removes_segments_and_keeps_the_vote() {
     let fs = SimFs::default();
