@@ -205,8 +205,8 @@ impl Clients {
         locks.check().map(drop)
     }
 
-    /// Stops the changes of roles. As in etcd, a login or write is rejected if any role changes while it is in
-    /// the log, so with slow disks, continuous changes can delay it indefinitely.
+    /// Stops the changes of roles. Below feature level 5, a login or write is rejected if any role changes
+    /// while it is in the log, so with slow disks, continuous changes can delay it indefinitely.
     pub fn freeze_roles(&self) {
         self.users.freeze();
     }

@@ -62,7 +62,10 @@ impl LastingFault {
 impl World {
     /// Injects the fault, mostly into the leader, and checks that the healthy members serve while it lasts.
     pub(super) fn check_progress_during(&mut self, fault: LastingFault) -> Result<(), String> {
-        self.clients.freeze_roles();
+        let mut replicas = self.members.iter().filter_map(|member| member.replica());
+        if replicas.any(|replica| replica.reader().feature_level() < crate::state::USER_REVISION_LEVEL) {
+            self.clients.freeze_roles();
+        }
         let members = self.members.len();
         let leader = self.leader().filter(|_| self.rng.random_ratio(4, 5));
         let target = leader.unwrap_or_else(|| self.rng.random_range(0..members));

@@ -118,7 +118,14 @@ pub(super) fn apply_op(
             Ok(Response::Done(Done {}))
         }
         Some(Op::SetFeatureLevel(request) | Op::RequireFeatureLevel(request)) => {
+            // As above, a change of `auth` cannot be rolled back.
+            if !write.budget().spend_unbounded() {
+                return Err(storage::Error::OverBudget.into());
+            }
             feature_level::set(write, request.level)?;
+            if request.level >= feature_level::USER_REVISION_LEVEL {
+                Arc::make_mut(auth).start_user_revisions(write);
+            }
             Ok(Response::Done(Done {}))
         }
         None => Err(unknown(position)),

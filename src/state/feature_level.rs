@@ -15,6 +15,7 @@
 //! | 2 | `SetFeatureLevel` |
 //! | 3 | public keys of users ([`USER_KEYS_LEVEL`]) |
 //! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel`; read replicas ([`READ_REPLICA_LEVEL`]) |
+//! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]) |
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
@@ -24,7 +25,7 @@ use crate::mvcc::{SnapshotSource, Store, Write};
 use crate::storage::{self, keys};
 
 /// The level of this build.
-pub const FEATURE_LEVEL: u32 = 4;
+pub const FEATURE_LEVEL: u32 = 5;
 /// The level of a cluster that has never set one.
 pub const FIRST_LEVEL: u32 = 1;
 
@@ -34,6 +35,8 @@ pub const USER_KEYS_LEVEL: u32 = 3;
 pub const HISTORY_LEVEL: u32 = 4;
 /// The first level at which every member keeps the role of a read replica when it changes the membership.
 pub const READ_REPLICA_LEVEL: u32 = 4;
+/// The first level at which a command stays valid while other users and roles change.
+pub const USER_REVISION_LEVEL: u32 = 5;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {

@@ -63,7 +63,9 @@ pub use self::check::{
 };
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
-pub use self::feature_level::{FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL};
+pub use self::feature_level::{
+    FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL, USER_REVISION_LEVEL,
+};
 pub use self::follow::ChangeCursor;
 use self::outcome::ApplyError;
 pub use self::outcome::{ApplyOutcome, EntryPosition, Lease, LeaseChange, LeaseChanges, TokenChange};

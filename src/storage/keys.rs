@@ -8,6 +8,7 @@
 //! | `K` | user name, zero byte, public key | signing time of the key's last login, i64 | `K alice 00 …` |
 //! | `R` | role name | `authpb.Role` | `R admin` |
 //! | `U` | user name | `authpb.User` | `U alice` |
+//! | `V` | user name, or empty for all | the first valid auth revision, u64, big-endian | `V alice` |
 //! | `f` | empty | the feature level, u32, big-endian | `f` |
 //! | `l` | lease id, big-endian | `pontoon.command.LeaseRecord` | `l 000000000000002a` |
 //! | `m` | member id, big-endian | `pontoon.command.MemberRecord` | `m 00000000000000a7` |
@@ -34,6 +35,7 @@ const AUTH_STATUS: u8 = b'A';
 const KEY_LOGIN: u8 = b'K';
 const ROLE: u8 = b'R';
 const USER: u8 = b'U';
+const VALID_FROM: u8 = b'V';
 const REMOVED: u8 = b'r';
 
 /// The store's metadata.
@@ -104,6 +106,19 @@ pub fn users() -> Range<Bytes> {
     prefix_range(USER)
 }
 
+/// The key of the auth revision from which a user's authentications are valid.
+pub fn valid_from(name: &str) -> Bytes {
+    name_key(VALID_FROM, name)
+}
+
+pub fn parse_valid_from(key: &[u8]) -> Option<&str> {
+    std::str::from_utf8(key.strip_prefix(&[VALID_FROM])?).ok()
+}
+
+pub fn valid_from_records() -> Range<Bytes> {
+    prefix_range(VALID_FROM)
+}
+
 /// The key of the record of a public key's last login.
 pub fn key_login(name: &str, blob: &[u8]) -> Bytes {
     [&name_key(KEY_LOGIN, name)[..], &[0], blob].concat().into()
@@ -160,7 +175,7 @@ pub fn alarms() -> Range<Bytes> {
 
 /// The key spaces of unversioned records, which are small and kept entirely in memory. A new key space must
 /// be added here, or it is not loaded when the store is opened.
-pub fn records() -> [Range<Bytes>; 9] {
+pub fn records() -> [Range<Bytes>; 10] {
     [
         alarms(),
         prefix_range(FEATURE_LEVEL),
@@ -171,6 +186,7 @@ pub fn records() -> [Range<Bytes>; 9] {
         prefix_range(KEY_LOGIN),
         roles(),
         users(),
+        valid_from_records(),
     ]
 }
 
@@ -226,6 +242,7 @@ mod tests {
         assert_eq!(&member(0xa7)[..], b"m\0\0\0\0\0\0\0\xa7");
         assert_eq!(&role("admin")[..], b"Radmin");
         assert_eq!(&user("alice")[..], b"Ualice");
+        assert_eq!(&valid_from("alice")[..], b"Valice");
         assert_eq!(&auth_status()[..], b"A");
         assert_eq!(&alarm(1, 0xa7)[..], b"a\x01\0\0\0\0\0\0\0\xa7");
     }

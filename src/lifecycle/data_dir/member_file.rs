@@ -10,12 +10,14 @@ use serde::{Deserialize, Serialize};
 use super::durable_fs::{cannot_write, sync_dir};
 use super::etcd_takeover::Takeover;
 use crate::raft::identity::random_id;
-use crate::state::HISTORY_LEVEL;
+use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
 
 /// The format of a new directory. It stays at this format while the member can still be downgraded.
 const FIRST_FORMAT: u32 = 1;
-/// The newest format, whose versions may have stamps. A member rejects anything newer.
-const FORMAT: u32 = 2;
+/// The format whose versions may have stamps.
+const FORMAT_WITH_STAMPS: u32 = 2;
+/// The newest format, which adds the auth revisions of users. A member rejects anything newer.
+const FORMAT: u32 = 3;
 
 /// The content of `member.toml`. Ids are hexadecimal, as etcdctl prints them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -118,10 +120,15 @@ impl MemberFile {
     /// Raises the format to what the feature level needs. Older versions then refuse the directory, instead
     /// of mistaking its state for corruption.
     pub fn raise_format(&mut self, feature_level: u32, dir: &Path) -> io::Result<()> {
-        if feature_level < HISTORY_LEVEL || self.format == FORMAT {
+        let needed = match feature_level {
+            ..HISTORY_LEVEL => FIRST_FORMAT,
+            HISTORY_LEVEL..USER_REVISION_LEVEL => FORMAT_WITH_STAMPS,
+            USER_REVISION_LEVEL.. => FORMAT,
+        };
+        if self.format >= needed {
             return Ok(());
         }
-        self.format = FORMAT;
+        self.format = needed;
         self.write(dir)
     }
 

@@ -24,13 +24,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::names::value_file_name;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
-use crate::state::HISTORY_LEVEL;
+use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
 use crate::storage::ValuePointer;
 use crate::storage::fs::{File, Fs};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
-/// The newest format. It differs from format 2 only in that its versions may have stamps.
-const FORMAT: u32 = 3;
+/// The newest format. It differs from format 3 only in that it has the auth revisions of users.
+const FORMAT: u32 = 4;
+/// Differs from format 2 only in that its versions may have stamps.
+const FORMAT_WITH_STAMPS: u32 = 3;
 /// The format that is written until all members can read stamps.
 const FORMAT_WITHOUT_STAMPS: u32 = 2;
 /// The oldest format that can be read. It has no linked records.
@@ -56,6 +58,8 @@ impl Format {
     pub fn for_level(feature_level: u32) -> Format {
         Format(if feature_level < HISTORY_LEVEL {
             FORMAT_WITHOUT_STAMPS
+        } else if feature_level < USER_REVISION_LEVEL {
+            FORMAT_WITH_STAMPS
         } else {
             FORMAT
         })

@@ -315,7 +315,7 @@ impl Authenticator {
             };
             // A proof may be used only once in the whole cluster, which only the log can enforce.
             if let (Some(jwt), None) = (&self.jwt, &key) {
-                return jwt.issue(name, auth.revision());
+                return self.issue_jwt(jwt, name, auth.revision());
             }
             let login = Op::Authenticate(Authenticate {
                 name: name.to_string(),
@@ -330,7 +330,7 @@ impl Authenticator {
             match proposer.propose_for(unauthenticated, None, login).await {
                 Ok(Response::Authenticated(granted)) => {
                     return match &self.jwt {
-                        Some(jwt) => jwt.issue(name, auth.revision()),
+                        Some(jwt) => self.issue_jwt(jwt, name, auth.revision()),
                         None => Ok(granted.token),
                     };
                 }
@@ -340,6 +340,14 @@ impl Authenticator {
             }
         }
         Err(refused)
+    }
+
+    /// Issues a signed token for a user who was verified at an auth revision. Such a token is valid at one
+    /// revision only, so it gets the latest one at which the verification still holds.
+    fn issue_jwt(&self, jwt: &Jwt, name: &str, verified_at: u64) -> Result<String, Error> {
+        let auth = self.reader.auth();
+        let is_current = auth.is_still_authenticated(name, verified_at);
+        jwt.issue(name, if is_current { auth.revision() } else { verified_at })
     }
 
     /// Fails unless `password` is the user's password. Returns `None`, as a password login uses no key.

@@ -67,7 +67,7 @@ impl Auth {
         if !self.enabled {
             return Err(Error::AuthNotEnabled);
         }
-        if revision != self.revision {
+        if !self.is_still_authenticated(&request.name, revision) {
             return Err(Error::AuthOldRevision);
         }
         if !self.users.contains_key(&request.name) {
@@ -100,7 +100,7 @@ impl Auth {
         user.public_keys.remove(at.ok_or(Error::PublicKeyNotFound)?);
         forget_key_login(write, &request.user, &key);
         self.put_user(write, user);
-        self.increment_revision(write);
+        self.increment_revision_of(write, &request.user);
         Ok(())
     }
 

@@ -2,11 +2,11 @@
 //!
 //! [`Auth`] holds this state in decoded form. Only commands change it; passwords are hashed and tokens are
 //! generated before a command is proposed. Each change increments the auth revision. A command carries its
-//! user's name and the auth revision at which the user was authenticated. If the revision has changed by the
-//! time the command is applied, the user may have been deleted or replaced by another user of the same name.
-//! The command is then rejected, and the proposer authenticates the user again.
+//! user's name and the auth revision at which the user was authenticated. By the time the command is applied,
+//! the user may have new credentials, or have been deleted or replaced by another user of the same name. The
+//! command is then rejected ([`validity`]), and the proposer authenticates the user again.
 //!
-//! The stored records use etcd's format (`authpb`), so backups can contain them unchanged.
+//! Users and roles are stored in etcd's format (`authpb`), so backups can contain them unchanged.
 //!
 //! [`permit`] authorizes commands, [`login`] manages credentials, and `intervals` merges the key ranges of
 //! several roles.
@@ -15,6 +15,7 @@ mod login;
 mod permit;
 #[cfg(test)]
 mod tests;
+mod validity;
 
 use std::fmt;
 
@@ -58,6 +59,8 @@ pub struct Auth {
     roles: ByName<Role>,
     /// The merged permissions of each user's roles.
     merged: ByName<MergedPermissions>,
+    /// The first auth revision at which each user had the current credentials; see [`validity`].
+    valid_from: ByName<u64>,
 }
 
 /// The keys that a user may read and write.
@@ -78,6 +81,7 @@ impl fmt::Debug for Auth {
             .field("users", &Vec::from_iter(&self.users))
             .field("roles", &Vec::from_iter(&self.roles))
             .field("merged", &Vec::from_iter(&self.merged))
+            .field("valid_from", &Vec::from_iter(&self.valid_from))
             .finish()
     }
 }
@@ -90,6 +94,7 @@ impl Default for Auth {
             users: ByName::default(),
             roles: ByName::default(),
             merged: ByName::default(),
+            valid_from: ByName::default(),
         }
     }
 }
@@ -108,6 +113,7 @@ impl Auth {
         auth.roles = decode_all(store.records(keys::roles()), |role: &Role| &role.name);
         let names: Vec<String> = auth.users.keys().cloned().collect();
         names.iter().for_each(|name| auth.merge_permissions(name));
+        auth.load_valid_from(store)?;
         Ok(auth)
     }
 
@@ -230,7 +236,7 @@ impl Auth {
     fn disable(&mut self, write: &mut Write<'_>) {
         if self.enabled {
             self.enabled = false;
-            self.increment_revision(write);
+            self.increment_revision_of(write, validity::EVERYONE);
         }
     }
 
@@ -248,7 +254,7 @@ impl Auth {
             ..User::default()
         };
         self.put_user(write, user);
-        self.increment_revision(write);
+        self.increment_revision_of(write, &request.name);
         Ok(())
     }
 
@@ -262,6 +268,7 @@ impl Auth {
             login::forget_key_login(write, name, key);
         }
         write.set_record(keys::user(name), None);
+        self.forget_revision_of(write, name);
         self.merge_permissions(name);
         self.increment_revision(write);
         Ok(())
@@ -281,7 +288,7 @@ impl Auth {
             user.password = Bytes::from(request.hashed_password.clone());
         }
         self.put_user(write, user);
-        self.increment_revision(write);
+        self.increment_revision_of(write, &request.name);
         Ok(())
     }
 

@@ -68,7 +68,7 @@ impl Auth {
         }
     }
 
-    /// Rejects unknown users, and users who were authenticated at an older auth revision.
+    /// Rejects unknown users, and users whose authentication no longer holds.
     pub fn permit_user(&self, principal: &Principal<'_>) -> Result<(), Error> {
         if !self.enabled || principal.system {
             return Ok(());
@@ -76,7 +76,7 @@ impl Auth {
         if principal.user.is_empty() {
             return Err(Error::UserEmpty);
         }
-        if principal.revision != self.revision {
+        if !self.is_still_authenticated(principal.user, principal.revision) {
             return Err(Error::AuthOldRevision);
         }
         if !self.users.contains_key(principal.user) {

@@ -121,6 +121,54 @@ fn with_users() -> Fixture {
 }
 
 #[test]
+fn revoked_key_invalidates_commands_in_flight_after_a_restart_or_snapshot_too() {
+    let engine = Arc::new(MemoryEngine::default());
+    let (state, _) = State::open(engine.clone(), Options::default()).unwrap();
+    let mut fixture = Fixture { state, index: 0 };
+    fixture.user("root").unwrap();
+    fixture.grant_role("root", "root").unwrap();
+    fixture.user("alice").unwrap();
+    let raise = crate::state::feature_level::raise_command(crate::state::USER_REVISION_LEVEL);
+    fixture.apply(Header::default(), raise).unwrap();
+    fixture.enable().unwrap();
+    let raised = fixture.header("alice").auth_revision;
+    let key = UserKey {
+        user: "alice".to_string(),
+        key: Some(PublicKey::default()),
+    };
+    fixture.change(Change::UserAddKey(key.clone())).unwrap();
+    assert!(
+        fixture
+            .state
+            .reader()
+            .auth()
+            .is_still_authenticated("alice", raised)
+    );
+    fixture.change(Change::UserRevokeKey(key)).unwrap();
+    fixture.role("unrelated").unwrap();
+
+    fixture.state.persister().save().unwrap();
+    let (restarted, _) = State::open(engine, Options::default()).unwrap();
+    let snapshot = fixture.state.snapshot();
+    let empty = Arc::new(MemoryEngine::default());
+    let (installed, _) = State::restore(
+        empty,
+        Options::default(),
+        snapshot.records().map(|record| Ok(record.unwrap())),
+    )
+    .unwrap();
+    for state in [&fixture.state, &restarted, &installed] {
+        let auth = state.reader().auth();
+        let valid = |user| {
+            let revisions = 0..=auth.revision() + 1;
+            Vec::from_iter(revisions.filter(|revision| auth.is_still_authenticated(user, *revision)))
+        };
+        assert_eq!(valid("root"), Vec::from_iter(raised..=raised + 3));
+        assert_eq!(valid("alice"), [raised + 2, raised + 3]);
+    }
+}
+
+#[test]
 fn users_and_roles_are_restored_from_the_engine() {
     let engine = Arc::new(MemoryEngine::default());
     let (state, _) = State::open(engine.clone(), Options::default()).unwrap();

@@ -196,6 +196,11 @@ fn parse_auth_change(name: &str, args: &mut Args) -> Change {
             ..Default::default()
         }),
         "user_delete" => Change::UserDelete(AuthUserDeleteRequest { name: args.word() }),
+        "user_change_password" => Change::UserChangePassword(AuthUserChangePasswordRequest {
+            name: args.word(),
+            hashed_password: "new hash".to_string(),
+            ..Default::default()
+        }),
         "user_grant_role" => Change::UserGrantRole(AuthUserGrantRoleRequest {
             user: args.word(),
             role: args.word(),

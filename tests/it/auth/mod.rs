@@ -1,5 +1,6 @@
 //! Authentication and authorization.
 
+mod concurrent_changes;
 mod jwt;
 mod noninterference;
 mod permissions;

@@ -8,6 +8,8 @@
 //! `data-dir-history-id.tar.gz` is that directory after a start of 0.3.0, which added a history ID.
 //! `data-dir-1-keys.tar.gz` has feature level 3 and a user who has logged in with a public key.
 //! `data-dir-2-killed.tar.gz` has format 2, with stamps in its state, its snapshot and its log.
+//! `data-dir-3-killed.tar.gz` has format 3, with the auth revisions of users in its state, its snapshot and
+//! its log.
 //! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.2.0.
 
 use std::path::{Path, PathBuf};
@@ -27,7 +29,7 @@ use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::history::Tally;
 use crate::support::leases::Leases;
 use crate::support::process::wait_for;
-use crate::support::rpc::{Client, Request, Response, channel};
+use crate::support::rpc::{Client, Request, Response, channel, everything};
 use crate::support::workload::Workload;
 use crate::support::{from_env, http, stressed};
 
@@ -228,6 +230,32 @@ async fn user_public_keys_survive_an_upgrade() {
     }
 }
 
+/// Both with the stored applied state, and without it.
+#[tokio::test]
+async fn format_3_data_directory_opens_with_its_users() {
+    for is_state_deleted in [false, true] {
+        let mut cluster = Cluster::prepare(1, &[]).await;
+        let data_dir = cluster.members[0].data_dir();
+        unpack("data-dir-3-killed.tar.gz", &data_dir);
+        if is_state_deleted {
+            std::fs::remove_dir_all(data_dir.join("member/pontoon/state")).unwrap();
+        }
+        cluster.spawn(0);
+        let options = pontoon::client::Options {
+            login: Some(("alice".to_string(), "second".to_string())),
+            ..Default::default()
+        };
+        let url = cluster.members[0].client_url.clone();
+        let alice = pontoon::client::Client::with(&[url], options).unwrap();
+        let range = wait_for(PATIENCE, "the keys", || async {
+            alice.range(everything()).await.ok()
+        })
+        .await;
+        // Some of the puts in the log were authenticated before an unrelated role was created.
+        assert_eq!(range.count, 40);
+    }
+}
+
 /// Returns sled's database files under a directory.
 fn sled_files(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap();
@@ -290,43 +318,47 @@ pub fn previous_release() -> String {
         .expect("PONTOON_PREVIOUS must name the previous release's binary: run `just test-extended`")
 }
 
-/// Both releases have the same feature level, so each accepts the other's directories, backups and snapshots.
+/// This release accepts the directories and snapshots of the previous one. The previous release refuses a
+/// directory of a higher feature level, but restores its backup.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the previous release"]
 async fn previous_release_and_this_one_exchange_their_data() {
     let previous = previous_release();
-    for [first, second] in [[BINARY, &previous], [&previous, BINARY]] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        let mut expected = Vec::new();
-        for (revision, binary) in (2..).zip([first, second, first]) {
-            cluster.members[0].binary = binary.into();
-            cluster.restart(0).await;
-            cluster.client(0).put("key", "value").await.unwrap();
-            expected.push(format!("{revision} put key @127.0.0.1 Request"));
-            assert!(cluster.terminate(0).await.success());
-        }
+    let level = current_feature_level().await;
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let mut expected = Vec::new();
+    for (revision, binary) in (2..).zip([&previous, BINARY]) {
+        cluster.members[0].binary = binary.into();
         cluster.restart(0).await;
-        let backup = cluster.dir().join("backup.db");
-        let backup = backup.to_str().unwrap();
-        let url = cluster.members[0].client_url.clone();
-        succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
+        cluster.client(0).put("key", "value").await.unwrap();
+        expected.push(format!("{revision} put key @127.0.0.1 Request"));
         cluster.kill(0);
-        cluster.wipe(0);
-
-        // A restored cluster has no log before its first snapshot, so a new member receives that snapshot.
-        let mut restore = std::process::Command::new(second);
-        restore.args(["snapshot", "restore", backup, "--name", "n1", "--data-dir"]);
-        let restored = restore.arg(cluster.members[0].data_dir()).output().unwrap();
-        assert!(restored.status.success(), "{restored:?}");
-        cluster.restart(0).await;
-        let joining = cluster.one_more().await;
-        let url = cluster.members[0].peer_url.clone();
-        cluster.set_finds(joining, &["--join", &url]);
-        cluster.members[joining].binary = second.into();
-        cluster.restart(joining).await;
-        let history = all_changes(channel(&cluster.members[joining].client_url), 0).await;
-        assert_eq!(summaries(&history), expected);
     }
+    cluster.restart(0).await;
+    await_feature_level(&cluster, level).await;
+    let backup = cluster.dir().join("backup.db");
+    let backup = backup.to_str().unwrap();
+    let url = cluster.members[0].client_url.clone();
+    succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
+    cluster.kill(0);
+    cluster.members[0].binary = previous.clone().into();
+    cluster.spawn(0);
+    assert!(!cluster.ends(0).await.success());
+    assert!(cluster.members[0].log().contains("has format 3"));
+
+    cluster.wipe(0);
+    let mut restore = std::process::Command::new(&previous);
+    restore.args(["snapshot", "restore", backup, "--name", "n1", "--data-dir"]);
+    let restored = restore.arg(cluster.members[0].data_dir()).output().unwrap();
+    assert!(restored.status.success(), "{restored:?}");
+    cluster.restart(0).await;
+    // A restored cluster has no log before its first snapshot, so a new member receives that snapshot.
+    let joining = cluster.one_more().await;
+    let url = cluster.members[0].peer_url.clone();
+    cluster.set_finds(joining, &["--join", &url]);
+    cluster.restart(joining).await;
+    let history = all_changes(channel(&cluster.members[joining].client_url), 0).await;
+    assert_eq!(summaries(&history), expected);
 }
 
 /// Upgrades two of three members, downgrades them, and then upgrades all three, while clients keep working.

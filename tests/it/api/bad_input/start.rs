@@ -116,7 +116,7 @@ async fn newer_or_corrupt_directory_format_fails_startup() {
     let data_dir = cluster.members[0].data_dir();
     let file = data_dir.join("member/pontoon/member.toml");
     let text = std::fs::read_to_string(&file).unwrap();
-    let newer = text.replace("format = 2", "format = 999");
+    let newer = text.replace("format = 3", "format = 999");
     assert_ne!(text, newer, "the format is not where this test looks for it");
     std::fs::write(&file, newer).unwrap();
     Standalone::new("n1", &data_dir)
