@@ -1,7 +1,8 @@
 //! The state of the cluster as this member sees it, for the web page and for `pontoon events`.
 //!
 //! ```text
-//! GET /ui/state     {"now":…,"members":[{"id":"…","name":"node1","here":true,"figures":{…}},…]}
+//! GET /ui/state     {"now":…,"members":[{"id":"…","name":"node1","here":true,"figures":{…}},…],
+//!                    "leadership":{"failovers":[…],"headline":"node2 crashed; node1 was elected after 9 ms"}}
 //! GET /ui/journal   {"<member>":[{"seq":1,"at":…,"kind":"started",…},…],…}
 //! GET /ui/events    both as server-sent events, for as long as the client stays connected:
 //!

@@ -2,13 +2,9 @@
 //!
 //! The web page, `pontoon top` and `pontoon doctor` show it.
 
-use serde::Serialize;
-use serde_json::Value;
+use crate::journal::status::cluster::{ClusterHealth, MemberSnapshot};
+use crate::journal::status::member::MemberStatus;
 
-use crate::journal::Id;
-
-/// A member whose status is older than this is considered down.
-const STALE_MS: u64 = 1600;
 /// Quota usage, in percent, that triggers a warning.
 const MAX_QUOTA_PERCENT: u64 = 80;
 /// Free disk space below this triggers a warning.
@@ -18,36 +14,6 @@ const MIN_CERTIFICATE_DAYS: i64 = 14;
 
 const DAY_S: i64 = 24 * 60 * 60;
 
-/// One member, as seen from this one.
-#[derive(Debug, Serialize)]
-pub struct MemberSnapshot {
-    pub id: Id,
-    pub name: String,
-    /// Its client URLs.
-    pub urls: Vec<String>,
-    /// Whether it is a voter.
-    pub voter: bool,
-    /// Whether it is a read replica.
-    pub read_replica: bool,
-    /// Whether this is the member that made the snapshot.
-    pub here: bool,
-    /// Age of its status.
-    pub age_ms: Option<u64>,
-    /// Its status, as JSON; `None` if it was never reached.
-    pub figures: Option<Value>,
-}
-
-/// The health summary. Field names are the JSON keys.
-#[derive(Debug, PartialEq, Serialize)]
-pub struct ClusterHealth {
-    /// The number of voter failures that the cluster can tolerate; `None` without a quorum.
-    pub spare: Option<usize>,
-    /// The active alarms, with explanations.
-    pub alarms: Vec<String>,
-    /// Early warnings, each about one member.
-    pub warnings: Vec<String>,
-}
-
 /// Assesses one member's view of the cluster at `now`, in milliseconds since the Unix epoch.
 pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
     let voters = members.iter().filter(|member| member.voter);
@@ -55,7 +21,7 @@ pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
     let mut warnings = Vec::new();
     for (member, figures) in members
         .iter()
-        .filter_map(|member| Some((member, running(member)?)))
+        .filter_map(|member| Some((member, member.running()?)))
     {
         let own = [quota(figures), disk(figures), certificate(figures, now)];
         warnings.extend(
@@ -71,27 +37,17 @@ pub fn assess(members: &[MemberSnapshot], now: u64) -> ClusterHealth {
     }
 }
 
-/// The member's status, if it is running.
-fn running(member: &MemberSnapshot) -> Option<&Value> {
-    member
-        .figures
-        .as_ref()
-        .filter(|_| member.age_ms.is_some_and(|age| age < STALE_MS))
-}
-
 /// A member that is partitioned from the leader, or cannot serve, does not count towards the majority.
 fn has_leader(member: &MemberSnapshot) -> bool {
-    running(member).is_some_and(|figures| !figures["leader"].is_null() && figures["unavailable"].is_null())
+    member
+        .running()
+        .is_some_and(|figures| figures.leader.is_some() && figures.unavailable.is_none())
 }
 
 fn alarms(members: &[MemberSnapshot]) -> Vec<String> {
     let raised = |name: &&str| {
-        let has = |figures: &Value| {
-            figures["alarms"]
-                .as_array()
-                .is_some_and(|all| all.iter().any(|one| one == *name))
-        };
-        members.iter().filter_map(running).any(has)
+        let mut running = members.iter().filter_map(MemberSnapshot::running);
+        running.any(|figures| figures.alarms.iter().any(|alarm| alarm == name))
     };
     let describe = |name: &str| match name {
         "NOSPACE" => "NOSPACE: writes are refused".to_string(),
@@ -105,22 +61,18 @@ fn alarms(members: &[MemberSnapshot]) -> Vec<String> {
         .collect()
 }
 
-fn quota(figures: &Value) -> Option<String> {
-    let size = figures["bytes"].as_u64()?;
-    let quota = figures["quota"].as_u64()?;
-    let percent = (size * 100).checked_div(quota)?;
+fn quota(figures: &MemberStatus) -> Option<String> {
+    let percent = (figures.bytes * 100).checked_div(figures.resources.quota)?;
     (percent >= MAX_QUOTA_PERCENT).then(|| format!("{percent}% of the quota is used"))
 }
 
-fn disk(figures: &Value) -> Option<String> {
-    let free = figures["free_disk"]
-        .as_u64()
-        .filter(|free| *free < MIN_FREE_DISK)?;
+fn disk(figures: &MemberStatus) -> Option<String> {
+    let free = figures.resources.free_disk.filter(|free| *free < MIN_FREE_DISK)?;
     Some(format!("the disk has {} left", bytesize::ByteSize(free)))
 }
 
-fn certificate(figures: &Value, now: u64) -> Option<String> {
-    let days = certificate_days(figures["certificate_expires"].as_i64()?, now);
+fn certificate(figures: &MemberStatus, now: u64) -> Option<String> {
+    let days = certificate_days(figures.resources.certificate_expires?, now);
     match days {
         MIN_CERTIFICATE_DAYS.. => None,
         0.. => Some(format!("its certificate expires in {days} days")),
@@ -138,6 +90,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::journal::Id;
 
     const NOW: u64 = 1_700_000_000_000;
 
@@ -152,8 +105,9 @@ mod tests {
             here: number == 1,
             age_ms,
             figures: age_ms.map(|_| {
-                json!({"leader": leader, "alarms": [], "bytes": 1, "quota": 100, "free_disk": 1_u64 << 40,
-                       "certificate_expires": expires})
+                let figures = json!({"leader": leader, "bytes": 1, "quota": 100, "free_disk": 1_u64 << 40,
+                                     "certificate_expires": expires});
+                serde_json::from_value(figures).unwrap()
             }),
         }
     }
@@ -204,7 +158,9 @@ mod tests {
                 [health.alarms, health.warnings].concat()
             };
             assert_eq!(messages_of(&members), Vec::<String>::new());
-            members[0].figures.as_mut().unwrap()[field] = value;
+            let mut figures = json!(members[0].figures);
+            figures[field] = value;
+            members[0].figures = serde_json::from_value(figures).unwrap();
             assert_eq!(messages_of(&members), [expected]);
         }
     }

@@ -16,14 +16,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer;
-use serde::Serialize;
-use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 
-use super::cluster_health::{ClusterHealth, MemberSnapshot, assess};
+use super::cluster_health::assess;
 use super::member_status::{MAX_JOURNAL_RECORDS, ReportStatus};
-use crate::journal::Id;
+use crate::journal::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim};
+use crate::journal::status::failover;
+use crate::journal::status::member::MemberStatus;
+use crate::journal::{Id, Record};
 use crate::raft::Node;
 use crate::raft::replica::Replica;
 
@@ -71,7 +72,7 @@ impl Drop for InFlightPoll {
 /// The data that another member has reported.
 #[derive(Default)]
 struct PeerObservation {
-    figures: Option<(Value, Instant)>,
+    figures: Option<(Verbatim<MemberStatus>, Instant)>,
     run: u64,
     after: u64,
     records: Records,
@@ -82,12 +83,16 @@ struct PeerObservation {
 struct Records {
     /// The number of older records that were dropped.
     dropped: u64,
-    kept: VecDeque<Bytes>,
+    /// Subscribers receive the original JSON, which may be of a later version.
+    kept: VecDeque<(Bytes, Option<Record>)>,
 }
 
 impl Records {
     fn extend(&mut self, records: impl IntoIterator<Item = Bytes>) {
-        self.kept.extend(records);
+        for json in records {
+            let record = serde_json::from_slice(&json).ok();
+            self.kept.push_back((json, record));
+        }
         while self.kept.len() > MAX_JOURNAL_RECORDS {
             self.kept.pop_front();
             self.dropped += 1;
@@ -98,20 +103,9 @@ impl Records {
     fn after(&self, seen: u64) -> (u64, Vec<Bytes>) {
         let skip = usize::try_from(seen.saturating_sub(self.dropped)).unwrap_or(usize::MAX);
         let all = self.dropped + self.kept.len() as u64;
-        (all, self.kept.iter().skip(skip).cloned().collect())
+        let unseen = self.kept.iter().skip(skip);
+        (all, unseen.map(|(json, _)| json.clone()).collect())
     }
-}
-
-/// All members at one moment.
-#[derive(Debug, Serialize)]
-pub struct ClusterSnapshot {
-    /// This member's clock, in milliseconds.
-    pub now: u64,
-    /// The health summary.
-    #[serde(flatten)]
-    pub health: ClusterHealth,
-    /// All members.
-    pub members: Vec<MemberSnapshot>,
 }
 
 /// Keeps polling active until it is dropped.
@@ -234,10 +228,7 @@ impl ClusterMonitor {
             let here = record.id == me;
             let reported = others.get(&record.id).and_then(|other| other.figures.as_ref());
             let (figures, age) = match (here, reported) {
-                (true, _) => (
-                    serde_json::to_value(replica.member_status()).ok(),
-                    Some(Duration::ZERO),
-                ),
+                (true, _) => (Some(replica.member_status().into()), Some(Duration::ZERO)),
                 (false, Some((figures, at))) => (Some(figures.clone()), Some(at.elapsed())),
                 (false, None) => (None, None),
             };
@@ -253,10 +244,18 @@ impl ClusterMonitor {
             }
         };
         let members: Vec<MemberSnapshot> = replica.reader().members().into_iter().map(seen).collect();
-        let now = replica.metrics().journal.now();
+        let journal = &replica.metrics().journal;
+        let own = journal.records_after(0, MAX_JOURNAL_RECORDS);
+        let mut records: Vec<(Id, &Record)> = own.iter().map(|record| (Id(me), record)).collect();
+        for (id, other) in others.iter() {
+            let kept = other.records.kept.iter();
+            records.extend(kept.filter_map(|(_, record)| Some((Id(*id), record.as_ref()?))));
+        }
+        let now = journal.now();
         ClusterSnapshot {
             now,
             health: assess(&members, now),
+            leadership: Some(failover::analyze(records, &members)),
             members,
         }
     }

@@ -1,52 +1,8 @@
 // The last failover: its cause, how long the election took, and the longest gap between acknowledged writes.
 //
-// The rules for its start and cause follow those of `pontoon events` (headline.rs).
+// The member derives its start and cause (crates/cli/src/status/failover.rs).
 
 import { $, el, formatDuration } from "./dom.js";
-import { lossTime } from "./model.js";
-
-/** The clocks of members may differ this much before their records are no longer related to each other. */
-const CLOCK_SLACK_MS = 2000;
-/** A problem may be recorded this long after the failover that it caused. */
-const PROBLEM_DELAY_MS = 1000;
-/** Why a leader transferred leadership, for when no problem gives the details. */
-const TRANSFER_REASONS = {
-  requested: "a client requested it", priority: "another member has a higher priority", stalled: "it was stalled",
-  connectivity: "another member was better connected", slow: "it was slower than another member",
-  "packet-loss": "it was losing packets",
-};
-
-/** The last failover in `records`, as {old, term, at, cause, elected}. `elected` is the first record of the
- * next leader, if there is one. Null if no leader was lost. */
-export function lastFailover(records) {
-  const ofKind = (kind) => records.filter((record) => record.kind === kind);
-  const [elections, returns] = [ofKind("leader-elected"), ofKind("leader-back")];
-  const isFinal = (loss) => !returns.some((back) => back.member === loss.member && back.term === loss.term && back.at >= loss.at);
-  const all = ofKind("leader-lost").filter(isFinal);
-  if (all.length === 0) return null;
-  const term = Math.max(...all.map((loss) => loss.term));
-  const losses = all.filter((loss) => loss.term === term);
-  const { leader: old, at: noticed } = losses[0];
-  const since = elections.find((record) => record.term === term)?.at ?? 0;
-  const own = (kind) => ofKind(kind).findLast((record) => record.member === old && record.at >= since && Math.abs(record.at - noticed) < CLOCK_SLACK_MS);
-  const transfer = own("handing-over");
-  const has = (why) => losses.some((loss) => loss.why === why);
-  // A partitioned leader notices the loss later than the others.
-  const followers = losses.filter((loss) => loss.member !== old).map(lossTime);
-  const at = transfer ? Math.min(transfer.at, noticed) : has("crashed") || has("unfit") || followers.length === 0 ? noticed : Math.max(...followers);
-
-  const isCleared = (problem) => ofKind("problem-cleared").some((record) => record.subject === old && record.problem === problem.problem && record.at >= problem.at && record.at < at);
-  const problem = ofKind("problem").findLast((record) => record.subject === old && record.at < noticed + PROBLEM_DELAY_MS && !isCleared(record))?.says;
-  const because = (what, why) => (why ? `${what} because ${why}` : what);
-  const cause = () => {
-    if (transfer?.why === "shutdown" || (!transfer?.why && own("stopping"))) return "was shut down";
-    if (transfer) return because("transferred leadership", (["requested", "priority"].includes(transfer.why) ? null : problem) ?? TRANSFER_REASONS[transfer.why]);
-    if (has("crashed")) return "crashed";
-    if (has("unfit")) return because("was replaced", problem ?? "it was unhealthy");
-    return problem ? because("lost leadership", problem) : "stopped responding";
-  };
-  return { old, term, at, cause: cause(), elected: elections.find((record) => record.term > term) };
-}
 
 export class Failover {
   /** `closeUp` is the timeline that shows the failover at its own scale. */
@@ -59,7 +15,7 @@ export class Failover {
 
   /** Draws the last failover of `model` up to `now`. A replay has no canary. */
   draw(model, canary, members, now) {
-    const failover = lastFailover(canary ? model.records : model.records.filter((record) => record.at <= now));
+    const failover = model.lastFailover(canary ? Infinity : now);
     const measured = canary && failover?.elected ? this.measure(model, canary, failover) : {};
     const parts = describe(model, failover, measured, now, canary !== null);
     const box = $("failover");
@@ -107,7 +63,7 @@ function describe(model, failover, { gap, check }, now, isLive) {
   if (!failover) return [el("p", { class: "quiet" }, isLive ? "No failover yet. Kill or pause the leader to measure one." : "None up to this moment.")];
   const big = (value, what, kind = "") => el("div", {}, el("span", { class: `big ${kind}` }, value), el("small", {}, what));
   const { elected } = failover;
-  const cause = `${model.name(failover.old)} (term ${failover.term}) ${failover.cause}.`;
+  const cause = `${model.name(failover.leader)} (term ${failover.term}) ${failover.cause}.`;
   if (!elected) {
     return [el("div", { class: "watch" }, big(formatDuration(Math.max(0, now - failover.at)), "without a leader", "running")), el("p", {}, cause)];
   }

@@ -21,6 +21,7 @@ export class Model {
   constructor() {
     this.samples = [];
     this.records = [];
+    this.failovers = [];
     this.known = new Set();
     this.names = new Map();
     this.electionMs = 1000;
@@ -43,6 +44,8 @@ export class Model {
     const skew = sample.now - localTime();
     this.skews = Math.abs(skew - this.skew) > MIN_CLOCK_DIFFERENCE_MS ? [skew] : [...this.skews.slice(-SKEW_SAMPLES), skew];
     this.skew = Math.max(...this.skews);
+    this.failovers = sample.leadership?.failovers ?? [];
+    delete sample.leadership;
     sample.members.sort((a, b) => (a.name || a.id).localeCompare(b.name || b.id, "en", { numeric: true }));
     const before = this.samples.at(-1);
     for (const member of sample.members) {
@@ -88,6 +91,21 @@ export class Model {
     this.records = [...this.records, ...added].sort((a, b) => a.at - b.at || a.seq - b.seq);
     for (const old of this.records.splice(0, Math.max(0, this.records.length - MAX_RECORDS))) this.known.delete(old.key);
     return added;
+  }
+
+  /** The last failover up to `time`, as {leader, term, at, cause, elected}; undefined if there is none. */
+  lastFailover(time) {
+    const known = this.failovers.findLast((failover) => failover.noticed_at <= time);
+    const ofKind = (kind) => this.records.filter((record) => record.kind === kind && record.at <= time);
+    const elections = ofKind("leader-elected");
+    const term = Math.max(...elections.map((record) => record.term));
+    const loss = ofKind("leader-lost").findLast((record) => record.term < term);
+    if (loss && loss.term > (known?.term ?? 0)) {
+      // Members and files of 0.2.0 list no failovers, so the cause is unknown.
+      const elected = elections.find((record) => record.term > loss.term);
+      return { leader: loss.leader, term: loss.term, at: lossTime(loss), cause: "lost leadership", elected };
+    }
+    return known?.elected?.at > time ? { ...known, elected: null } : known;
   }
 
   /** The last sample at or before `time`. */

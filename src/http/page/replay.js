@@ -54,6 +54,8 @@ export class Replay extends Model {
     const head = heads.at(-1) ?? {};
     this.file = file;
     this.records = records;
+    const failovers = head.leadership?.failovers;
+    this.failovers = Array.isArray(failovers) ? failovers.filter((one) => Number.isFinite(one?.at)) : [];
     this.savedAt = Number.isFinite(head.saved_at) ? head.saved_at : null;
     this.end = Math.max(records.at(-1).at, this.savedAt ?? 0);
     this.collectMembers(heads, records);

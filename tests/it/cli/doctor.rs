@@ -8,8 +8,10 @@ use serde_json::Value;
 
 use crate::support::cluster::{BINARY, Cluster, PATIENCE, machine};
 use crate::support::etcd::Etcd;
+use crate::support::http::get;
 use crate::support::playground::Playground;
 use crate::support::process::{free_port, wait_for};
+use crate::support::proxy::Link;
 
 fn pontoon(endpoints: &str, args: &[&str]) -> Output {
     Command::new(BINARY)
@@ -125,6 +127,41 @@ async fn degraded_leader_is_diagnosed_with_advice() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitioned_read_replica_is_not_a_lost_leader() {
+    let mut cluster = Cluster::start(1).await;
+    let replica = cluster.add_read_replica(&[]).await;
+    let replica_url = &cluster.members[replica].client_url;
+    let await_text = |path: &'static str, text: &'static str| {
+        wait_for(PATIENCE, text, move || async move {
+            get(replica_url, path).await.text().contains(text).then_some(())
+        })
+    };
+    wait_for(PATIENCE, "the replica to record its leader", || async {
+        let journals = get(replica_url, "/ui/journal").await.text();
+        (journals.matches("leader-elected").count() >= 2).then_some(())
+    })
+    .await;
+    cluster.set_link(0, Link::Cut);
+    cluster.set_link(replica, Link::Cut);
+    await_text("/ui/journal", "leader-lost").await;
+    await_text("/ui/state", "unavailable").await;
+
+    let (findings, code) = doctor(replica_url, &["--command-timeout", "2s"]);
+    let headline = &findings["election"].1;
+    assert!(
+        headline.starts_with("n1 has been the leader since"),
+        "{findings:#?}"
+    );
+    assert!(
+        findings["serving"].1.starts_with("n2 cannot serve"),
+        "{findings:#?}"
+    );
+    assert_eq!(code, Some(1));
+    let events = cluster.pontoon(replica, &["events"]).await;
+    assert!(events.starts_with("n1 has been the leader since"), "{events}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -357,6 +357,15 @@ async fn save_an_incident(file: &Path) -> (String, String) {
     let saved = events(&["--save", &file.display().to_string(), "--endpoints", &through]);
     let text = std::fs::read_to_string(file).unwrap();
     assert!(text.starts_with(r#"{"format":1,"saved_at":"#), "{text}");
+    // The command prints and saves the member's own result.
+    let leadership = get(&through, "/ui/state").await.json()["leadership"].take();
+    assert_eq!(
+        leadership["failovers"].as_array().unwrap().last().unwrap()["cause"],
+        "crashed",
+        "{leadership}"
+    );
+    assert!(saved.starts_with(&format!("{} crashed; ", names[old])), "{saved}");
+    assert!(text.contains(r#""cause":"crashed""#), "{text}");
     drop(cluster);
     // Reading the file needs no cluster.
     assert_eq!(events(&["--from", &file.display().to_string()]), saved);

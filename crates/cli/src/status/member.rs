@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::event::{Id, Problem, Role};
+use super::event::{Id, Problem, ProblemKind, Role};
 
 /// A member's status. Field names are the JSON keys.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -73,6 +73,20 @@ pub struct DescribedProblem {
     pub problem: Problem,
     /// One sentence, with the names of members.
     pub says: String,
+}
+
+/// The problems in these statuses. Every member reports on the whole cluster, so duplicates are removed.
+pub fn reported_problems<'a>(statuses: impl Iterator<Item = &'a MemberStatus>) -> Vec<&'a DescribedProblem> {
+    let mut problems = BTreeMap::new();
+    for described in statuses.flat_map(|status| &status.problems) {
+        let kind = described.problem.problem;
+        // Unknown kinds differ only in their descriptions.
+        let text = (kind == ProblemKind::Unknown).then_some(&described.says);
+        problems
+            .entry((described.problem.member, kind, text))
+            .or_insert(described);
+    }
+    problems.into_values().collect()
 }
 
 /// The machine resources and settings that the server reports.

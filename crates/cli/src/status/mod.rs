@@ -5,5 +5,19 @@
 //! may be older or newer than the member, so it ignores unknown fields, uses defaults for missing ones, and
 //! reads unknown events and reasons as `Unknown`.
 
+pub mod cluster;
 pub mod event;
+pub mod failover;
 pub mod member;
+
+/// Formats milliseconds since the Unix epoch as the time of day in UTC.
+pub fn time_of_day(at: u64) -> String {
+    let seconds = at / 1000;
+    format!(
+        "{:02}:{:02}:{:02}.{:03}",
+        seconds / 3600 % 24,
+        seconds / 60 % 60,
+        seconds % 60,
+        at % 1000
+    )
+}

@@ -4,20 +4,26 @@
 //! several responses. A result may be late by that response's latency, and the journal's resolution is a
 //! millisecond.
 
+use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pontoon_client::{Client, Options};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use super::members::Member;
+use crate::status::cluster::ClusterSnapshot;
+use crate::status::event::{Id, Record};
+use crate::status::failover::{Failover, analyze};
 
 /// Under load, a single response can be delayed for longer than a whole failover takes.
 const CLOCK_SAMPLES: usize = 8;
+/// The time of a record and the clock offset are each rounded to a millisecond.
+const ROUNDING_MS: u64 = 2;
 
 /// Milliseconds since the fault.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct FailoverTimes {
-    /// When the first member detected the loss of the leader or started an election.
+    /// When the first member detected the loss of the leader.
     pub detect_ms: Option<f64>,
     /// When the first member recorded the new leader.
     pub elect_ms: Option<f64>,
@@ -26,103 +32,80 @@ pub struct FailoverTimes {
 impl FailoverTimes {
     /// Members without a journal, such as etcd's, are ignored.
     pub async fn from_journals(survivors: &[&Member], fault: SystemTime, options: &Options) -> FailoverTimes {
-        let requests = survivors
+        let requests = survivors.iter().map(|member| read_journal(member, options));
+        let journals = futures::future::join_all(requests).await;
+        let journals: Vec<_> = journals.into_iter().flatten().collect();
+        let members = journals.first().map_or(&[][..], |(state, _)| &state.members);
+        let records = journals.iter().flat_map(|(_, records)| records);
+        let leadership = analyze(records.map(|(id, record)| (*id, record)), members);
+        FailoverTimes::since(milliseconds(fault), &leadership.failovers)
+    }
+
+    /// The times of the first failover after the fault.
+    fn since(fault_ms: u64, failovers: &[Failover]) -> FailoverTimes {
+        let failover = failovers
             .iter()
-            .map(|member| read_journal(member, milliseconds(fault), options));
-        let times = futures::future::join_all(requests).await;
-        times
-            .into_iter()
-            .flatten()
-            .fold(FailoverTimes::default(), FailoverTimes::earliest)
-    }
-
-    fn earliest(self, other: FailoverTimes) -> FailoverTimes {
-        let earlier = |one: Option<f64>, other: Option<f64>| match (one, other) {
-            (Some(one), Some(other)) => Some(one.min(other)),
-            (one, other) => one.or(other),
-        };
+            .find(|failover| failover.noticed_at + ROUNDING_MS >= fault_ms);
+        let since_fault = |at: u64| at.saturating_sub(fault_ms) as f64;
         FailoverTimes {
-            detect_ms: earlier(self.detect_ms, other.detect_ms),
-            elect_ms: earlier(self.elect_ms, other.elect_ms),
-        }
-    }
-
-    /// From the records of one member, whose clock is ahead by `ahead_ms`.
-    fn from_records(records: &[Value], fault_ms: f64, ahead_ms: f64) -> FailoverTimes {
-        let first = |kinds: &[&str]| {
-            let is_wanted = |record: &&Value| kinds.iter().any(|kind| record["kind"] == *kind);
-            let since = |record: &Value| Some(record["at"].as_f64()? - ahead_ms - fault_ms);
-            // Journals have a resolution of a millisecond.
-            let since_fault = records.iter().filter(is_wanted).filter_map(since);
-            let first = since_fault.filter(|since| *since >= -1.0).reduce(f64::min);
-            first.map(|since| since.max(0.0).round())
-        };
-        FailoverTimes {
-            detect_ms: first(&["leader-lost", "campaign"]),
-            elect_ms: first(&["leader-elected"]),
+            detect_ms: failover.map(|failover| since_fault(failover.noticed_at)),
+            elect_ms: failover.and_then(|failover| Some(since_fault(failover.elected?.at))),
         }
     }
 }
 
-async fn read_journal(member: &Member, fault_ms: f64, options: &Options) -> Option<FailoverTimes> {
+/// A member's state, and its own records with their times on the local clock.
+async fn read_journal(member: &Member, options: &Options) -> Option<(ClusterSnapshot, Vec<(Id, Record)>)> {
     let client = Client::with(std::slice::from_ref(&member.url), options.clone()).ok()?;
-    let mut ahead_ms = f64::NEG_INFINITY;
+    let mut state = ClusterSnapshot::default();
+    let mut behind_ms = i64::MAX;
     for _ in 0..CLOCK_SAMPLES {
-        let state = get_json(&client, "/ui/state").await?;
-        // Latency only ever lowers the estimate.
-        ahead_ms = ahead_ms.max(state["now"].as_f64()? - milliseconds(SystemTime::now()));
+        state = get_json(&client, "/ui/state").await?;
+        // Latency only ever raises the estimate.
+        behind_ms = behind_ms.min(milliseconds(SystemTime::now()) as i64 - state.now as i64);
     }
-    let journal = get_json(&client, "/ui/journal").await?;
-    let own = journal[format!("{:x}", member.id)].as_array()?;
-    Some(FailoverTimes::from_records(own, fault_ms, ahead_ms))
+    let mut journal: BTreeMap<Id, Vec<Record>> = get_json(&client, "/ui/journal").await?;
+    let id = Id(member.id);
+    let records = journal.remove(&id)?.into_iter().map(|record| {
+        let at = record.at.saturating_add_signed(behind_ms);
+        (id, Record { at, ..record })
+    });
+    Some((state, records.collect()))
 }
 
-async fn get_json(client: &Client, path: &str) -> Option<Value> {
+async fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T> {
     let page = client.look(path).await.ok()?.all().await.ok()?;
     serde_json::from_slice(&page).ok()
 }
 
-fn milliseconds(time: SystemTime) -> f64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    since.as_secs_f64() * 1000.0
+fn milliseconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
-
-    fn record(at: u64, kind: &str) -> Value {
-        json!({"at": at, "kind": kind})
-    }
+    use crate::status::failover::Election;
 
     #[test]
-    fn failover_times_use_the_first_events_after_the_fault() {
-        let records = [
-            record(1000, "leader-elected"),
-            record(5000, "link-down"),
-            record(6010, "campaign"),
-            record(6000, "leader-lost"),
-            record(6050, "leader-elected"),
-            record(9000, "leader-lost"),
-        ];
-        let found = FailoverTimes::from_records(&records, 4500.0, 500.0);
+    fn times_are_those_of_the_first_failover_after_the_fault() {
+        let failovers = [1000, 6000, 9000].map(|at| Failover {
+            leader: Id(1),
+            term: 1,
+            at,
+            noticed_at: at,
+            cause: String::new(),
+            elected: Some(Election {
+                leader: Id(2),
+                term: 2,
+                at: at + 50,
+            }),
+        });
         let expected = FailoverTimes {
             detect_ms: Some(1000.0),
             elect_ms: Some(1050.0),
         };
-        assert_eq!(found, expected);
-        assert_eq!(
-            FailoverTimes::from_records(&records, 9500.0, 0.0),
-            FailoverTimes::default()
-        );
-    }
-
-    #[test]
-    fn earliest_report_counts() {
-        let times = |detect_ms, elect_ms| FailoverTimes { detect_ms, elect_ms };
-        let both = times(Some(900.0), None).earliest(times(Some(950.0), Some(960.0)));
-        assert_eq!(both, times(Some(900.0), Some(960.0)));
+        assert_eq!(FailoverTimes::since(5000, &failovers), expected);
+        assert_eq!(FailoverTimes::since(9500, &failovers), FailoverTimes::default());
     }
 }

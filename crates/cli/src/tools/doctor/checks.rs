@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytesize::ByteSize;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::StatusResponse;
-use serde_json::Value;
 
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
 use super::health;
 use super::machine::SYNC_FAILS_ABOVE;
+use crate::status::cluster::MemberSnapshot;
 
 /// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
 /// depend on clocks.
@@ -224,10 +224,10 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
 }
 
 fn repairs(cluster: &ClusterView) -> Option<Finding> {
-    let members = cluster.state.as_ref()?["members"].as_array()?;
-    let repair = |member: &Value| {
-        let repair = member["figures"]["repair"].as_str()?;
-        Some(format!("{}: {repair}", member["name"].as_str()?))
+    let members = &cluster.state.as_ref()?.members;
+    let repair = |member: &MemberSnapshot| {
+        let repair = member.figures.as_ref()?.repair.as_ref()?;
+        Some(format!("{}: {repair}", member.name))
     };
     let found: Vec<String> = members.iter().filter_map(repair).collect();
     let next = "no data was lost, but check that member's disk and replace it if it is failing; \
@@ -238,11 +238,7 @@ fn repairs(cluster: &ClusterView) -> Option<Finding> {
 /// Disk space and certificate expiry. The member applies the thresholds.
 fn resources(cluster: &ClusterView) -> Option<Finding> {
     let state = cluster.state.as_ref()?;
-    let warnings: Vec<&str> = state["warnings"]
-        .as_array()?
-        .iter()
-        .filter_map(Value::as_str)
-        .collect();
+    let warnings = &state.health.warnings;
     if !warnings.is_empty() {
         return Some(Finding::warn(
             "space",
@@ -251,19 +247,13 @@ fn resources(cluster: &ClusterView) -> Option<Finding> {
              certificate, replace its file, which is reloaded automatically",
         ));
     }
-    let members = state["members"].as_array()?.iter().filter_map(|member| {
-        let figures = member["figures"].as_object()?;
-        let size = |name: &str| {
-            figures
-                .get(name)?
-                .as_u64()
-                .map(|bytes| ByteSize(bytes).to_string())
-        };
+    let members = state.members.iter().filter_map(|member| {
+        let status = member.figures.as_ref()?;
         Some(format!(
             "{}: {} of data, {} of free disk space",
-            member["name"].as_str()?,
-            size("bytes")?,
-            size("free_disk")?
+            member.name,
+            ByteSize(status.bytes),
+            ByteSize(status.resources.free_disk?)
         ))
     });
     let found: Vec<String> = members.collect();
@@ -400,7 +390,7 @@ mod tests {
             },
             read: Some(Ok(())),
             state: None,
-            journal: None,
+            journal: BTreeMap::new(),
         }
     }
 
@@ -440,7 +430,8 @@ mod tests {
         type InjectProblem = fn(&mut ClusterView);
         let cases: [(&str, Verdict, &str, InjectProblem); 7] = [
             ("space", Verdict::Warn, "a: 90 % of the quota", |cluster| {
-                cluster.state = Some(serde_json::json!({"warnings": ["a: 90 % of the quota is used"]}));
+                let state = serde_json::json!({"warnings": ["a: 90 % of the quota is used"]});
+                cluster.state = serde_json::from_value(state).unwrap();
             }),
             ("lag", Verdict::Warn, "c: 8999 entries behind", |cluster| {
                 status(cluster, 2).raft_applied_index = 1
@@ -491,9 +482,9 @@ mod tests {
         }
     }
 
-    fn set_figures(cluster: &mut ClusterView, member: usize, figures: Value) {
+    fn set_figures(cluster: &mut ClusterView, member: usize, figures: serde_json::Value) {
         let state = serde_json::json!({"members": [{"here": true, "figures": figures}]});
-        cluster.members[member].state = Some(state);
+        cluster.members[member].state = serde_json::from_value(state).unwrap();
     }
 
     #[test]
@@ -514,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn partitioned_read_replica_is_only_a_warning() {
+    fn read_replica_fails_only_if_it_reports_that_it_cannot_serve() {
         let mut cluster = healthy_cluster();
         cluster.members.push(MemberView {
             is_voter: false,
@@ -525,18 +516,23 @@ mod tests {
         status(&mut cluster, 3).leader = 0;
         let expected = "read replica r cannot serve: no leader".to_string();
         assert_eq!(problems(&cluster), [("replicas", Verdict::Warn, expected)]);
+        set_figures(&mut cluster, 3, serde_json::json!({"unavailable": "no leader"}));
+        let expected = "r cannot serve: no leader".to_string();
+        assert_eq!(problems(&cluster)[0], ("serving", Verdict::Fail, expected));
     }
 
     #[test]
-    fn problem_that_several_members_report_is_one_finding() {
+    fn each_reported_problem_fails_once_even_if_its_kind_is_unknown() {
         let mut cluster = healthy_cluster();
         let problem = |kind: &str| serde_json::json!({"member": "1", "problem": kind, "says": kind});
         let blocked = problem("inbound-blocked");
         let slow = problem("slow-log");
         set_figures(&mut cluster, 1, serde_json::json!({"problems": [blocked, slow]}));
         set_figures(&mut cluster, 2, serde_json::json!({"problems": [blocked]}));
-        let expected =
-            ["inbound-blocked", "slow-log"].map(|message| ("health", Verdict::Warn, message.to_string()));
+        let unknown = ["new-a", "new-b"].map(problem);
+        set_figures(&mut cluster, 0, serde_json::json!({"problems": unknown}));
+        let expected = ["inbound-blocked", "slow-log", "new-a", "new-b"]
+            .map(|message| ("health", Verdict::Fail, message.to_string()));
         assert_eq!(problems(&cluster), expected);
     }
 

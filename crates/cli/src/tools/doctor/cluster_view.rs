@@ -8,16 +8,16 @@ use http_body_util::BodyExt;
 use pontoon_client::ClientError;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{Member, MemberListRequest, StatusResponse};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use tonic::transport::Channel;
 use tower::ServiceExt;
 
+use crate::status::cluster::{ClusterSnapshot, MemberSnapshot};
+use crate::status::member::MemberStatus;
 use crate::terminal::context::Context;
 use crate::terminal::health::check_read;
-use crate::tools::events::headline::headline;
-use crate::tools::events::journal::Journal;
+use crate::tools::events::journal::{Journal, Records, headline};
 use crate::tools::metrics;
-use crate::tools::top::member_table::is_alive;
 
 const METRICS_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_METRICS_BYTES: usize = 16 << 20;
@@ -27,8 +27,8 @@ pub struct ClusterView {
     pub members: Vec<MemberView>,
     /// Whether `members` comes from the cluster's member list.
     pub is_listed: bool,
-    /// The `/ui/state` of the member that reaches the most others. None for etcd.
-    pub state: Option<Value>,
+    /// The `/ui/state` of the member in the latest term that reaches the most others. None for etcd.
+    pub state: Option<ClusterSnapshot>,
     /// The last change of leader and its cause.
     pub last_election: Option<String>,
 }
@@ -46,16 +46,15 @@ pub struct MemberView {
     /// The outcome of a linearizable read. None for plain learners and unreachable members.
     pub read: Option<Result<(), String>>,
     /// Its `/ui/state`.
-    pub state: Option<Value>,
+    pub state: Option<ClusterSnapshot>,
     /// Its `/ui/journal`.
-    pub journal: Option<Value>,
+    pub journal: Records,
 }
 
 impl MemberView {
     /// The member's own status from its `/ui/state`.
-    pub fn figures(&self) -> Option<&Value> {
-        let mut members = self.state.as_ref()?["members"].as_array()?.iter();
-        Some(&members.find(|member| member["here"] == true)?["figures"])
+    pub fn figures(&self) -> Option<&MemberStatus> {
+        self.state.as_ref()?.here()?.figures.as_deref()
     }
 }
 
@@ -116,31 +115,26 @@ pub async fn collect(context: &Context) -> ClusterView {
     };
     let probes = members.into_iter().map(|member| probe(context, member));
     let members = futures::future::join_all(probes).await;
-    let reached = |state: &&Value| {
-        let members = state["members"].as_array().into_iter().flatten();
-        members.filter(|member| is_alive(member)).count()
-    };
-    let states = members.iter().filter_map(|member| member.state.as_ref());
+    let best = members.iter().max_by_key(|member| {
+        let all = member.state.iter().flat_map(|state| &state.members);
+        let reached = all.filter_map(MemberSnapshot::running).count();
+        (member.figures().map(|status| status.term), reached)
+    });
+    let last_election = best.and_then(|best| {
+        headline(
+            best.state.as_ref()?,
+            &Journal::default().new_events(&best.journal),
+        )
+    });
     ClusterView {
-        state: states.max_by_key(reached).cloned(),
-        last_election: last_election(&members),
+        state: best.and_then(|best| best.state.clone()),
+        last_election,
         members,
         is_listed,
     }
 }
 
-fn last_election(members: &[MemberView]) -> Option<String> {
-    let mut journal = Journal::default();
-    for state in members.iter().filter_map(|member| member.state.as_ref()) {
-        journal.set_member_names(state);
-    }
-    let journals = members.iter().filter_map(|member| member.journal.as_ref());
-    let mut events: Vec<_> = journals.flat_map(|records| journal.new_events(records)).collect();
-    events.sort_by_key(|event| event.at);
-    headline(&events, journal.names())
-}
-
-async fn fetch_json(context: &Context, url: &str, path: &str) -> Option<Value> {
+async fn fetch_json<T: DeserializeOwned>(context: &Context, url: &str, path: &str) -> Option<T> {
     let channel = context.options.connect(url, Some(METRICS_TIMEOUT)).await.ok()?;
     let (_, text) = fetch(channel, path).await?;
     serde_json::from_str(&text).ok()
@@ -172,7 +166,7 @@ fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
         metrics: MemberMetrics::default(),
         read: None,
         state: None,
-        journal: None,
+        journal: Records::new(),
     }
 }
 
@@ -202,7 +196,9 @@ async fn probe(context: &Context, mut member: MemberView) -> MemberView {
             fetch_json(context, &url, "/ui/state"),
             fetch_json(context, &url, "/ui/journal"),
         );
-        (member.metrics, member.state, member.journal) = (metrics.unwrap_or_default(), state, journal);
+        member.metrics = metrics.unwrap_or_default();
+        member.state = state;
+        member.journal = journal.unwrap_or_default();
         break;
     }
     member

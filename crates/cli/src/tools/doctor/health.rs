@@ -1,54 +1,27 @@
 //! Checks for members that are running but unhealthy: which ones cannot serve, why, and why leadership moved.
 
-use std::collections::BTreeMap;
-
-use serde_json::Value;
-
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
+use crate::status::event::ProblemKind;
+use crate::status::member::{DescribedProblem, reported_problems};
 
-/// An entry of `problems` in a member's status.
-pub struct Problem<'a> {
-    /// The id of the affected member.
-    pub member: &'a str,
-    pub kind: &'a str,
-    /// A sentence that names the member, the direction and the cause.
-    pub message: &'a str,
+/// The member's own report that it cannot serve.
+fn unavailable(member: &MemberView) -> Option<&String> {
+    member.figures()?.unavailable.as_ref()
 }
 
-/// The problems in these statuses. Every member reports on the whole cluster, so duplicates are removed.
-pub fn reported_problems<'a>(statuses: impl Iterator<Item = &'a Value>) -> Vec<Problem<'a>> {
-    let mut problems = BTreeMap::new();
-    for entry in statuses
-        .filter_map(|status| status["problems"].as_array())
-        .flatten()
-    {
-        let [member, kind, message] =
-            ["member", "problem", "says"].map(|field| entry[field].as_str().unwrap_or_default());
-        problems.entry((member, kind)).or_insert(Problem {
-            member,
-            kind,
-            message,
-        });
-    }
-    problems.into_values().collect()
-}
-
-/// Why a running member cannot serve. None for plain learners, which never do.
+/// Why a running member cannot serve.
 fn cannot_serve(member: &MemberView) -> Option<String> {
-    let read = member.read.as_ref()?;
     // etcd and older members report no reason, but their reads fail too.
-    let reported = member
-        .figures()
-        .and_then(|figures| figures["unavailable"].as_str());
-    let reason = reported.or(read.as_ref().err().map(String::as_str))?;
+    let reason = unavailable(member).or_else(|| member.read.as_ref()?.as_ref().err())?;
     Some(format!("{} cannot serve: {reason}", member.name))
 }
 
-/// Fails if a running voter cannot serve writes.
+/// Fails if a running voter cannot serve writes, or if any other member reports that it cannot serve.
 pub fn serving(cluster: &ClusterView) -> Option<Finding> {
-    let voters = cluster.members.iter().filter(|member| member.is_voter);
-    let mut reasons: Vec<String> = voters.filter_map(cannot_serve).collect();
+    let members = cluster.members.iter();
+    let members = members.filter(|member| member.is_voter || unavailable(member).is_some());
+    let mut reasons: Vec<String> = members.filter_map(cannot_serve).collect();
     reasons.extend(cluster.starting().into_iter().map(str::to_string));
     Some(if reasons.is_empty() {
         Finding::ok("serving", "every reachable voter can serve reads and writes")
@@ -87,43 +60,46 @@ pub fn read_replicas(cluster: &ClusterView) -> Option<Finding> {
     })
 }
 
-/// One finding for each problem. None if no member reports on health.
+/// One failure for each problem. None if no member reports on health.
 pub fn problems(cluster: &ClusterView) -> Vec<Finding> {
     let statuses = || cluster.members.iter().filter_map(MemberView::figures);
     let problems = reported_problems(statuses());
-    if problems.is_empty() && statuses().any(|status| status["problems"].is_array()) {
+    if problems.is_empty() && statuses().next().is_some() {
         return vec![Finding::ok(
             "health",
             "no member reports a network, disk or apply problem",
         )];
     }
-    let finding = |problem: &Problem| Finding::warn("health", problem.message, advice(problem.kind));
-    problems.iter().map(finding).collect()
+    let finding =
+        |found: &DescribedProblem| Finding::fail("health", &found.says, advice(found.problem.problem));
+    problems.into_iter().map(finding).collect()
 }
 
-fn advice(kind: &str) -> &'static str {
+fn advice(kind: ProblemKind) -> &'static str {
     match kind {
-        "inbound-blocked" => {
+        ProblemKind::InboundBlocked => {
             "allow incoming connections to its peer port in the firewall, and check that its peer URL \
              (pontoon member list) points to its --listen-peer-urls"
         }
-        "outbound-blocked" => {
+        ProblemKind::OutboundBlocked => {
             "allow outgoing connections from its machine to the other members' peer ports, and check its \
              routes, DNS and peer client certificate"
         }
-        "partitioned" => {
+        ProblemKind::Partitioned => {
             "check that it is running, then the network and firewalls between these members in both \
              directions"
         }
-        "packet-loss" => "check its network interface and links for errors, congestion and MTU mismatches",
-        "slow-log" => {
+        ProblemKind::PacketLoss => {
+            "check its network interface and links for errors, congestion and MTU mismatches"
+        }
+        ProblemKind::SlowLog => {
             "check the disk that holds its log for errors and competing I/O; pontoon doctor --data-dir DIR \
              on its machine measures the disk"
         }
-        "slow-apply" => {
+        ProblemKind::SlowApply => {
             "check its CPU, memory and data disk, and look for very large transactions or deletions"
         }
-        _ => "check its log",
+        ProblemKind::Unknown => "check its log",
     }
 }
 

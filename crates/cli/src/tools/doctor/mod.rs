@@ -22,8 +22,9 @@ const LONG_ABOUT: &str = "\
 Check this machine and the cluster for problems, and suggest fixes.
 
 Each check prints ok, warn or fail, what was found, and what to do next. Exits with 1 if a check fails, \
-which includes any running voter that cannot serve writes. Members are discovered through --endpoints. To \
-check a member's disk too, run the command on its machine with its --data-dir.";
+which includes any running voter that cannot serve writes and any problem that a member reports. Members are \
+discovered through --endpoints. To check a member's disk too, run the command on its machine with its \
+--data-dir.";
 
 #[derive(clap::Args)]
 #[command(

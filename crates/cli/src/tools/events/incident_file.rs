@@ -6,13 +6,12 @@
 //! ```
 //!
 //! Each line is a JSON object: first a header, then one event per line. The header lists the members with
-//! their names and whether they vote, which the events may not reveal. When the members change, another
-//! header follows, and the last one counts. A file without a header is valid too: `-w json` prints that. An
-//! incomplete last line, as a full disk leaves it, is ignored.
+//! their names and whether they vote, which the events may not reveal, and the failovers that the member
+//! derived. When these change, another header follows, and the last one counts. A file without a header is
+//! valid too: `-w json` prints that. An incomplete last line, as a full disk leaves it, is ignored.
 //!
 //! `page/replay.js` reads the same format, with the same size limit.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -20,6 +19,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use super::journal::JournalEvent;
+use crate::status::cluster::ClusterSnapshot;
+use crate::status::failover::Leadership;
 use crate::terminal::error::{CommandError, exit};
 
 /// The newest known version of the format.
@@ -32,8 +33,9 @@ pub struct IncidentWriter {
     file: File,
     /// The `hello` message of the stream: the member that sends it, and its cluster.
     hello: Value,
-    /// The members of the last header.
+    /// The members and the failovers of the last header.
     members: Value,
+    leadership: Option<Leadership>,
 }
 
 impl IncidentWriter {
@@ -46,6 +48,7 @@ impl IncidentWriter {
             file,
             hello: Value::Null,
             members: Value::Null,
+            leadership: None,
         })
     }
 
@@ -53,14 +56,13 @@ impl IncidentWriter {
         self.hello = hello;
     }
 
-    /// Writes a header if the members have changed.
-    pub fn write_members(&mut self, state: &Value) -> Result<(), CommandError> {
-        let all = state["members"].as_array().into_iter().flatten();
-        let members: Vec<Value> = all
-            .map(|member| json!({"id": member["id"], "name": member["name"], "voter": member["voter"]}))
+    /// Writes a header if the members or the failovers have changed.
+    pub fn write_state(&mut self, state: &ClusterSnapshot) -> Result<(), CommandError> {
+        let all = state.members.iter();
+        let members: Value = all
+            .map(|member| json!({"id": member.id, "name": member.name, "voter": member.voter}))
             .collect();
-        let members = Value::from(members);
-        if self.members == members {
+        if self.members == members && self.leadership == state.leadership {
             return Ok(());
         }
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -71,13 +73,15 @@ impl IncidentWriter {
             "cluster": self.hello["cluster"],
             "through": self.hello["member"],
             "members": members,
+            "leadership": state.leadership,
         });
         self.members = members;
+        self.leadership = state.leadership.clone();
         self.write_line(&head.to_string())
     }
 
     pub fn write_event(&mut self, event: &JournalEvent) -> Result<(), CommandError> {
-        self.write_line(&event.json())
+        self.write_line(&event.json.to_string())
     }
 
     fn write_line(&mut self, line: &str) -> Result<(), CommandError> {
@@ -92,8 +96,8 @@ impl IncidentWriter {
 pub struct Incident {
     /// Sorted by time.
     pub events: Vec<JournalEvent>,
-    /// The members' names by id, of the last header.
-    pub names: BTreeMap<String, String>,
+    /// The last header.
+    pub state: ClusterSnapshot,
 }
 
 pub fn read(path: &str) -> Result<Incident, CommandError> {
@@ -131,10 +135,7 @@ fn parse(text: &[u8]) -> Result<Incident, String> {
                 ));
             }
             Some(_) => {
-                let members = json["members"].as_array().into_iter().flatten();
-                let text = |member: &Value, field: &str| member[field].as_str().map(str::to_string);
-                let named = members.filter_map(|member| Some((text(member, "id")?, text(member, "name")?)));
-                incident.names.extend(named);
+                incident.state = serde_json::from_value(json).map_err(|_| line_error(at, "not a header"))?;
             }
             None => {
                 let event = JournalEvent::parse(json).ok_or_else(|| line_error(at, "not an event"))?;
@@ -147,7 +148,7 @@ fn parse(text: &[u8]) -> Result<Incident, String> {
     }
     incident
         .events
-        .sort_by_key(|event| (event.at, event.record["seq"].as_u64()));
+        .sort_by_key(|event| (event.record.at, event.record.seq));
     Ok(incident)
 }
 
@@ -158,6 +159,7 @@ fn line_error(at: usize, what: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::journal::headline;
     use super::*;
 
     fn event_json(at: u64) -> String {
@@ -181,22 +183,26 @@ mod tests {
         writer.set_source(json!({"cluster": "c1", "version": "9"}));
         let state = json!({"members": [{"id": "a1", "name": "node1", "voter": true, "age_ms": 3}]});
         let later = json!({"members": [{"id": "a1", "name": "node1", "voter": true, "age_ms": 9}]});
-        writer.write_members(&state).unwrap();
-        writer.write_members(&later).unwrap();
+        writer
+            .write_state(&serde_json::from_value(state).unwrap())
+            .unwrap();
+        writer
+            .write_state(&serde_json::from_value(later).unwrap())
+            .unwrap();
         for at in [5, 3] {
             let json = serde_json::from_str(&event_json(at)).unwrap();
             let event = JournalEvent::parse(json).unwrap();
-            assert_eq!(event.json(), event_json(at));
+            assert_eq!(event.json.to_string(), event_json(at));
             writer.write_event(&event).unwrap();
         }
         let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(text.lines().count(), 3, "one header: {text}");
         assert!(text.starts_with(r#"{"format":1,"saved_at":"#), "{text}");
-        let Incident { events, names } = read(&path).unwrap();
-        assert_eq!(names["a1"], "node1");
-        let times: Vec<u64> = events.iter().map(|event| event.at).collect();
+        let Incident { events, state } = read(&path).unwrap();
+        assert_eq!(state.members[0].name, "node1");
+        let times: Vec<u64> = events.iter().map(|event| event.record.at).collect();
         assert_eq!(times, [3, 5]);
-        assert_eq!((&*events[0].name, &*events[0].member), ("node1", "a1"));
+        assert_eq!((&*events[0].name, events[0].member.0), ("node1", 0xa1));
     }
 
     #[test]
@@ -205,6 +211,23 @@ mod tests {
         assert_eq!(
             parse(text.as_bytes()).map(|incident| incident.events.len()),
             Ok(2)
+        );
+    }
+
+    #[test]
+    fn cause_is_derived_for_a_file_of_0_2_0() {
+        let text = r#"{"format":1,"version":"0.2.0","members":[{"id":"a1","name":"n1","voter":true},
+            {"id":"b2","name":"n2","voter":true},{"id":"c3","name":"n3","voter":true}]}
+{"member":"b2","name":"n2","run":7,"seq":1,"at":900,"kind":"problem","problem":"slow-log","lag_ms":800,
+            "says":"n1 has a slow disk","explain":"","subject":"a1"}
+{"member":"b2","name":"n2","run":7,"seq":2,"at":1000,"kind":"leader-lost","leader":"a1","term":1,
+            "why":"unfit","silent_ms":30,"says":"","explain":""}
+{"member":"b2","name":"n2","run":7,"seq":3,"at":1009,"kind":"leader-elected","leader":"b2","term":2,
+            "says":"","explain":""}"#;
+        let incident = parse(text.replace("\n ", "").as_bytes()).unwrap();
+        assert_eq!(
+            headline(&incident.state, &incident.events).unwrap(),
+            "n1 was replaced because n1 has a slow disk; n2 was elected after 9 ms"
         );
     }
 

@@ -2,23 +2,20 @@
 //! file.
 //!
 //! A member streams the journals of all members that it reaches. [`journal`] turns the stream into new
-//! events, [`headline`](mod@headline) summarizes the last change of leaders, and [`incident_file`] saves and
-//! reads them.
+//! events, and [`incident_file`] saves and reads them.
 
-pub mod headline;
 pub mod incident_file;
 pub mod journal;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use pontoon_client::Messages;
-use serde_json::Value;
 
-use self::headline::headline;
 use self::incident_file::IncidentWriter;
-use self::journal::{Journal, JournalEvent};
+use self::journal::{Journal, JournalEvent, headline};
+use crate::status::cluster::ClusterSnapshot;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::OutputFormat;
@@ -70,6 +67,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         json: context.format == OutputFormat::Json,
         explain: args.explain,
         file: None,
+        state: ClusterSnapshot::default(),
         journal: Journal::default(),
         explained: BTreeSet::new(),
         has_begun: false,
@@ -78,7 +76,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
         None | Some("") => print_from_members(context, &args, &mut printer).await?,
         Some(path) => {
             let incident = incident_file::read(path)?;
-            printer.begin(&incident.events, &incident.names)?;
+            printer.begin(&incident.state, &incident.events)?;
             for event in incident.events {
                 printer.print(&event)?;
             }
@@ -100,7 +98,7 @@ async fn print_from_members(
     };
     if !args.follow {
         // All past events arrive in the first `journal` message.
-        while printer.journal.is_empty() {
+        while !printer.has_begun {
             match messages.next().await? {
                 Some((kind, data)) => printer.handle_message(&kind, &data)?,
                 None => {
@@ -130,6 +128,8 @@ struct EventPrinter {
     json: bool,
     explain: bool,
     file: Option<IncidentWriter>,
+    /// The last `members` message.
+    state: ClusterSnapshot,
     journal: Journal,
     /// The explanations printed so far; each is printed only once.
     explained: BTreeSet<String>,
@@ -138,20 +138,21 @@ struct EventPrinter {
 
 impl EventPrinter {
     fn handle_message(&mut self, kind: &str, data: &[u8]) -> Result<(), CommandError> {
-        let message: Value = serde_json::from_slice(data)
-            .map_err(|error| CommandError::other(format!("invalid response from the member: {error}")))?;
+        let invalid = |error| CommandError::other(format!("invalid response from the member: {error}"));
         match (kind, &mut self.file) {
-            ("hello", Some(file)) => file.set_source(message),
+            ("hello", Some(file)) => file.set_source(serde_json::from_slice(data).map_err(invalid)?),
             ("members", file) => {
-                self.journal.set_member_names(&message);
+                self.state = serde_json::from_slice(data).map_err(invalid)?;
+                self.journal.set_member_names(&self.state);
                 if let Some(file) = file {
-                    file.write_members(&message)?;
+                    file.write_state(&self.state)?;
                 }
             }
             ("journal", _) => {
-                let events = self.journal.new_events(&message);
+                let records = serde_json::from_slice(data).map_err(invalid)?;
+                let events = self.journal.new_events(&records);
                 if !std::mem::replace(&mut self.has_begun, true) {
-                    self.begin(&events, self.journal.names())?;
+                    self.begin(&self.state, &events)?;
                 }
                 for event in events {
                     if let Some(file) = &mut self.file {
@@ -166,8 +167,8 @@ impl EventPrinter {
     }
 
     /// Prints the summary of past events.
-    fn begin(&self, events: &[JournalEvent], names: &BTreeMap<String, String>) -> Result<(), CommandError> {
-        match headline(events, names).filter(|_| !self.json) {
+    fn begin(&self, state: &ClusterSnapshot, events: &[JournalEvent]) -> Result<(), CommandError> {
+        match headline(state, events).filter(|_| !self.json) {
             Some(summary) => output::line(format!("{}\n", shown(&summary))),
             None => Ok(()),
         }
@@ -175,14 +176,13 @@ impl EventPrinter {
 
     fn print(&mut self, event: &JournalEvent) -> Result<(), CommandError> {
         if self.json {
-            return output::line(event.json());
+            return output::line(event.json.to_string());
         }
         output::line(shown(&event.line()))?;
-        match event.record["explain"].as_str().filter(|_| self.explain) {
-            Some(explain) if self.explained.insert(explain.to_string()) => {
-                output::line(format!("{:24}{explain}", ""))
-            }
-            _ => Ok(()),
+        let explain = &event.record.explain;
+        if self.explain && !explain.is_empty() && self.explained.insert(explain.to_string()) {
+            output::line(format!("{:24}{}", "", shown(explain)))?;
         }
+        Ok(())
     }
 }

@@ -4,13 +4,12 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
-
-use super::super::events::journal::time_of_day;
 use super::text::{BOLD, DIM, RED, REVERSED, Span, length, line, span};
+use crate::status::cluster::MemberSnapshot;
+use crate::status::event::{Id, Role};
+use crate::status::member::MemberStatus;
+use crate::status::time_of_day;
 
-/// A member whose data is older than this counts as unreachable.
-const STALE_MS: u64 = 1600;
 /// Colors of terms, from the terminal's palette of 256. Successive terms look different.
 const TERMS: [u8; 6] = [75, 173, 113, 140, 179, 80];
 /// Blanks between columns.
@@ -29,7 +28,7 @@ pub struct LogProgress {
 
 #[derive(Debug, Default, Clone)]
 pub struct Row {
-    pub id: String,
+    pub id: Id,
     pub name: String,
     pub alive: bool,
     role: String,
@@ -57,17 +56,16 @@ struct Resources {
 }
 
 impl Resources {
-    fn of(figures: &Value) -> Resources {
-        let size = |name: &str| figures[name].as_u64();
+    fn of(status: &MemberStatus) -> Resources {
         let bytes = |size: u64| bytesize::ByteSize(size).to_string();
-        let quota = size("quota").filter(|quota| *quota > 0);
-        let expires = figures["certificate_expires"].as_u64();
+        let expires = status.resources.certificate_expires;
+        let expires = expires.and_then(|seconds| u64::try_from(seconds).ok());
         Resources {
-            data: match (size("bytes"), quota) {
-                (Some(size), Some(quota)) => format!("{} of {}", bytes(size), bytes(quota)),
-                (size, _) => size.map(bytes).unwrap_or_default(),
+            data: match status.resources.quota {
+                0 => bytes(status.bytes),
+                quota => format!("{} of {}", bytes(status.bytes), bytes(quota)),
             },
-            free_disk: size("free_disk").map(bytes).unwrap_or_default(),
+            free_disk: status.resources.free_disk.map(bytes).unwrap_or_default(),
             certificate: expires.map(date).unwrap_or_default(),
         }
     }
@@ -131,11 +129,6 @@ fn or_unknown(text: &str) -> String {
     if text.is_empty() { UNKNOWN } else { text }.to_string()
 }
 
-/// Whether the data about a member is recent.
-pub fn is_alive(member: &Value) -> bool {
-    member["age_ms"].as_u64().is_some_and(|age| age < STALE_MS)
-}
-
 /// The table as lines for the screen. `selected` is the index of the highlighted member.
 pub fn draw(rows: &[Row], selected: Option<usize>, width: usize) -> Vec<String> {
     let logs = rows.iter().filter_map(|row| row.log);
@@ -189,45 +182,41 @@ fn pad(text: &str, column: &Column, width: usize) -> String {
 }
 
 impl Row {
-    pub fn of(member: &Value, leader: Option<&Value>) -> Row {
-        let figures = &member["figures"];
-        let number = |name: &str| figures[name].as_u64().unwrap_or(0);
-        let age = member["age_ms"].as_u64();
-        let alive = is_alive(member);
-        let is_leader = leader.is_some_and(|leader| leader["id"] == member["id"]);
-        let id = member["id"].as_str().unwrap_or_default();
-        let role = figures["role"].as_str().unwrap_or_default();
+    pub fn of(member: &MemberSnapshot, leader: Option<&MemberSnapshot>) -> Row {
+        let status = member.figures.as_deref();
+        let alive = member.running().is_some();
+        let is_leader = leader.is_some_and(|leader| leader.id == member.id);
+        let link = leader.and_then(|leader| leader.running()?.links.get(&member.id));
+        let role = member.running().map_or(UNREACHABLE, |status| match status.role {
+            Role::Leader => "★ leader",
+            Role::Candidate => "? candidate",
+            _ if member.read_replica => "◇ replica",
+            Role::Learner => "◇ learner",
+            _ if status.leader.is_none() => "● no leader",
+            Role::Follower => "● follower",
+            Role::Stopped => "● stopped",
+            Role::Unknown => "● unknown",
+        });
         Row {
-            id: id.to_string(),
+            id: member.id,
             problems: Vec::new(),
-            name: member["name"].as_str().unwrap_or_default().to_string(),
-            role: match (alive, role) {
-                (false, _) => UNREACHABLE.to_string(),
-                (true, "leader") => "★ leader".to_string(),
-                (true, "candidate") => "? candidate".to_string(),
-                (true, _) if member["read_replica"] == true => "◇ replica".to_string(),
-                (true, "learner") => "◇ learner".to_string(),
-                (true, _) if figures["leader"].is_null() => "● no leader".to_string(),
-                (true, role) => format!("● {role}"),
-            },
+            name: member.name.clone(),
+            role: role.to_string(),
             alive,
-            log: figures.is_object().then(|| LogProgress {
-                term: number("term"),
-                last: number("last"),
-                committed: number("committed"),
-                applied: number("applied"),
+            log: status.map(|status| LogProgress {
+                term: status.term,
+                last: status.last,
+                committed: status.committed,
+                applied: status.applied,
             }),
-            requests: (number("now"), number("requests")),
+            requests: status.map_or((0, 0), |status| (status.now, status.requests)),
             rate: 0.0,
-            age_ms: age,
-            down_since: leader
-                .map(|leader| &leader["figures"]["links"][id])
-                .filter(|link| link["up"] == false)
-                .and_then(|link| link["since"].as_u64()),
-            resources: Resources::of(figures),
-            rtt_us: leader
-                .filter(|_| alive && !is_leader)
-                .and_then(|leader| leader["figures"]["links"][id]["rtt_us"].as_u64()),
+            age_ms: member.age_ms,
+            down_since: link
+                .filter(|link| link.up == Some(false))
+                .and_then(|link| link.since),
+            resources: status.map(Resources::of).unwrap_or_default(),
+            rtt_us: link.filter(|_| alive && !is_leader).and_then(|link| link.rtt_us),
             is_leader,
         }
     }

@@ -19,8 +19,8 @@ use tokio::sync::mpsc;
 use self::keys::{Key, RawTerminal};
 use self::screen::View;
 use super::cluster::control_client::ControlClient;
-use super::events::headline::headline;
-use super::events::journal::{Journal, JournalEvent};
+use super::events::journal::{Journal, JournalEvent, headline};
+use crate::status::cluster::ClusterSnapshot;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, exit};
 
@@ -72,6 +72,7 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
     let mut top = Top {
         context,
         control,
+        state: ClusterSnapshot::default(),
         journal: Journal::default(),
         view: View::default(),
         events: Vec::new(),
@@ -83,6 +84,8 @@ pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError
 struct Top<'a> {
     context: &'a Context,
     control: Option<ControlClient>,
+    /// The last `members` message.
+    state: ClusterSnapshot,
     journal: Journal,
     view: View,
     events: Vec<JournalEvent>,
@@ -142,24 +145,26 @@ impl Top<'_> {
     }
 
     fn handle_message(&mut self, kind: &str, data: &[u8]) {
-        let Ok(value) = serde_json::from_slice::<Value>(data) else {
-            return;
-        };
         match kind {
             "members" => {
-                self.journal.set_member_names(&value);
-                self.view.update_members(&value);
+                let Ok(state) = serde_json::from_slice(data) else {
+                    return;
+                };
+                self.state = state;
+                self.journal.set_member_names(&self.state);
+                self.view.update_members(&self.state);
             }
             "journal" => {
-                self.events.extend(self.journal.new_events(&value));
+                let records = serde_json::from_slice(data).unwrap_or_default();
+                self.events.extend(self.journal.new_events(&records));
                 // The journals of different members arrive with different delays.
-                self.events.sort_by_key(|event| event.at);
+                self.events.sort_by_key(|event| event.record.at);
                 self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
-                if let Some(summary) = headline(&self.events, self.journal.names()) {
-                    self.view.last_election = summary;
-                }
             }
             _ => {}
+        }
+        if let Some(summary) = headline(&self.state, &self.events) {
+            self.view.last_election = summary;
         }
     }
 

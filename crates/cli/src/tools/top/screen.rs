@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::json;
 
-use super::super::doctor::health::reported_problems;
 use super::super::events::journal::JournalEvent;
 use super::member_table::{self, Row, UNKNOWN};
 use super::text::{BOLD, DIM, GREEN, RED, YELLOW, line, span, wrap};
+use crate::status::cluster::ClusterSnapshot;
+use crate::status::event::{Event, Role};
+use crate::status::member::reported_problems;
 
 /// Explanations are aligned with the text of the event.
 const INDENT: usize = 24;
@@ -18,8 +20,8 @@ const KEY_LINES: usize = 4;
 pub struct View {
     rows: Vec<Row>,
     source: String,
-    /// How many more voters may fail: null without a quorum, none if the member does not report it.
-    spare: Option<Value>,
+    /// How many more voters may fail: `Some(None)` without a quorum, `None` if no member is reachable.
+    spare: Option<Option<usize>>,
     /// Alarms, and warnings about imminent problems.
     alarms: Vec<String>,
     warnings: Vec<String>,
@@ -46,13 +48,19 @@ impl View {
     }
 
     /// Handles a `members` message.
-    pub fn update_members(&mut self, sample: &Value) {
-        let members = sample["members"].as_array().cloned().unwrap_or_default();
-        let leader = members.iter().find(|member| {
-            let figures = &member["figures"];
-            member_table::is_alive(member) && figures["role"] == "leader" && figures["leader"] == member["id"]
-        });
-        let now = sample["now"].as_u64().unwrap_or_default();
+    pub fn update_members(&mut self, state: &ClusterSnapshot) {
+        let members = &state.members;
+        let alive = || {
+            members
+                .iter()
+                .filter_map(|member| Some((member, member.running()?)))
+        };
+        let leaders = alive()
+            .filter(|(member, status)| status.role == Role::Leader && status.leader == Some(member.id));
+        let leader = leaders
+            .max_by_key(|(_, status)| status.term)
+            .map(|(member, _)| member);
+        let now = state.now;
         let passed = now.saturating_sub(self.now);
         let mut rows: Vec<Row> = members.iter().map(|member| Row::of(member, leader)).collect();
         rows.sort_by(|a, b| a.name.cmp(&b.name));
@@ -61,31 +69,25 @@ impl View {
                 row.carry_over(before, passed);
             }
         }
-        let alive = || members.iter().filter(|member| member_table::is_alive(member));
         self.problems.clear();
-        for problem in reported_problems(alive().map(|member| &member["figures"])) {
-            self.problems.push(problem.message.to_string());
-            if let Some(row) = rows.iter_mut().find(|row| row.id == problem.member) {
-                row.problems.push(problem.kind.to_string());
+        for described in reported_problems(alive().map(|(_, status)| status)) {
+            self.problems.push(described.says.clone());
+            if let Some(row) = rows.iter_mut().find(|row| row.id == described.problem.member) {
+                let kind = json!(described.problem.problem);
+                row.problems.extend(kind.as_str().map(String::from));
             }
         }
-        self.problems.extend(alive().filter_map(|member| {
-            let name = member["name"].as_str()?;
-            let reason = member["figures"]["unavailable"].as_str()?;
-            Some(format!("{name} cannot serve: {reason}"))
+        self.problems.extend(alive().filter_map(|(member, status)| {
+            Some(format!(
+                "{} cannot serve: {}",
+                member.name,
+                status.unavailable.as_ref()?
+            ))
         }));
-        let here = members.iter().find(|member| member["here"] == true);
-        self.source = here
-            .map_or("", |here| here["name"].as_str().unwrap_or_default())
-            .to_string();
-        let texts = |name: &str| -> Vec<String> {
-            let texts = sample[name].as_array().into_iter().flatten();
-            texts
-                .filter_map(|text| text.as_str().map(str::to_string))
-                .collect()
-        };
-        (self.alarms, self.warnings) = (texts("alarms"), texts("warnings"));
-        self.spare = sample.get("spare").cloned();
+        self.source = state.here().map(|here| here.name.clone()).unwrap_or_default();
+        self.alarms = state.health.alarms.clone();
+        self.warnings = state.health.warnings.clone();
+        self.spare = Some(state.health.spare);
         self.rows = rows;
         self.now = now;
         self.select(0);
@@ -168,8 +170,8 @@ impl View {
                 ),
             ),
             match &self.spare {
-                Some(Value::Null) => span(RED, "  no quorum"),
-                Some(spare) => span("", format!("  fault tolerance {spare}")),
+                Some(None) => span(RED, "  no quorum"),
+                Some(Some(spare)) => span("", format!("  fault tolerance {spare}")),
                 None => span("", ""),
             },
             span(DIM, format!("  via {}", self.source)),
@@ -190,15 +192,14 @@ impl View {
         let indent = INDENT.min(width / 4);
         let mut lines = Vec::new();
         for event in events.iter().rev() {
-            let color = match event.record["kind"].as_str().unwrap_or_default() {
-                "leader-lost" | "link-down" | "failed" | "damaged" | "slow-sync" | "problem"
-                | "unavailable" => RED,
-                "leader-elected" | "problem-cleared" | "available" => GREEN,
+            let color = match &event.record.event {
+                Event::LeaderElected { .. } | Event::ProblemCleared(_) | Event::Available {} => GREEN,
+                event if event.is_warning() => RED,
                 _ => "",
             };
             lines.push(line(&[span(color, event.line())], width));
             if self.explain {
-                let explain = event.record["explain"].as_str().unwrap_or_default();
+                let explain = &event.record.explain;
                 let sentence = wrap(explain.split(' '), " ", width.saturating_sub(indent));
                 lines.extend(
                     sentence
@@ -217,14 +218,25 @@ impl View {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::Value;
 
     use super::*;
+
+    fn state(mut json: Value) -> ClusterSnapshot {
+        json["spare"] = 1.into();
+        serde_json::from_value(json).unwrap()
+    }
+
+    fn event(says: &str, explain: &str) -> JournalEvent {
+        let at = 1_700_000_000_123_u64;
+        JournalEvent::parse(json!({"member": "b", "name": "b", "at": at, "says": says, "explain": explain}))
+            .unwrap()
+    }
 
     fn member(name: &str, role: &str, age: u64) -> Value {
         json!({"id": name, "name": name, "here": name == "b", "age_ms": age, "figures": {
             "role": role, "term": 7, "leader": "a", "last": 12, "committed": 11, "applied": 10,
-            "now": 1000, "requests": 5,
+            "now": 1000, "requests": 5, "bytes": 1,
             "links": {"b": {"rtt_us": 1500}},
         }})
     }
@@ -253,21 +265,15 @@ mod tests {
             member("a", "leader", 20),
             member("c", "follower", 9000),
         ];
-        view.update_members(&json!({"members": members}));
+        view.update_members(&state(json!({"members": members})));
         view.select(1);
-        let event = JournalEvent {
-            at: 1_700_000_000_123,
-            name: "b".to_string(),
-            member: "b".to_string(),
-            record: json!({"kind": "leader-elected", "says": "a became leader in term 7", "explain": "Why."}),
-        };
-        let events = [event];
+        let events = [event("a became leader in term 7", "Why.")];
         view.explain = true;
         let screen = plain(&view.draw(&events, true, 110, 14));
         assert_eq!(screen.len(), 14, "{screen:#?}");
         assert_eq!(
             screen[0],
-            "Pontoon  leader a  term 7  via b  0 req/s  committed 11"
+            "Pontoon  leader a  term 7  fault tolerance 1  via b  0 req/s  committed 11"
         );
         assert!(screen[3].starts_with("a       ★ leader"), "{}", screen[3]);
         assert!(
@@ -289,15 +295,11 @@ mod tests {
     #[test]
     fn lines_fit_and_less_important_columns_are_dropped() {
         let mut view = View::default();
-        view.update_members(&json!({"members": [member("a", "leader", 20), member("b", "follower", 0)]}));
+        view.update_members(&state(
+            json!({"members": [member("a", "leader", 20), member("b", "follower", 0)]}),
+        ));
         view.explain = true;
-        let event = JournalEvent {
-            at: 0,
-            name: "b".to_string(),
-            member: "b".to_string(),
-            record: json!({"kind": "vote", "says": "word ".repeat(40), "explain": "word ".repeat(40)}),
-        };
-        let events = [event];
+        let events = [event(&"word ".repeat(40), &"word ".repeat(40))];
         for (width, headings) in [
             (
                 100,
@@ -327,7 +329,7 @@ mod tests {
     fn unknown_values_are_shown_as_unknown() {
         let mut view = View::default();
         let silent = json!({"id": "c", "name": "c", "here": false, "age_ms": null, "figures": null});
-        view.update_members(&json!({"now": 1000, "members": [silent]}));
+        view.update_members(&state(json!({"now": 1000, "members": [silent]})));
         let screen = plain(&view.draw(&[], true, 80, 10));
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer – – – – – – never");
@@ -337,8 +339,10 @@ mod tests {
             screen[9]
         );
         // Data from one member is kept when another one has none.
-        view.update_members(&json!({"now": 2000, "members": [member("c", "follower", 0)]}));
-        view.update_members(&json!({"now": 4500, "members": [silent]}));
+        view.update_members(&state(
+            json!({"now": 2000, "members": [member("c", "follower", 0)]}),
+        ));
+        view.update_members(&state(json!({"now": 4500, "members": [silent]})));
         let screen = plain(&view.draw(&[], true, 80, 10));
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer 7 12 11 10 0 – 2.5 s ago");
@@ -347,7 +351,7 @@ mod tests {
     #[test]
     fn no_leader_is_shown_if_all_members_are_unreachable() {
         let mut view = View::default();
-        view.update_members(&json!({"members": [member("a", "leader", 20)]}));
+        view.update_members(&state(json!({"members": [member("a", "leader", 20)]})));
         view.mark_unreachable(Duration::from_millis(1480));
         let screen = plain(&view.draw(&[], false, 80, 10));
         assert_eq!(
@@ -372,7 +376,7 @@ mod tests {
         members[2]["figures"]["problems"] =
             json!([{"member": "a", "problem": "partitioned", "says": "stale"}]);
         let mut view = View::default();
-        view.update_members(&json!({"members": members}));
+        view.update_members(&state(json!({"members": members})));
         view.last_election = "b crashed".to_string();
         let screen = plain(&view.draw(&[], false, 100, 14));
         assert!(screen[4].contains("follower (slow-log)"), "{screen:#?}");
@@ -390,7 +394,7 @@ mod tests {
     #[test]
     fn stale_leader_is_not_shown() {
         let mut view = View::default();
-        view.update_members(&json!({"members": [member("a", "leader", 9000)]}));
+        view.update_members(&state(json!({"members": [member("a", "leader", 9000)]})));
         view.select(-3);
         assert!(plain(&view.draw(&[], false, 80, 10))[0].starts_with("Pontoon  leader none"));
     }
@@ -399,10 +403,10 @@ mod tests {
     fn requests_are_counted_between_samples() {
         let mut view = View::default();
         let mut sample = member("a", "leader", 0);
-        view.update_members(&json!({"members": [sample]}));
+        view.update_members(&state(json!({"members": [sample]})));
         sample["figures"]["now"] = 1500.into();
         sample["figures"]["requests"] = 105.into();
-        view.update_members(&json!({"members": [sample]}));
+        view.update_members(&state(json!({"members": [sample]})));
         assert_eq!(view.rows[0].rate, 40.0);
     }
 }
