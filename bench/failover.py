@@ -7,14 +7,17 @@ writes on the worst of these members (the median, if there are several trials), 
 trials, and the throughput while the fault lasts as a share of that before it. Each trial is also reported on
 standard error.
 
-  bench/failover.py                        all faults, on both stores
+  bench/failover.py                        all faults except `throttle`, on both stores
   bench/failover.py --rows kill,loss --stores pontoon --trials 5
+  bench/failover.py --baseline OLD --pontoon NEW --rows kill,dns --trials 10 --repeat 3
+  bench/failover.py --rows throttle --stores pontoon --minutes 10
   bench/failover.py compose                `docker compose kill` of the leader
   bench/failover.py stability              leader changes under heavy load, with no fault
 
-Needs Python 3.11. `compose` needs Docker. The other modes need root, Linux 5.19, iproute2, nftables, nsenter
-and a C compiler, and run the members in network namespaces of their own. The exit status is 1 if something
-could not be measured; a store that does not recover is a result.
+Needs Python 3.11. `compose` needs Docker. The other modes need root, Linux 5.19, iproute2, nftables,
+util-linux and a C compiler, and run the members in network namespaces of their own. `throttle` also needs the
+CPU controller of cgroups. The exit status is 1 if something could not be measured; a store that does not
+recover is a result.
 """
 
 from __future__ import annotations
@@ -45,8 +48,17 @@ from clusters import (
     say,
 )
 from failover_analysis import Claim, Trial, as_json, cells, elections, plural, table
-from failover_clusters import ComposeCluster, NamespaceCluster, Store
-from failover_faults import LARGE_VALUES, ROWS, Outage, Sickness, compose_kill, healthy_leader, warm_up
+from failover_clusters import ComposeCluster, NamespaceCluster, Setup, Store
+from failover_faults import (
+    DEFAULT_ROWS,
+    LARGE_VALUES,
+    ROWS,
+    Outage,
+    Sickness,
+    compose_kill,
+    healthy_leader,
+    warm_up,
+)
 from failover_load import leader_claims
 
 COMPOSE_TRIALS = 10
@@ -54,6 +66,7 @@ COMPOSE_TRIALS = 10
 COMPOSE_LIMIT_S = 90.0
 # The stability run compacts between rounds of load, to stay within the quota.
 ROUND_S = 30.0
+STABILITY_MINUTES = 20
 HEAVY_LOAD = ["put", "--clients", "512", "--key-space", "100000", "--value-size", "1024", "--warmup", "0s"]
 BUSY_LOOPS_PER_CORE = 2
 
@@ -72,12 +85,8 @@ class Benchmark:
         self.logs: Path = options.logs or directory / "logs"
         self.has_failed = False
 
-    def cluster(
-        self, stack: contextlib.ExitStack, name: str, store: Store, members: int = 3, slow_disks: bool = False
-    ) -> NamespaceCluster:
-        return NamespaceCluster(
-            stack, store, members, self.logs / f"{name}-{store.name}", self.directory, slow_disks
-        )
+    def cluster(self, stack: contextlib.ExitStack, name: str, store: Store, setup: Setup) -> NamespaceCluster:
+        return NamespaceCluster(stack, store, setup, self.logs / f"{name}-{store.name}", self.directory)
 
     def outage_trials(self, name: str, row: Outage, store: Store) -> list[Trial]:
         if store.name == "etcd":
@@ -86,7 +95,7 @@ class Benchmark:
             count = self.options.trials or row.trials
         trials = []
         with contextlib.ExitStack() as stack:
-            cluster = self.cluster(stack, name, store, row.members)
+            cluster = self.cluster(stack, name, store, row.setup)
             asyncio.run(warm_up(cluster.addresses))
             for _ in range(count):
                 trials.append(report(f"{name}, {store.name}", asyncio.run(row.measure(cluster))))
@@ -95,10 +104,12 @@ class Benchmark:
     def sickness_trials(self, name: str, row: Sickness, store: Store) -> list[Trial]:
         if self.options.disk_seconds and row.workload is LARGE_VALUES:
             row = dataclasses.replace(row, length_s=max(row.window_s, self.options.disk_seconds))
+        if self.options.minutes and name == "throttle":
+            row = dataclasses.replace(row, length_s=max(row.window_s, 60 * self.options.minutes))
         trials = []
         for _ in range(self.options.repeat):
             with contextlib.ExitStack() as stack:
-                cluster = self.cluster(stack, name, store, slow_disks=row.slow_disks)
+                cluster = self.cluster(stack, name, store, row.setup)
                 trials.append(report(f"{name}, {store.name}", asyncio.run(row.measure(cluster))))
         return trials
 
@@ -140,7 +151,7 @@ class Benchmark:
         writes = 0
         busy_loops = BUSY_LOOPS_PER_CORE * len(os.sched_getaffinity(0))
         with contextlib.ExitStack() as stack:
-            cluster = self.cluster(stack, "stability", store)
+            cluster = self.cluster(stack, "stability", store, Setup())
             first = asyncio.run(healthy_leader(cluster.addresses))
             for _ in range(busy_loops):
                 # Each has a session of its own, like a member, because Linux shares the cores among sessions
@@ -155,7 +166,7 @@ class Benchmark:
                 claims.extend(asyncio.run(leader_claims(cluster.addresses)))
 
             started = monotonic()
-            while (left_s := started + 60 * self.options.minutes - monotonic()) > 1:
+            while (left_s := started + 60 * (self.options.minutes or STABILITY_MINUTES) - monotonic()) > 1:
                 length = f"{min(left_s, ROUND_S):.0f}s"
                 command = client.command(cluster, "bench", *HEAVY_LOAD, "--duration", length, "-w", "json")
                 out, err, _ = output(command, sample, 1.0)
@@ -193,20 +204,24 @@ def parse_options() -> argparse.Namespace:
     add = parser.add_argument
     add("mode", nargs="?", default="faults", choices=["faults", "compose", "stability"], help="[faults]")
     add("--pontoon", metavar="FILE", help="the binary [built with --release]")
+    add("--baseline", metavar="FILE", help="another Pontoon binary, to compare with instead of etcd")
     add("--etcd", metavar="FILE", help="the binary [3.5 on the path, or 3.5.1 from PyPI]")
     add(
         "--stores",
         metavar="LIST",
-        help="pontoon, etcd or both, separated by a comma [faults: both; else pontoon]",
+        help="pontoon, baseline or etcd, separated by commas [pontoon, with baseline or, for faults, etcd]",
     )
     add(
-        "--rows", metavar="LIST", default=",".join(ROWS), help=f"separated by commas: {', '.join(ROWS)} [all]"
+        "--rows",
+        metavar="LIST",
+        default=",".join(DEFAULT_ROWS),
+        help=f"separated by commas: {', '.join(ROWS)} [all except throttle]",
     )
     add(
         "--trials",
         type=positive,
         metavar="N",
-        help="of kill, kill-five [50], stop, pause, partition [3], compose [10]",
+        help="of kill, kill-five [50], stop, pause, partition [3], the -fast rows and compose [10]",
     )
     add(
         "--etcd-trials",
@@ -216,22 +231,26 @@ def parse_options() -> argparse.Namespace:
     )
     add("--repeat", type=positive, default=1, metavar="N", help="trials of each other row [1]")
     add("--disk-seconds", type=positive, metavar="N", help="length of hung-disk and slow-log [10]")
-    add("--minutes", type=float, default=20, metavar="N", help="length of the stability run [20]")
+    add("--minutes", type=float, metavar="N", help="length of throttle [10] and of the stability run [20]")
     add("--json", type=Path, metavar="FILE", help="faults: also save all trials, for bar_charts.py")
     add("--logs", type=Path, metavar="DIRECTORY", help="keep the members' logs here")
     options = parser.parse_args()
     options.rows = options.rows.split(",")
-    options.stores = (options.stores or ("pontoon,etcd" if options.mode == "faults" else "pontoon")).split(
-        ","
-    )
-    known_stores = ["pontoon"] if options.mode == "compose" else ["pontoon", "etcd"]
+    baseline = ["baseline"] if options.baseline else []
+    reference = baseline or (["etcd"] if options.mode == "faults" else [])
+    options.stores = options.stores.split(",") if options.stores else ["pontoon", *reference]
+    known_stores = ["pontoon"] if options.mode == "compose" else ["pontoon", "etcd", *baseline]
     for flag, given, known in (
         ("--rows", options.rows, list(ROWS)),
         ("--stores", options.stores, known_stores),
     ):
         if unknown := [name for name in given if name not in known]:
             parser.error(f"{flag}: cannot use {unknown[0]!r}; choose from {', '.join(known)}")
-    for flag, binary in (("--pontoon", options.pontoon), ("--etcd", options.etcd)):
+    for flag, binary in (
+        ("--pontoon", options.pontoon),
+        ("--baseline", options.baseline),
+        ("--etcd", options.etcd),
+    ):
         if binary and not shutil.which(binary):
             parser.error(f"{flag}: {binary} is not an executable file")
     if options.json and options.mode != "faults":
@@ -253,6 +272,8 @@ def main() -> None:
     if "etcd" in options.stores:
         etcd, version = find_etcd(options.etcd)
         stores.append(Store("etcd", version, [etcd]))
+    if "baseline" in options.stores:
+        stores.append(Store("baseline", pontoon_version(options.baseline), [options.baseline, "serve"]))
     if "pontoon" in options.stores:
         stores.append(Store("Pontoon", pontoon_version(pontoon), [pontoon, "serve"]))
     started = monotonic()

@@ -106,6 +106,15 @@ def describe_new_leader(elected: Sequence[Claim], fault: float, leads_at_end: bo
     return f"leader after {elected[0].at - fault:.1f} s, {outcome}"
 
 
+def describe_leader_changes(elected: Sequence[Claim], first: Claim, fault: float) -> str:
+    """`first` is the leader before the fault. Polling can miss a short-lived leader, but not its term."""
+    changes = plural(len(elected), "leader change")
+    if not elected:
+        return changes
+    terms = plural(elected[-1].term - first.term, "new term")
+    return f"{changes} and {terms}, the first after {elected[0].at - fault:.1f} s"
+
+
 def plural(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 

@@ -22,10 +22,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from clusters import QUOTA, ROOT, Cluster, Failed, free_ports
+from failover_dns import NameServer
 from failover_load import Address
 
 CLIENT_PORT = 2379
 PEER_PORT = 2380
+# An address of the router, which all members reach.
+NAME_SERVER = "10.0.0.1"
 CLONE_NEWNET = 0x40000000
 LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -35,6 +38,16 @@ class Store:
     name: str
     version: str
     command: list[str]
+
+
+@dataclass(frozen=True)
+class Setup:
+    members: int = 3
+    flags: tuple[str, ...] = ()
+    # Whether `delay_syncs` works.
+    slow_disks: bool = False
+    # Whether peer URLs contain host names instead of addresses.
+    dns: bool = False
 
 
 def run(*command: str, stdin: str = "") -> str:
@@ -55,6 +68,16 @@ def enter_new_namespace(stack: contextlib.ExitStack) -> str:
 
 def host(member: int) -> str:
     return f"10.0.{member}.2"
+
+
+def host_name(member: int) -> str:
+    return f"m{member}.pontoon.test"
+
+
+def with_resolver(file: Path) -> list[str]:
+    """A command prefix that replaces /etc/resolv.conf with `file`, in a private mount namespace."""
+    script = 'mount --bind "$0" /etc/resolv.conf && exec "$@"'
+    return ["unshare", "--mount", "--propagation=private", "sh", "-c", script, str(file)]
 
 
 def create_network(stack: contextlib.ExitStack, members: int) -> list[str]:
@@ -83,18 +106,15 @@ def remove_rules() -> None:
 
 
 class NamespaceCluster:
-    """Members with default settings, except for the quota. Closing `stack` kills them and deletes their
-    data."""
+    """Members with default settings, except for the quota and the flags of `setup`. Closing `stack` kills
+    them and deletes their data."""
 
     def __init__(
-        self,
-        stack: contextlib.ExitStack,
-        store: Store,
-        members: int,
-        logs: Path,
-        directory: Path,
-        slow_disks: bool,
+        self, stack: contextlib.ExitStack, store: Store, setup: Setup, logs: Path, directory: Path
     ) -> None:
+        members = setup.members
+        # Closes after the members have exited.
+        self.cleanup = stack.enter_context(contextlib.ExitStack())
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
         self.addresses: list[Address] = [(host(member), CLIENT_PORT) for member in range(members)]
         self.endpoints = ",".join(f"http://{address}:{port}" for address, port in self.addresses)
@@ -103,22 +123,32 @@ class NamespaceCluster:
         self.logs = logs
         logs.mkdir(parents=True, exist_ok=True)
         wrapper = directory / "delay_syncs"
-        if slow_disks and not wrapper.exists():
+        if setup.slow_disks and not wrapper.exists():
             run("cc", "-O2", "-pthread", "-o", str(wrapper), str(ROOT / "bench" / "delay_syncs.c"))
-        everyone = ",".join(f"m{member}=http://{host(member)}:{PEER_PORT}" for member in range(members))
-        for member, namespace in enumerate(create_network(stack, members)):
+        namespaces = create_network(stack, members)
+        resolver = self.directory / "resolv.conf"
+        if setup.dns:
+            resolver.write_text(f"nameserver {NAME_SERVER}\n")
+            hosts = {host_name(member): host(member) for member in range(members)}
+            self.name_server = NameServer(stack, NAME_SERVER, hosts)
+        peer_host = host_name if setup.dns else host
+        peer_urls = [f"http://{peer_host(member)}:{PEER_PORT}" for member in range(members)]
+        everyone = ",".join(f"m{member}={url}" for member, url in enumerate(peer_urls))
+        for member, namespace in enumerate(namespaces):
             client, peer = (f"http://{host(member)}:{port}" for port in (CLIENT_PORT, PEER_PORT))
             self.commands.append(
                 [
                     *["nsenter", f"--net={namespace}"],
-                    *([str(wrapper), str(self.delay_file(member))] if slow_disks else []),
+                    *(with_resolver(resolver) if setup.dns else []),
+                    *([str(wrapper), str(self.delay_file(member))] if setup.slow_disks else []),
                     *store.command,
+                    *setup.flags,
                     f"--name=m{member}",
                     f"--data-dir={self.directory / f'm{member}'}",
                     f"--listen-client-urls={client}",
                     f"--advertise-client-urls={client}",
                     f"--listen-peer-urls={peer}",
-                    f"--initial-advertise-peer-urls={peer}",
+                    f"--initial-advertise-peer-urls={peer_urls[member]}",
                     f"--initial-cluster={everyone}",
                     f"--quota-backend-bytes={QUOTA}",
                 ]

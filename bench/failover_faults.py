@@ -1,14 +1,14 @@
 """The rows of `failover.py`: each fault, and the two kinds of trial that measure them.
 
 An outage removes the leader, ends as soon as the others have recovered, and is repeated on the same cluster.
-A sickness leaves the leader running and lasts for a fixed time, because its effect may come late. Each of its
-trials gets a new cluster.
+A sickness lasts for a fixed time, because its effect may come late. Each of its trials gets a new cluster.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 import subprocess
@@ -18,10 +18,27 @@ from pathlib import Path
 from time import monotonic
 
 from clusters import Failed
-from failover_analysis import Claim, Timeline, Trial, analyze, describe_new_leader, elections, plural
-from failover_clusters import PEER_PORT, ComposeCluster, NamespaceCluster, add_rules, host, remove_rules
+from failover_analysis import (
+    Claim,
+    Timeline,
+    Trial,
+    analyze,
+    describe_leader_changes,
+    describe_new_leader,
+    elections,
+)
+from failover_clusters import (
+    PEER_PORT,
+    ComposeCluster,
+    NamespaceCluster,
+    Setup,
+    add_rules,
+    host,
+    remove_rules,
+)
 from failover_load import PROBE, Address, MemberLoad, Watch, Workload, call_once, leader_claims, put
-from processes import status
+from processes import cpu_s, status
+from scaling_cgroups import CpuLimits
 
 HEALTH_LIMIT_S = 30.0
 # An outage counts as "no recovery" after this time.
@@ -29,7 +46,17 @@ OUTAGE_LIMIT_S = 8.0
 OUTAGE_WINDOW_S = 0.3
 LEADER_POLL_S = 0.1
 WARMUP_S = 0.5
+MAX_PACKET_BYTES = 1400
+# A flaky link stalls for longer than an election timeout, and then all links work for a while.
+STALL_S = 2.5
+BETWEEN_STALLS_S = 3.5
+# Like a CPU limit of 200m in Kubernetes.
+THROTTLE_SHARE = 0.2
+THROTTLE_PERIOD_US = 100_000
 
+# The clients need no keep-alives to match, because none of them is connected to the faulty member.
+FAST = Setup(flags=("--heartbeat-interval=50", "--election-timeout=250"))
+SLOW_DISKS = Setup(slow_disks=True)
 LARGE_VALUES = Workload(value_size=512 << 10, min_probe_interval_s=0.02)
 
 
@@ -59,10 +86,10 @@ async def healthy_leader(addresses: Sequence[Address]) -> Claim:
 
 
 @contextlib.asynccontextmanager
-async def load_followers(
-    addresses: Sequence[Address], leader: int, workload: Workload
+async def load_others(
+    addresses: Sequence[Address], faulty: int, workload: Workload
 ) -> AsyncIterator[list[MemberLoad]]:
-    loads = [MemberLoad(address, workload) for member, address in enumerate(addresses) if member != leader]
+    loads = [MemberLoad(address, workload) for member, address in enumerate(addresses) if member != faulty]
     try:
         if not await wait_until(
             lambda: all(load.record.completed for load in loads), monotonic() + HEALTH_LIMIT_S
@@ -82,7 +109,7 @@ async def window(seconds: float) -> tuple[float, float]:
 async def measure_outage(addresses: Sequence[Address], remove: Callable[[int], None]) -> tuple[int, Trial]:
     """Returns the removed leader and the result. `remove` returns once the fault is in effect."""
     leader = await healthy_leader(addresses)
-    async with load_followers(addresses, leader.member, Workload()) as loads:
+    async with load_others(addresses, leader.member, Workload()) as loads:
         before = await window(OUTAGE_WINDOW_S)
         # A trial that removes a follower would flatter the result, so it is marked.
         claims = await leader_claims(addresses)
@@ -109,7 +136,7 @@ async def warm_up(addresses: Sequence[Address]) -> None:
     """The first writes to a new cluster are slow, and would understate the throughput before the first
     outage."""
     leader = await healthy_leader(addresses)
-    async with load_followers(addresses, leader.member, Workload()):
+    async with load_others(addresses, leader.member, Workload()):
         await asyncio.sleep(WARMUP_S)
 
 
@@ -124,7 +151,7 @@ class Outage:
     title: str
     remove: Callable[[NamespaceCluster, int], None]
     restore: Callable[[NamespaceCluster, int], None]
-    members: int = 3
+    setup: Setup = Setup()
     trials: int = 3
     etcd_trials: int = 3
 
@@ -155,6 +182,10 @@ def resume(cluster: NamespaceCluster, member: int) -> None:
 
 def partition(_: NamespaceCluster, member: int) -> None:
     add_rules(f"ip saddr {host(member)} drop", f"ip daddr {host(member)} drop")
+
+
+def heal(_cluster: NamespaceCluster, _member: int) -> None:
+    remove_rules()
 
 
 @dataclass
@@ -192,9 +223,13 @@ class Sickness:
     length_s: float = 7.0
     # Throughput is measured for this long before the fault, and again at its end.
     window_s: float = 1.5
-    slow_disks: bool = False
+    setup: Setup = Setup()
     # The delay of every member's syncs, before and during the fault.
     sync_delay_s: float = 0.0
+    # Whether the faulty member is the first follower instead of the leader.
+    hits_follower: bool = False
+    # Whether the leader should stay, so that even a single leader change is worth a remark.
+    keeps_leader: bool = False
 
     async def measure(self, cluster: NamespaceCluster) -> Trial:
         leader = await healthy_leader(cluster.addresses)
@@ -202,9 +237,10 @@ class Sickness:
             for member in cluster.processes:
                 cluster.delay_syncs(member, self.sync_delay_s)
         scene = Scene(cluster, leader)
+        faulty = scene.followers[0] if self.hits_follower else leader.member
         tracker = asyncio.create_task(scene.track_leaders())
         try:
-            async with load_followers(cluster.addresses, leader.member, self.workload) as loads:
+            async with load_others(cluster.addresses, faulty, self.workload) as loads:
                 await asyncio.sleep(WARMUP_S)
                 before = await window(self.window_s)
                 if scene.elected:
@@ -219,8 +255,8 @@ class Sickness:
             # A member that buffers writes fails only after a certain volume, which a slow run may not reach.
             writes = sum(at >= timeline.fault for load in loads for at in load.record.completed)
             scene.remarks.append(f"{writes * self.workload.value_size >> 20:,} MiB written")
-        if len(scene.elected) != 1 and not self.sync_delay_s:
-            scene.remarks.append(plural(len(scene.elected), "leader change"))
+        if (self.keeps_leader or len(scene.elected) != 1) and not self.sync_delay_s:
+            scene.remarks.append(describe_leader_changes(scene.elected, leader, timeline.fault))
         return analyze([load.record for load in loads], timeline, scene.remarks)
 
 
@@ -240,11 +276,62 @@ async def refuse_outbound(scene: Scene) -> AsyncIterator[None]:
     yield
 
 
+def drop_link(one: int, other: int) -> None:
+    ends = f"{{ {host(one)}, {host(other)} }}"
+    add_rules(f"ip saddr {ends} ip daddr {ends} drop")
+
+
 @contextlib.asynccontextmanager
 async def cut_one_link(scene: Scene) -> AsyncIterator[None]:
-    ends = f"{{ {host(scene.leader.member)}, {host(scene.followers[0])} }}"
-    await asyncio.to_thread(add_rules, f"ip saddr {ends} ip daddr {ends} drop")
+    await asyncio.to_thread(drop_link, scene.leader.member, scene.followers[0])
     yield
+
+
+@contextlib.asynccontextmanager
+async def stall_links_in_turn(scene: Scene) -> AsyncIterator[None]:
+    """The links of the first follower. The other two members are always connected."""
+    flaky, healthy = scene.followers
+
+    async def stall() -> None:
+        for peer in itertools.cycle([scene.leader.member, healthy]):
+            await asyncio.to_thread(drop_link, flaky, peer)
+            await asyncio.sleep(STALL_S)
+            await asyncio.to_thread(remove_rules)
+            await asyncio.sleep(BETWEEN_STALLS_S)
+
+    task = asyncio.create_task(stall())
+    try:
+        yield
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
+@contextlib.asynccontextmanager
+async def drop_large_packets(scene: Scene) -> AsyncIterator[None]:
+    """Like a wrong MTU: heartbeats pass, and no ICMP message reports the loss."""
+    rule = f"ip saddr {host(scene.leader.member)} meta length > {MAX_PACKET_BYTES} drop"
+    await asyncio.to_thread(add_rules, rule)
+    yield
+
+
+@contextlib.asynccontextmanager
+async def kill_during_dns_outage(scene: Scene) -> AsyncIterator[None]:
+    scene.cluster.name_server.is_down = True
+    await asyncio.to_thread(scene.cluster.kill, scene.leader.member)
+    yield
+
+
+@contextlib.asynccontextmanager
+async def throttle_leader(scene: Scene) -> AsyncIterator[None]:
+    """The limit stays on this member if leadership moves."""
+    pid = scene.cluster.processes[scene.leader.member].pid
+    CpuLimits(scene.cluster.cleanup, THROTTLE_SHARE, THROTTLE_PERIOD_US).limit(pid)
+    started, used_s = monotonic(), cpu_s(pid)
+    yield
+    share = (cpu_s(pid) - used_s) / (monotonic() - started)
+    scene.remarks.append(f"the throttled member used {share:.0%} of a core")
 
 
 @contextlib.asynccontextmanager
@@ -310,22 +397,31 @@ async def pause_with_watches(scene: Scene) -> AsyncIterator[None]:
 
 
 ROWS: dict[str, Outage | Sickness] = {
-    "kill": Outage("`kill -9`, three members", NamespaceCluster.kill, NamespaceCluster.start, 3, 50, 5),
-    "kill-five": Outage("`kill -9`, five members", NamespaceCluster.kill, NamespaceCluster.start, 5, 50, 5),
+    "kill": Outage(
+        "`kill -9`, three members", NamespaceCluster.kill, NamespaceCluster.start, trials=50, etcd_trials=5
+    ),
+    "kill-five": Outage(
+        "`kill -9`, five members", NamespaceCluster.kill, NamespaceCluster.start, Setup(members=5), 50, 5
+    ),
     "stop": Outage("Graceful stop", stop, NamespaceCluster.start),
     "pause": Outage("Pause", pause, resume),
-    "partition": Outage("Full partition", partition, lambda _cluster, _member: remove_rules()),
+    "partition": Outage("Full partition", partition, heal),
+    "pause-fast": Outage("Pause, with an election timeout of 250 ms", pause, resume, FAST, trials=10),
+    "partition-fast": Outage(
+        "Full partition, with an election timeout of 250 ms", partition, heal, FAST, trials=10
+    ),
+    "dns": Sickness("`kill -9` during a DNS outage", kill_during_dns_outage, setup=Setup(dns=True)),
     "inbound": Sickness("Traffic to the leader's peer port is dropped", drop_inbound),
     "outbound": Sickness("The leader cannot dial out", refuse_outbound, Workload(reads=True)),
     "hung-disk": Sickness(
-        "The leader's fsync hangs", delay_leader_syncs(3600, "/"), LARGE_VALUES, length_s=10, slow_disks=True
+        "The leader's fsync hangs", delay_leader_syncs(3600, "/"), LARGE_VALUES, length_s=10, setup=SLOW_DISKS
     ),
     "slow-log": Sickness(
         "The leader's log takes 1 s per fsync",
         delay_leader_syncs(1, "/wal/"),
         LARGE_VALUES,
         length_s=10,
-        slow_disks=True,
+        setup=SLOW_DISKS,
     ),
     "slow-disks": Sickness(
         "Every disk takes 400 ms per fsync, and the leader is killed",
@@ -333,10 +429,32 @@ ROWS: dict[str, Outage | Sickness] = {
         Workload(timeout_s=4, min_probe_interval_s=0.1),
         length_s=13,
         window_s=4,
-        slow_disks=True,
+        setup=SLOW_DISKS,
         sync_delay_s=0.4,
     ),
     "link": Sickness("The link between the leader and one follower is cut", cut_one_link),
     "loss": Sickness("The leader loses 20% of its packets", lose_packets),
+    "mtu": Sickness(
+        f"The leader's packets above {MAX_PACKET_BYTES:,} bytes are dropped",
+        drop_large_packets,
+        Workload(value_size=4096),
+        length_s=15,
+    ),
+    "flaky": Sickness(
+        "One follower's links stall in turn",
+        stall_links_in_turn,
+        length_s=6 * (STALL_S + BETWEEN_STALLS_S),
+        hits_follower=True,
+        keeps_leader=True,
+    ),
     "watch": Sickness("The leader is paused for 5 s", pause_with_watches, length_s=5),
+    "throttle": Sickness(
+        f"The leader is throttled to {THROTTLE_SHARE:.0%} of a core, with an election timeout of 250 ms",
+        throttle_leader,
+        length_s=600,
+        setup=FAST,
+        keeps_leader=True,
+    ),
 }
+# `throttle` is too long to run by default.
+DEFAULT_ROWS = [name for name in ROWS if name != "throttle"]

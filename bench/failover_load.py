@@ -107,6 +107,9 @@ class Endpoint:
         return body
 
     async def exchange(self, message: bytes) -> tuple[int, bytes]:
+        # In a long trial, the member closes connections that have been idle.
+        while self.idle and self.idle[-1][0].at_eof():
+            self.idle.pop()[1].transport.abort()
         reader, writer = self.idle.pop() if self.idle else await asyncio.open_connection(*self.address)
         try:
             writer.write(message)

@@ -13,11 +13,13 @@ from failover_analysis import (
     Trial,
     analyze,
     cells,
+    describe_leader_changes,
     describe_new_leader,
     elections,
     longest_gap,
     table,
 )
+from failover_dns import respond
 from failover_load import WRITERS, MemberLoad, Workload, read_response
 
 TIMELINE = Timeline(before=(0, 10), during=(20, 25), end=25)
@@ -82,6 +84,29 @@ class Leaders(unittest.TestCase):
         self.assertEqual(
             describe_new_leader([first, second], 10, True), "leader after 3.0 s, then 1 more election"
         )
+
+    def test_terms_reveal_leaders_that_polling_missed(self) -> None:
+        first = Claim(1, 0, 2)
+        self.assertEqual(describe_leader_changes([], first, 10), "0 leader changes")
+        self.assertEqual(
+            describe_leader_changes([Claim(13, 1, 3), Claim(15, 0, 6)], first, 10),
+            "2 leader changes and 4 new terms, the first after 3.0 s",
+        )
+
+
+class Dns(unittest.TestCase):
+    def test_only_an_a_query_for_a_known_name_gets_an_address(self) -> None:
+        def lookup(name: bytes, kind: int) -> tuple[int, int, bytes]:
+            """The response code, the number of answers and the address."""
+            query = b"id\1\0\0\1\0\0\0\0\0\0" + name + bytes([0, 0, kind, 0, 1])
+            # An EDNS record follows the question.
+            response = respond(query + b"\0\0\x29", {"m0.test": "10.0.0.2"})
+            self.assertEqual((response[:2], response[12 : len(query)]), (b"id", query[12:]))
+            return response[3] & 15, response[7], response[len(query) :][-4:]
+
+        self.assertEqual(lookup(b"\2M0\4test", 1), (0, 1, bytes([10, 0, 0, 2])))
+        self.assertEqual(lookup(b"\2m0\4test", 28), (0, 0, b""))
+        self.assertEqual(lookup(b"\2m1\4test", 1), (3, 0, b""))
 
 
 class Table(unittest.TestCase):
