@@ -114,7 +114,10 @@ pub async fn collect(context: &Context) -> ClusterView {
             .collect::<Vec<_>>(),
     };
     let probes = members.into_iter().map(|member| probe(context, member));
-    let members = futures::future::join_all(probes).await;
+    // A read on an unhealthy member takes seconds. The reports come after all reads, to show the same moment.
+    let probed = futures::future::join_all(probes).await.into_iter();
+    let reports = probed.map(|(member, url)| fetch_reports(context, member, url));
+    let members = futures::future::join_all(reports).await;
     let best = members.iter().max_by_key(|member| {
         let all = member.state.iter().flat_map(|state| &state.members);
         let reached = all.filter_map(MemberSnapshot::running).count();
@@ -170,8 +173,8 @@ fn unprobed(name: String, is_voter: bool, urls: Vec<String>) -> MemberView {
     }
 }
 
-/// Uses the first URL that responds.
-async fn probe(context: &Context, mut member: MemberView) -> MemberView {
+/// Uses the first URL that responds, and returns it.
+async fn probe(context: &Context, mut member: MemberView) -> (MemberView, Option<String>) {
     for url in member.urls.clone() {
         let status = async {
             let client = context.client.of(&url)?;
@@ -191,16 +194,21 @@ async fn probe(context: &Context, mut member: MemberView) -> MemberView {
             status = client.status().await.unwrap_or(status);
         }
         member.status = Ok(status);
-        let (metrics, state, journal) = tokio::join!(
-            fetch_metrics(context, &url),
-            fetch_json(context, &url, "/ui/state"),
-            fetch_json(context, &url, "/ui/journal"),
-        );
-        member.metrics = metrics.unwrap_or_default();
-        member.state = state;
-        member.journal = journal.unwrap_or_default();
-        break;
+        return (member, Some(url));
     }
+    (member, None)
+}
+
+async fn fetch_reports(context: &Context, mut member: MemberView, url: Option<String>) -> MemberView {
+    let Some(url) = url else { return member };
+    let (metrics, state, journal) = tokio::join!(
+        fetch_metrics(context, &url),
+        fetch_json(context, &url, "/ui/state"),
+        fetch_json(context, &url, "/ui/journal"),
+    );
+    member.metrics = metrics.unwrap_or_default();
+    member.state = state;
+    member.journal = journal.unwrap_or_default();
     member
 }
 
