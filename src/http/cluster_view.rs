@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! GET /ui/state     {"now":…,"members":[{"id":"…","name":"node1","here":true,"figures":{…}},…],
-//!                    "leadership":{"failovers":[…],"headline":"node2 crashed; node1 was elected after 9 ms"}}
+//!                    "leadership":{"failovers":[…],"headline":"node2 crashed; …"}}
 //! GET /ui/journal   {"<member>":[{"seq":1,"at":…,"kind":"started",…},…],…}
 //! GET /ui/events    both as server-sent events, for as long as the client stays connected:
 //!
