@@ -91,7 +91,7 @@ impl Service for Api {
         let raft = server.replica().status();
         let reader = server.reader();
         // openraft keeps reporting a leader that has been lost. etcd reports none.
-        let leader = raft.leader.filter(|_| server.replica().has_quorum_contact());
+        let leader = raft.leader.filter(|_| server.replica().health().has_leader());
         let no_leader = leader.is_none().then(|| Error::NoLeader.text().to_string());
         Ok(Response::new(StatusResponse {
             header: Some(header(server, reader.revision())),

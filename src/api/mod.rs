@@ -107,7 +107,7 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
     });
     // The overall service ("") is SERVING from the start; other names are NOT_FOUND.
     let (reporter, health) = tonic_health::server::health_reporter();
-    tokio::spawn(report_shutdown_to_health(server.clone(), reporter));
+    tokio::spawn(report_health(server.clone(), reporter));
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(pontoon_proto::pb::DESCRIPTORS)
@@ -143,10 +143,23 @@ pub fn services(server: &Server) -> anyhow::Result<Services> {
     })
 }
 
-/// Reports NOT_SERVING to health watchers when the member stops, and closes their streams, which would
-/// otherwise delay the shutdown.
-async fn report_shutdown_to_health(server: Server, mut health: HealthReporter) {
-    server.wait_stopping().await;
+/// Reports NOT_SERVING while the member is unavailable, and when it stops. Then it closes the streams of the
+/// watchers, which would otherwise delay the shutdown.
+async fn report_health(server: Server, mut health: HealthReporter) {
+    let follow_availability = async {
+        let member = server.replica().health();
+        loop {
+            member.wait_for(|state| state.unavailable.is_some()).await;
+            health.set_service_status("", ServingStatus::NotServing).await;
+            member.wait_for(|state| state.unavailable.is_none()).await;
+            health.set_service_status("", ServingStatus::Serving).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = server.wait_stopping() => {}
+        () = follow_availability => {}
+    }
     health.set_service_status("", ServingStatus::NotServing).await;
     health.clear_service_status("").await;
 }

@@ -1,7 +1,7 @@
 //! Enforces the request metadata `hasleader: true`.
 //!
 //! Such requests are rejected while this member has no leader. An open stream is closed once the leader has
-//! been lost for a while ([`Replica::wait_leader_lost`]), so that the client can continue on another member.
+//! been lost for a while ([`Leader::Lost`]), so that the client can continue on another member.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -13,6 +13,7 @@ use tower::{Layer, Service};
 
 use super::terminable_body::terminate_on;
 use super::{ResponseFuture, status};
+use crate::raft::leadership::Leader;
 use crate::raft::replica::Replica;
 
 static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -68,11 +69,14 @@ where
         if !requires_leader {
             return self.inner.call(request);
         }
-        if !self.replica.has_quorum_contact() {
+        if !self.replica.health().has_leader() {
             let refusal = status(Error::NoLeader).into_http();
             return Box::pin(std::future::ready(Ok(refusal)));
         }
-        let lost = self.replica.wait_leader_lost();
+        let lost = self
+            .replica
+            .health()
+            .wait_for(|state| state.leader == Leader::Lost);
         let lost = async move {
             lost.await;
             status(Error::NoLeader)

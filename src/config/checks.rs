@@ -47,7 +47,7 @@ impl Values {
             initial_cluster_token: self.get("initial-cluster-token").to_string(),
             initial_cluster_existing: self.get("initial-cluster-state") == "existing",
             founding_wait: match self.get("founding-wait") {
-                "" => 2 * self.duration("election-timeout"),
+                "" => 2 * self.duration("election-timeout").max(Duration::from_secs(1)),
                 _ => self.duration("founding-wait"),
             },
             join: self.list("join"),

@@ -179,7 +179,7 @@ pub const SETTINGS: &[Setting] = &[
         Millis,
         "",
         "How long to wait before bootstrapping a new cluster, in case this member lost its disk and already \
-         belongs to a running cluster; 0: don't wait [default: two election timeouts]",
+         belongs to a running cluster; 0: don't wait [default: two election timeouts, at least 2s]",
     ),
     served(
         "join",

@@ -77,12 +77,8 @@ impl Check {
                 is_learner.then(|| "this member is a learner".to_string())
             }
             Check::ReadReplica => {
-                let lag = || {
-                    server
-                        .replica()
-                        .is_lagging()
-                        .then_some("it lags behind the voters")
-                };
+                let is_lagging = server.replica().health().state().is_lagging;
+                let lag = || is_lagging.then_some("it lags behind the voters");
                 server.quota_guard().shortage().or_else(lag).map(str::to_string)
             }
             Check::SingleCluster => server.single_cluster().get()?.err(),
@@ -168,7 +164,7 @@ async fn run(server: &Server, kind: &'static str, checks: &[Check], query: &Quer
 async fn health(server: &Server, query: &Query) -> Response<Body> {
     let alarm = alarm(server, query);
     let leader = server.replica().status().leader;
-    let reason = match leader.filter(|_| server.replica().has_quorum_contact()) {
+    let reason = match leader.filter(|_| server.replica().health().has_leader()) {
         _ if alarm.is_some() => alarm,
         _ if query.is_set("serializable") => {
             local_read(server).map(|problem| format!("RANGE ERROR:{problem}"))

@@ -136,6 +136,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
                     "is superseded by a later term, {} after its last message",
                     format_ms(*silent_ms)
                 ),
+                LeaderLossReason::CannotCommit => "cannot commit: its entries reach no majority".to_string(),
                 LeaderLossReason::NoMajority => "has lost contact with the majority".to_string(),
                 LeaderLossReason::SteppedDown => "has stepped down".to_string(),
                 LeaderLossReason::Unknown => UNKNOWN.to_string(),
@@ -233,6 +234,7 @@ fn transfer_reason(reason: TransferReason) -> &'static str {
         TransferReason::Requested => "a client requested it",
         TransferReason::LowDisk => "this member's disk is nearly full",
         TransferReason::Stalled => "this member's log or apply loop is stalled",
+        TransferReason::CannotCommit => "this member's entries reach no majority",
         TransferReason::Connectivity => "the successor is connected to more voters",
         TransferReason::Slow => "this member is much slower than the others",
         TransferReason::PacketLoss => "this member loses packets",
@@ -248,7 +250,14 @@ pub fn describe_problem(problem: &Problem, names: &Names) -> String {
     let lag = format_ms(problem.lag_ms.unwrap_or(0));
     match problem.problem {
         ProblemKind::InboundBlocked => format!("{member} receives no connections from {peers} (inbound)"),
-        ProblemKind::OutboundBlocked => format!("{member} cannot connect to {peers} (outbound)"),
+        ProblemKind::OutboundBlocked => {
+            let why = problem.why.as_ref().map(|why| format!(": {why}"));
+            format!(
+                "{member} cannot connect to {peers} (outbound){}",
+                why.unwrap_or_default()
+            )
+        }
+        ProblemKind::CannotCommit => format!("{member} is the leader, but has committed nothing for {lag}"),
         ProblemKind::Partitioned => format!("{member} is partitioned from {peers} (both directions)"),
         ProblemKind::PacketLoss => format!("{member} loses packets on its links to {peers}"),
         ProblemKind::SlowLog => format!("{member} has a slow or hung disk: writes to its log wait for {lag}"),
@@ -399,6 +408,10 @@ pub fn explain(event: &Event) -> &'static str {
             LeaderLossReason::Superseded => {
                 "Once a member has voted in a later term, it no longer follows the leader of an earlier \
                  term."
+            }
+            LeaderLossReason::CannotCommit => {
+                "A network with a wrong MTU passes heartbeats but drops entries. The followers elect a leader \
+                 that can replicate."
             }
             LeaderLossReason::NoMajority => {
                 "A leader that cannot reach a majority cannot acknowledge requests: the other members may \

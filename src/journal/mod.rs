@@ -24,6 +24,8 @@
 //! read them, so they come from [`status`] in the CLI crate.
 
 mod descriptions;
+pub mod transitions;
+pub mod votes;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};

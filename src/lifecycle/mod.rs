@@ -31,7 +31,6 @@ mod wiring;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use futures::FutureExt;
@@ -57,6 +56,7 @@ use self::triggers::{ShutdownReason, ShutdownSignal, Signals};
 use crate::config::Config;
 use crate::journal::Event;
 use crate::journal::event::TransferReason;
+use crate::raft::leadership::Leader;
 use crate::raft::network::peer_metrics::MeteredService;
 use crate::raft::peer_service::PeerService;
 use crate::raft::replica::Replica;
@@ -68,9 +68,6 @@ use crate::server::member_status;
 use crate::server::members::addresses::{AdvertisedPeers, Exclusion, track_peers};
 use crate::server::resources::fd_limit;
 use crate::server::{Server, StartupStatus};
-
-/// Interval for polling for a leader before serving clients.
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Runs a member until it is stopped. Returns an error if the member fails.
 pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result<()> {
@@ -409,12 +406,11 @@ async fn prepare_to_serve(
     }
     // Clients do not resume a watch that ends with "no leader", so wait for a leader. Without a quorum, local
     // reads are still served.
-    let leader = async {
-        while !server.replica().has_quorum_contact() {
-            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-        }
-    };
-    let _ = tokio::time::timeout(2 * config.election_timeout, leader).await;
+    let replica = server.replica();
+    let leader = replica
+        .health()
+        .wait_for(|state| matches!(state.leader, Leader::Established(_)));
+    let _ = tokio::time::timeout(2 * replica.timing().patience(), leader).await;
     Ok(())
 }
 

@@ -16,8 +16,10 @@
 //! | [`proposals`] | proposes commands, locally or through the leader |
 //! | [`apply`] | applies committed entries to [`state`](crate::state), and persists the result in the background |
 //! | [`snapshot`] | snapshot files and the snapshot policy, which allow the log to be purged |
-//! | [`network`] | the client side of the RPCs between members; peer health |
+//! | [`network`] | the client side of the RPCs between members |
 //! | [`peer_service`] | the server side |
+//! | [`leadership`] | elections, leader placement and availability, as a state machine without I/O |
+//! | [`health`] | shares that machine, and publishes its state |
 //! | [`read_index`] | linearizable reads |
 //! | [`membership`] | membership changes, one at a time |
 //! | [`replica`] | opens and runs all of this: the handle that the server uses |
@@ -33,7 +35,9 @@ pub mod bootstrap_from_backup;
 pub mod entry;
 pub mod fatal_error;
 pub mod force_new_cluster;
+pub mod health;
 pub mod identity;
+pub mod leadership;
 pub mod log;
 pub mod membership;
 pub mod network;

@@ -76,7 +76,7 @@ impl PeerInfo {
             feature_level: self.feature_level,
             position: Some(replica.rollback().position()),
             original_url: String::new(),
-            lacks_quorum: !replica.has_quorum_contact(),
+            lacks_quorum: !replica.health().has_leader(),
             earlier_cluster_id: self.earlier_cluster_id.load(Ordering::SeqCst),
             expects_restore: self.expects_restore,
             is_leaving: self.is_leaving.load(Ordering::SeqCst),
@@ -270,11 +270,7 @@ impl Peer for PeerService {
         raft_request.leadership_transfer = request.leadership_transfer;
         // What is in the log before the vote reaches the disk before it.
         let last_before = self.replica.log().last_log_id()?;
-        let reply = if request.pre_vote {
-            self.replica.handle_pre_vote(&raft_request)?
-        } else {
-            self.replica.handle_vote(&raft_request).await?
-        };
+        let reply = self.replica.handle_vote(&raft_request, request.pre_vote).await?;
         self.replica
             .peers()
             .record_vote_response(&raft_request, request.pre_vote, &reply);

@@ -6,7 +6,7 @@
 //!   entry. If it then loses power and resumes leading its old term, it assigns the same log id twice, and
 //!   members diverge.
 //! * openraft never starts an election itself, and its leader lease is bypassed.
-//!   [`Replica`](super::replica::Replica) runs the timer and the pre-vote, using health information that
+//!   [`leadership`](super::leadership) runs the timer and the pre-vote, using health information that
 //!   openraft lacks.
 //! * Reads do not rely on a leader lease (which is unrelated to client leases). A restarted voter has no
 //!   record of the lease that it granted, and after a crash of the leader the voters do not wait for it to
@@ -28,21 +28,28 @@ pub struct Timing {
 }
 
 impl Timing {
+    /// The unit of all limits that judge a member as slow, or that time out a request. It is the election
+    /// timeout, but at least a second: a shorter timeout detects silence sooner, and must not turn a busy
+    /// member into an unhealthy one.
+    pub fn patience(&self) -> Duration {
+        self.election.max(Duration::from_secs(1))
+    }
+
     /// How long a peer may send nothing while requests are in flight, before its append stream is replaced.
     pub fn stream_idle(&self) -> Duration {
-        (2 * self.election).max(Duration::from_secs(2))
+        2 * self.patience()
     }
 
     /// How long a peer may be silent before its link counts as down.
     pub fn link_timeout(&self) -> Duration {
-        self.election / 2
+        self.patience() / 2
     }
 
     /// openraft's settings.
     pub fn config(&self) -> Result<openraft::Config, openraft::ConfigError> {
         // With openraft's elections disabled, this only limits vote requests and leadership transfers, which
         // wait for several syncs.
-        let request_timeout = 5 * self.election.as_millis() as u64;
+        let request_timeout = 5 * self.patience().as_millis() as u64;
         openraft::Config {
             cluster_name: "pontoon".to_string(),
             heartbeat_interval: self.heartbeat.as_millis() as u64,

@@ -10,6 +10,7 @@ use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::peer;
 use prost::Message;
+use tokio::time::Instant;
 
 use crate::journal::Id;
 use crate::journal::status::member::{DescribedProblem, LinkStatus, MemberStatus, TailEntry};
@@ -36,16 +37,20 @@ impl ReportStatus for Replica {
         let progress = self.progress();
         let counters = self.metrics();
         let reader = self.reader();
+        let (health, now) = (self.health().state(), Instant::now());
+        let age_ms = |at: Instant| (now - at).as_millis() as u64;
         let link = |(id, exchange): (&u64, &Arc<PeerTraffic>)| {
             let rtt = exchange.last_round_trip();
-            let link = self.peers().link(*id);
-            let report = self.health().link(*id).unwrap_or_default();
+            let link = self
+                .health()
+                .link(*id, |link| (link.status, link.report(*id, now)));
+            let (status, report) = link.unwrap_or_default();
             let status = LinkStatus {
                 inbound: report.inbound,
                 loss_percent: report.loss_percent,
-                up: link.map(|link| link.is_up),
+                up: status.map(|(is_up, _)| is_up),
                 rtt_us: rtt.map(|rtt| rtt.as_micros() as u64),
-                since: link.map(|link| link.since),
+                since: status.map(|(_, since)| counters.journal.now().saturating_sub(age_ms(since))),
             };
             (Id(*id), status)
         };
@@ -64,10 +69,8 @@ impl ReportStatus for Replica {
             role: progress.role,
             term: progress.term,
             voted_for: progress.voted_for,
-            leader: status.leader.filter(|_| self.has_quorum_contact()).map(Id),
-            silence_ms: self
-                .since_last_contact()
-                .map(|silence| silence.as_millis() as u64),
+            leader: status.leader.filter(|_| self.health().has_leader()).map(Id),
+            silence_ms: health.contact_at.map(age_ms),
             first: progress.first,
             last: progress.last,
             committed: status.committed,
@@ -85,9 +88,9 @@ impl ReportStatus for Replica {
                 .iter()
                 .map(|alarm| alarm.alarm().as_str_name().to_string())
                 .collect(),
-            problems: self.health().problems().into_iter().map(describe).collect(),
-            unavailable: self.health().unavailable().map(String::from),
-            leader_priority: self.health().priority(),
+            problems: health.problems.into_iter().map(describe).collect(),
+            unavailable: health.unavailable.map(String::from),
+            leader_priority: self.leader_priority(),
             repair: counters.repair.get().cloned(),
             resources: self.resources(),
         }

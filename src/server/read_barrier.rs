@@ -16,7 +16,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::metrics::Metrics;
-use crate::raft::replica::{Interrupted, LeaderBackoff, Replica};
+use crate::raft::health::Interrupted;
+use crate::raft::replica::{LeaderBackoff, Replica};
 use crate::tasks::batch::gather;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 use crate::traces::{Phase, phase_at};
@@ -126,7 +127,7 @@ async fn fetch_read_index(replica: &Replica) -> Option<u64> {
         if is_injected(InjectedBug::ReadFromFollower) {
             return Some(0);
         }
-        let limit = replica.timing().election;
+        let limit = replica.timing().patience();
         replica
             .request_read_index(leader.node_id, &node, limit)
             .await

@@ -357,12 +357,11 @@ impl World {
         let is_settled = |member: &Member| {
             member.replica().is_some_and(|replica| {
                 let membership = replica.membership_status();
-                let me = replica.identity().member_id();
-                let is_stable =
-                    |id: &u64| *id == me || replica.health().link(*id).is_some_and(|link| link.is_stable);
+                let links = replica.health().report().links;
                 (membership.nodes.len(), membership.voters.len()) == (members, voters)
                     && !membership.is_joint
-                    && membership.nodes.keys().all(is_stable)
+                    && links.len() >= voters - 1
+                    && links.iter().all(|link| link.is_stable)
             })
         };
         while !(self.pending_actions.is_empty()

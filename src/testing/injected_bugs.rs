@@ -64,6 +64,8 @@ pub enum InjectedBug {
     LogPurgedInTransit,
     /// A degraded leader does not transfer leadership to a healthier voter.
     SickLeaderStays,
+    /// Leadership moves whenever another voter is better placed.
+    MovesWithoutBackoff,
     /// A member stamps versions with the time at which it decodes the command, not the time in the command.
     StampFromOwnClock,
 }
@@ -97,7 +99,7 @@ mod inject {
     }
 
     impl InjectedBug {
-        pub const ALL: [InjectedBug; 27] = [
+        pub const ALL: [InjectedBug; 28] = [
             InjectedBug::LeaderRestore,
             InjectedBug::ReadWithoutQuorum,
             InjectedBug::ReadFromFollower,
@@ -124,6 +126,7 @@ mod inject {
             InjectedBug::UnusedStateLeaks,
             InjectedBug::LogPurgedInTransit,
             InjectedBug::SickLeaderStays,
+            InjectedBug::MovesWithoutBackoff,
             InjectedBug::StampFromOwnClock,
         ];
     }

@@ -268,6 +268,11 @@ impl Cluster {
         self.members[member].proxy.set(link);
     }
 
+    /// The number of open connections to a member's peer port.
+    pub fn peer_connections(&self, member: usize) -> usize {
+        self.members[member].proxy.connections()
+    }
+
     /// Waits for a member's process to exit on its own.
     pub async fn ends(&mut self, member: usize) -> ExitStatus {
         let mut child = self.members[member]

@@ -4,6 +4,7 @@
 //! member opens. Cutting it therefore creates an asymmetric partition in which the member can send but not
 //! receive, which is the hardest kind for elections.
 
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,12 +26,20 @@ pub enum Link {
     Hold,
     /// Forwards all traffic after this delay.
     Late(Duration),
+    /// Rejects new connections, as without DNS. Open ones work.
+    RefuseNew,
+    /// Holds the connections that are open, as TCP's backoff does after a partition. New ones work.
+    HoldOld,
+    /// Holds a connection from its first packet of more than 1,400 bytes.
+    SmallMtu,
 }
 
 /// A running proxy. It stops when dropped.
 pub struct Proxy {
     port: u16,
     link: watch::Sender<Link>,
+    /// The accept loop and each connection hold a reference.
+    connections: Weak<()>,
     task: JoinHandle<()>,
 }
 
@@ -42,18 +51,34 @@ impl Proxy {
         listener.set_nonblocking(true).unwrap();
         let listener = TcpListener::from_std(listener).unwrap();
         let (link, state) = watch::channel(Link::Up);
+        let counted = Arc::new(());
+        let connections = Arc::downgrade(&counted);
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                if *state.borrow() != Link::Cut {
-                    tokio::spawn(forward(client, target, state.clone()));
+                if !matches!(*state.borrow(), Link::Cut | Link::RefuseNew) {
+                    let (forwarding, counted) = (forward(client, target, state.clone()), counted.clone());
+                    tokio::spawn(async move {
+                        forwarding.await;
+                        drop(counted);
+                    });
                 }
             }
         });
-        Proxy { port, link, task }
+        Proxy {
+            port,
+            link,
+            connections,
+            task,
+        }
     }
 
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// The number of open connections.
+    pub fn connections(&self) -> usize {
+        self.connections.strong_count() - 1
     }
 
     /// Sets the behavior for current and future connections.
@@ -92,6 +117,7 @@ async fn pump(
 ) {
     let (sent, mut in_flight) = mpsc::channel::<(Instant, Vec<u8>)>(64);
     let delays = state.clone();
+    let is_old = *state.borrow() != Link::HoldOld;
     let read = async move {
         let mut buffer = vec![0; 64 << 10];
         while let Ok(count @ 1..) = from.read(&mut buffer).await {
@@ -108,9 +134,13 @@ async fn pump(
     let write = async move {
         while let Some((due, bytes)) = in_flight.recv().await {
             tokio::time::sleep_until(due).await;
-            if state.wait_for(|link| *link != Link::Hold).await.is_err()
-                || to.write_all(&bytes).await.is_err()
-            {
+            let passes = |link: &Link| match link {
+                Link::Hold => false,
+                Link::HoldOld => !is_old,
+                Link::SmallMtu => bytes.len() <= 1400,
+                _ => true,
+            };
+            if state.wait_for(passes).await.is_err() || to.write_all(&bytes).await.is_err() {
                 return;
             }
         }

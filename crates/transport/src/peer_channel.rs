@@ -23,6 +23,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
 use tokio::time::timeout;
 use tonic::body::Body;
 use tonic::{ConnectError, Status};
@@ -32,8 +33,6 @@ use super::address::Address;
 use super::tls::ClientTls;
 use super::{ConnectionTask, InlineExecutor, defer_flushes, tls};
 
-/// How long a connection attempt may take.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// An idle connection is pinged at this interval, and closed if no response arrives within another interval.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// The flow-control window of a stream, in bytes. The connection's window is twice as large.
@@ -41,7 +40,14 @@ const WINDOW: u32 = 8 << 20;
 
 type RequestSender = http2::SendRequest<Body>;
 /// The result of a connection attempt, shared by all requests.
-type SharedConnect = Shared<BoxFuture<'static, Result<RequestSender, Arc<io::Error>>>>;
+type SharedConnect = Shared<BoxFuture<'static, Result<Connection, Arc<io::Error>>>>;
+
+#[derive(Clone)]
+struct Connection {
+    requests: RequestSender,
+    /// The task that drives it.
+    task: AbortHandle,
+}
 
 /// A channel to one URL. Cheap to clone.
 #[derive(Clone)]
@@ -50,6 +56,7 @@ pub struct PeerChannel(Arc<Inner>);
 struct Inner {
     address: Address,
     tls: Option<Arc<ClientTls>>,
+    connect_timeout: Duration,
     /// The runtime that drives the connection, regardless of where requests are sent from.
     runtime: Handle,
     current: Mutex<Option<SharedConnect>>,
@@ -57,13 +64,44 @@ struct Inner {
 
 impl PeerChannel {
     /// Creates a channel without connecting it. `tls` is required for `https://`.
-    pub fn new(url: &str, tls: Option<Arc<ClientTls>>, runtime: Handle) -> io::Result<PeerChannel> {
+    pub fn new(
+        url: &str,
+        tls: Option<Arc<ClientTls>>,
+        connect_timeout: Duration,
+        runtime: Handle,
+    ) -> io::Result<PeerChannel> {
         Ok(PeerChannel(Arc::new(Inner {
             address: Address::parse(url)?,
             tls,
+            connect_timeout,
             runtime,
             current: Mutex::default(),
         })))
+    }
+
+    /// A channel to the same address, with a connection of its own.
+    pub fn duplicate(&self) -> PeerChannel {
+        PeerChannel(Arc::new(Inner {
+            address: self.0.address.clone(),
+            tls: self.0.tls.clone(),
+            connect_timeout: self.0.connect_timeout,
+            runtime: self.0.runtime.clone(),
+            current: Mutex::default(),
+        }))
+    }
+
+    /// Whether the channel has a connection.
+    pub fn is_open(&self) -> bool {
+        let current = self.0.current.lock().unwrap_or_else(PoisonError::into_inner);
+        (current.as_ref()).is_some_and(|attempt| attempt.peek().is_some() && is_usable(attempt))
+    }
+
+    /// Closes the connection. Its requests fail, and the next request opens a new one.
+    pub fn close(&self) {
+        let mut current = self.0.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(Ok(connection)) = current.take().as_ref().and_then(Shared::peek) {
+            connection.task.abort();
+        }
     }
 
     /// The scheme and authority that requests on this channel must have.
@@ -77,10 +115,11 @@ impl PeerChannel {
         if let Some(attempt) = current.as_ref().filter(|attempt| is_usable(attempt)) {
             return attempt.clone();
         }
-        let attempt = self
-            .0
-            .runtime
-            .spawn(connect(self.0.address.clone(), self.0.tls.clone()));
+        let attempt = self.0.runtime.spawn(connect(
+            self.0.address.clone(),
+            self.0.tls.clone(),
+            self.0.connect_timeout,
+        ));
         let attempt =
             attempt.map(|result| result.unwrap_or_else(|_| Err(Arc::new(io::ErrorKind::Interrupted.into()))));
         current.insert(attempt.boxed().shared()).clone()
@@ -90,7 +129,7 @@ impl PeerChannel {
 /// Whether an attempt is still running, or its connection is open.
 fn is_usable(attempt: &SharedConnect) -> bool {
     match attempt.peek() {
-        Some(Ok(requests)) => !requests.is_closed(),
+        Some(Ok(connection)) => !connection.requests.is_closed(),
         Some(Err(_)) => false,
         None => true,
     }
@@ -109,7 +148,7 @@ impl Service<Request<Body>> for PeerChannel {
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let attempt = self.connection();
         Box::pin(async move {
-            let mut requests = attempt.await.map_err(connect_error)?;
+            let mut requests = attempt.await.map_err(connect_error)?.requests;
             let response = requests.send_request(request).await;
             response.map_err(|error| Status::from_error(Box::new(error)))
         })
@@ -122,15 +161,20 @@ fn connect_error(error: Arc<io::Error>) -> Status {
 }
 
 /// Connects, and spawns the task that drives the connection.
-async fn connect(address: Address, tls: Option<Arc<ClientTls>>) -> Result<RequestSender, Arc<io::Error>> {
-    let result = timeout(CONNECT_TIMEOUT, dial(address.clone(), tls)).await;
+async fn connect(
+    address: Address,
+    tls: Option<Arc<ClientTls>>,
+    limit: Duration,
+) -> Result<Connection, Arc<io::Error>> {
+    let result = timeout(limit, dial(address.clone(), tls)).await;
     let (requests, connection) = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?;
-    tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(peer = %address, %error, "a peer connection failed");
         }
     });
-    Ok(requests)
+    let task = task.abort_handle();
+    Ok(Connection { requests, task })
 }
 
 async fn dial(
@@ -176,7 +220,7 @@ mod tests {
 
     fn channel_at(listener: &TcpListener) -> PeerChannel {
         let address = listener.local_addr().unwrap();
-        PeerChannel::new(&format!("http://{address}"), None, Handle::current()).unwrap()
+        PeerChannel::new(&format!("http://{address}"), None, TIMEOUT, Handle::current()).unwrap()
     }
 
     async fn listener() -> TcpListener {
@@ -236,6 +280,25 @@ mod tests {
         let served = tokio::spawn(async move { serve(&listener, 1).await });
         assert!(send(channel).await.is_ok(), "the channel did not reconnect");
         served.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn close_fails_waiting_requests_and_spares_a_duplicate() {
+        let listener = listener().await;
+        let channel = channel_at(&listener);
+        let waiting = tokio::spawn(send(channel.clone()));
+        let (stream, _) = listener.accept().await.unwrap();
+        let mut silent = h2::server::handshake(stream).await.unwrap();
+        let _request = silent.accept().await.unwrap().unwrap();
+        let duplicate = channel.duplicate();
+        assert!(channel.is_open() && !duplicate.is_open());
+        tokio::spawn(async move { serve(&listener, 2).await });
+        send(duplicate.clone()).await.unwrap();
+
+        channel.close();
+        assert!(!is_connect_error(&waiting.await.unwrap().unwrap_err()));
+        assert!(!channel.is_open());
+        send(duplicate).await.unwrap();
     }
 
     #[tokio::test]

@@ -39,7 +39,8 @@ pub fn respond(server: &Server, options: &HttpOptions, compress: bool) -> Respon
     raft::write(&mut page, server);
     store::write(&mut page, server);
     disk::write(&mut page, metrics);
-    network::write(&mut page, server.member_id(), metrics);
+    let is_probed = |id| server.replica().health().link(id, |_| ()).is_some();
+    network::write(&mut page, server.member_id(), metrics, is_probed);
     requests::write(&mut page, metrics);
     process::write(&mut page, server, options);
     let compressed = compress.then(|| gzip(page.0.as_bytes())).and_then(Result::ok);

@@ -86,7 +86,7 @@ const PAIRS: [Pair; 3] = [
         |_| 1,
     ),
     (
-        "etcd_network_active_peers",
+        ACTIVE_PEERS,
         "gauge",
         "Whether the peer responded to the last probe.",
         |exchange| u64::from(exchange.is_responding()),
@@ -128,17 +128,21 @@ const DURATIONS: [Durations; 3] = [
     ),
 ];
 
+const ACTIVE_PEERS: &str = "etcd_network_active_peers";
+
 /// Another member.
 struct Peer {
     id: String,
+    is_probed: bool,
     exchange: Arc<PeerTraffic>,
 }
 
-/// Writes the metrics of the member `me`.
-pub fn write(page: &mut MetricsText, me: u64, metrics: &Metrics) {
+/// Writes the metrics of the member `me`. Two read replicas do not probe each other, and would look inactive.
+pub fn write(page: &mut MetricsText, me: u64, metrics: &Metrics, is_probed: impl Fn(u64) -> bool) {
     let all = metrics.peer_traffic.all();
     let other = |(id, exchange): (&u64, &Arc<PeerTraffic>)| Peer {
         id: format!("{id:x}"),
+        is_probed: is_probed(*id),
         exchange: exchange.clone(),
     };
     let others: Vec<Peer> = all.iter().map(other).collect();
@@ -151,7 +155,10 @@ pub fn write(page: &mut MetricsText, me: u64, metrics: &Metrics) {
     let me = format!("{me:x}");
     for (name, kind, help, value) in PAIRS {
         page.head(kind, name, help);
-        for other in &others {
+        for other in others
+            .iter()
+            .filter(|other| other.is_probed || name != ACTIVE_PEERS)
+        {
             let labels = [("Local", me.as_str()), ("Remote", &other.id)];
             page.sample(name, &labels, value(&other.exchange));
         }
@@ -174,12 +181,13 @@ mod tests {
     #[test]
     fn peer_labels_are_hex_ids() {
         let metrics = Metrics::default();
-        metrics.peer_traffic.set_peers(&BTreeSet::from([0xab]));
+        metrics.peer_traffic.set_peers(&BTreeSet::from([0xab, 0xef]));
         let exchange = metrics.peer_traffic.peer(0xab).unwrap();
         exchange.sent_bytes.add(7);
         exchange.record_probe(Some(Duration::from_millis(1)));
         let mut page = MetricsText(String::new());
-        write(&mut page, 0xcd, &metrics);
+        write(&mut page, 0xcd, &metrics, |id| id == 0xab);
+        assert!(!page.0.contains("active_peers{Local=\"cd\",Remote=\"ef\"}"));
         for sample in [
             "etcd_network_peer_sent_bytes_total{To=\"ab\"} 7\n",
             "etcd_network_peer_received_bytes_total{From=\"ab\"} 0\n",

@@ -9,7 +9,7 @@ pub fn write(page: &mut MetricsText, server: &Server) {
     let metrics = server.metrics();
     // openraft keeps reporting a lost leader, and a leader without followers reports itself. etcd reports no
     // leader in both cases.
-    let leader = status.leader.filter(|_| server.replica().has_quorum_contact());
+    let leader = status.leader.filter(|_| server.replica().health().has_leader());
     let is_leader = leader == Some(server.member_id());
     page.gauge(
         "etcd_server_has_leader",

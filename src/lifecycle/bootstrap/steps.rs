@@ -138,7 +138,7 @@ pub async fn own_data(replica: &Replica, has_restored_state: bool) -> Data {
     }
     Data::Member {
         cluster,
-        has_quorum: replica.has_quorum_contact(),
+        has_quorum: replica.health().has_leader(),
     }
 }
 
@@ -163,7 +163,7 @@ fn remember_clusters(config: &BootstrapConfig, survey: &Survey) {
 /// Describes the wait of a member that has a cluster id but not its final role yet.
 pub(super) async fn describe_wait(replica: &Replica, config: &BootstrapConfig) -> String {
     let cluster_id = replica.identity().cluster_id();
-    if replica.has_quorum_contact() {
+    if replica.health().has_leader() {
         format!("catching up with cluster {cluster_id:x}")
     } else if replica.is_initialized().await {
         format!("waiting for the leader of cluster {cluster_id:x}")

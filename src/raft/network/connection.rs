@@ -35,12 +35,16 @@ use super::peer_metrics::MeteredClient;
 use super::{ChannelKind, Peers, with_timeout};
 use crate::journal::{Event, Id};
 use crate::raft::entry::{from_wire_log_id, from_wire_vote, to_wire_log_id, to_wire_vote};
+use crate::raft::leadership::Link;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::SnapshotFile;
-use crate::raft::{LogId, Node, Snapshot, Types, Vote};
+use crate::raft::{Node, Snapshot, Types, Vote};
 
 /// Initial and maximum backoff after a failed snapshot transfer, which must be restarted from the beginning.
 const SNAPSHOT_BACKOFF: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(3)];
+
+/// How long a snapshot waits for an unreachable peer, which may only be very slow.
+const MAX_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 
 /// One kind of connection to one peer.
 pub struct PeerConnection {
@@ -88,9 +92,11 @@ impl PeerConnection {
         let chunks = chunks.map_err(|error| Status::internal(error.to_string()))?;
         let upto = snapshot.meta.last_log_id.map_or(0, |log_id| log_id.index);
         let transit = self.peers.begin_transit(self.target, upto);
-        if !self.peers.health.responds_to_heartbeats(self.target) {
+        let health = self.peers.health();
+        if health.link(self.target, Link::is_down) == Some(true) {
             tracing::info!(to = %self.node.name, "delayed a snapshot for an unreachable member");
-            self.peers.health.wait_for_heartbeat(self.target).await;
+            let responds = health.wait_for_link(self.target, |link| !link.is_down());
+            let _ = timeout(MAX_SNAPSHOT_DELAY, responds).await;
         }
         let began = Instant::now();
         let bytes = snapshot.snapshot.size();
@@ -158,8 +164,7 @@ impl NetStreamAppend<Types> for PeerConnection {
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures::stream::empty()) as BoxStream<'s, _>);
             };
-            let is_in_log = |id: LogId| self.log.log_id_at(id.index).is_ok_and(|found| found == Some(id));
-            if let Some(matched) = self.peers.voter_logs.skip(self.target, &first, is_in_log) {
+            if let Some(matched) = self.peers.voter_logs.skip(self.target, &first) {
                 return Ok(Box::pin(futures::stream::iter([Ok(Ok(Some(matched)))])) as BoxStream<'s, _>);
             }
             let has_upto = first.prev_log_id.map_or(0, |prev| prev.index);
@@ -219,15 +224,14 @@ fn end_with_session<S: Stream + Unpin>(
     })
 }
 
-/// Sends one heartbeat, and records whether it was answered within an election timeout.
+/// Sends one heartbeat.
 async fn send_heartbeat(
     peers: Arc<Peers>,
     target: u64,
     client: Result<PeerClient<MeteredClient>, Status>,
     message: peer::AppendRequest,
 ) -> Result<StreamAppendResult<Types>, Status> {
-    let sent_at = Instant::now();
-    let exchange = async { with_timeout(peers.timing.election, client?.heartbeat(message)).await };
+    let exchange = async { with_timeout(peers.timing.patience(), client?.heartbeat(message)).await };
     let reply = exchange
         .await
         .inspect(|reply| peers.record_position(target, reply.position));
@@ -235,8 +239,6 @@ async fn send_heartbeat(
     if response.is_err() {
         peers.metrics.heartbeats_failed.increment();
     }
-    peers.health.record_heartbeat(target, response.is_ok());
-    peers.record_response(target, sent_at, response.as_ref().map(|_| ()));
     response
 }
 

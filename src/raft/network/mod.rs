@@ -9,8 +9,7 @@
 //! | `connection` | openraft's calls to one peer, as gRPC requests |
 //! | `heartbeats` | heartbeats that tolerate long round trips |
 //! | `peers` | addresses and connections of all peers |
-//! | [`peer_health`] | which peers respond |
-//! | `vote_events` | elections in the journal |
+//! | `votes` | vote requests, and their results for the journal |
 //! | `voter_logs` | shortens a new leader's search for the end of each log |
 //! | [`peer_metrics`] | bytes and failures per peer |
 //! | [`append_coalescing`] | fewer messages to followers |
@@ -20,11 +19,10 @@
 pub mod append_coalescing;
 mod connection;
 mod heartbeats;
-pub mod peer_health;
 pub mod peer_metrics;
 mod peers;
-mod vote_events;
 mod voter_logs;
+mod votes;
 
 use std::sync::Arc;
 

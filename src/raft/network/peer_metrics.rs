@@ -1,7 +1,7 @@
 //! Counts traffic between members: bytes in each direction and failed requests, per peer.
 //!
 //! A header identifies the sender of a request. Bodies are wrapped, and counting costs one addition per
-//! frame.
+//! frame. Each frame of a response is also evidence that the link works ([`Health`]).
 
 use std::future::Future;
 use std::pin::Pin;
@@ -18,6 +18,8 @@ use tower::Service;
 
 use crate::metrics::peer_traffic::PeerTraffic;
 use crate::metrics::{Counter, Metrics};
+use crate::raft::health::Health;
+use crate::raft::leadership::{Event, LinkEvent};
 
 /// The header with the sender's member id, in hex.
 const FROM: HeaderName = HeaderName::from_static("pontoon-from");
@@ -66,13 +68,13 @@ impl PeerMetrics {
 pub struct MeteredClient {
     channel: PeerChannel,
     from: HeaderValue,
-    to: Option<PeerMetrics>,
+    to: Option<(PeerMetrics, Arc<Health>)>,
 }
 
 impl MeteredClient {
     /// `from` is the value of the sender header. `to` is the peer, or `None` if the member at the address is
     /// unknown.
-    pub fn new(channel: PeerChannel, from: HeaderValue, to: Option<PeerMetrics>) -> Self {
+    pub fn new(channel: PeerChannel, from: HeaderValue, to: Option<(PeerMetrics, Arc<Health>)>) -> Self {
         MeteredClient { channel, from, to }
     }
 }
@@ -88,7 +90,7 @@ impl Service<Request<Body>> for MeteredClient {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         request.headers_mut().insert(FROM, self.from.clone());
-        let mut peer = self.to.clone();
+        let (mut peer, health) = self.to.clone().unzip();
         let metered = |body| Body::new(MeteredBody::new(body, peer.clone(), SENT));
         let response = self.channel.call(request.map(metered));
         Box::pin(async move {
@@ -96,7 +98,10 @@ impl Service<Request<Body>> for MeteredClient {
             if let (Err(_), Some(exchange)) = (&response, peer.as_mut().and_then(PeerMetrics::exchange)) {
                 exchange.sent_failures.increment();
             }
-            Ok(response?.map(|body| MeteredBody::new(body, peer, RESPONSE_RECEIVED)))
+            Ok(response?.map(|body| MeteredBody {
+                health,
+                ..MeteredBody::new(body, peer, RESPONSE_RECEIVED)
+            }))
         })
     }
 }
@@ -168,11 +173,18 @@ pub struct MeteredBody<B> {
     body: B,
     peer: Option<PeerMetrics>,
     kind: Kind,
+    /// Set for a response from a member.
+    health: Option<Arc<Health>>,
 }
 
 impl<B> MeteredBody<B> {
     fn new(body: B, peer: Option<PeerMetrics>, kind: Kind) -> Self {
-        MeteredBody { body, peer, kind }
+        MeteredBody {
+            body,
+            peer,
+            kind,
+            health: None,
+        }
     }
 }
 
@@ -189,6 +201,12 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let kind = self.kind;
+        // A refusal, such as that of another member at this address, has no data.
+        if let (Some(health), Some(peer), Some(Ok(frame))) = (&self.health, &self.peer, &frame)
+            && frame.is_data()
+        {
+            health.handle(Event::Link(peer.id, LinkEvent::Response));
+        }
         if let (Some(exchange), Some(frame)) = (self.peer.as_mut().and_then(PeerMetrics::exchange), &frame) {
             match frame {
                 Ok(frame) => {

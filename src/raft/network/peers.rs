@@ -1,9 +1,9 @@
 //! Addresses of the other members, and the connections to them.
 //!
-//! A connection is made on first use and kept. Host names are resolved on every connection attempt, so a
-//! member whose IP address changed is found again. A member whose URL changed is found through
-//! [`Peers::set_addresses`]: every call looks up the current URL. If a member has several URLs and one can't
-//! be reached, the next call uses the next.
+//! A connection is made on first use, or in advance by the probe task, and kept. Host names are resolved on
+//! every connection attempt, so a member whose IP address changed is found again. A member whose URL changed
+//! is found through [`Peers::set_addresses`]: every call looks up the current URL. If a member has several
+//! URLs and one can't be reached, the next call uses the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -12,32 +12,32 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use http::HeaderValue;
-use openraft::raft::{VoteRequest, VoteResponse};
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
 use pontoon_transport::peer_channel::PeerChannel;
 use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::Status;
 
-use super::peer_health::{Link, PeerHealth};
 use super::peer_metrics;
 use super::peer_metrics::{MeteredClient, PeerMetrics};
-use super::vote_events::VoteEventRecorder;
 use super::voter_logs::VoterLogs;
-use super::wire_vote;
+use crate::journal::votes::VoteEvents;
 use crate::metrics::Metrics;
-use crate::raft::entry::{from_wire_log_id, to_wire_log_id, to_wire_vote};
+use crate::raft::health::Health;
 use crate::raft::identity::Identity;
 use crate::raft::log::purge::Purge;
 use crate::raft::rollback::PeerPositions;
-use crate::raft::{Node, Role, Timing, Types};
+use crate::raft::{Node, Role, Timing};
 
 /// The largest message between members: one read of the log (1 MiB) or an entry with the largest request fits
 /// easily.
 pub const MAX_MESSAGE: usize = 64 << 20;
+
+/// A longer attempt would wait out TCP's backoff after a partition has healed.
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The purpose of a connection. Each kind has its own connection, to avoid head-of-line blocking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,8 +58,8 @@ pub struct Peers {
     /// This member's id in request headers.
     sender: HeaderValue,
     pub(super) metrics: Arc<Metrics>,
-    pub(super) health: PeerHealth,
-    pub(super) vote_events: VoteEventRecorder,
+    health: Arc<Health>,
+    pub(super) vote_events: VoteEvents,
     pub(super) voter_logs: VoterLogs,
     positions: PeerPositions,
     /// See [`Peers::set_voter`].
@@ -96,10 +96,10 @@ impl Peers {
     ) -> Self {
         Peers {
             sender: peer_metrics::sender_header(identity.member_id()),
+            health: Arc::new(Health::new(identity.member_id(), timing)),
             identity,
             metrics,
-            health: PeerHealth::default(),
-            vote_events: VoteEventRecorder::default(),
+            vote_events: VoteEvents::default(),
             voter_logs: VoterLogs::default(),
             positions: PeerPositions::default(),
             is_voter: AtomicBool::new(false),
@@ -127,10 +127,14 @@ impl Peers {
         self
     }
 
-    /// Sets the current peers, and drops the counters and health state of all others.
+    /// Receives every response of a peer.
+    pub fn health(&self) -> &Health {
+        &self.health
+    }
+
+    /// Sets the current peers, and drops the counters and positions of all others.
     pub fn retain_members(&self, ids: &BTreeSet<u64>) {
         self.metrics.peer_traffic.set_peers(ids);
-        self.health.retain(ids);
         self.positions.retain(ids);
     }
 
@@ -149,13 +153,6 @@ impl Peers {
     /// outdated membership.
     pub fn set_voter(&self, is_voter: bool) {
         self.is_voter.store(is_voter, Ordering::Relaxed);
-    }
-
-    /// Records whether the member `id` responded to a request.
-    pub fn record_response(&self, id: u64, sent_at: Instant, response: Result<(), &Status>) {
-        let max_silence = self.timing.link_timeout();
-        self.health
-            .record_response(&self.metrics.journal, id, sent_at, max_silence, response);
     }
 
     /// Members that lack the last entry of a purge get a snapshot instead of the entries, because openraft
@@ -194,66 +191,6 @@ impl Peers {
             .collect()
     }
 
-    /// Whether the member `id` responded to the last heartbeat.
-    pub fn responds_to_heartbeats(&self, id: u64) -> bool {
-        self.health.responds_to_heartbeats(id)
-    }
-
-    /// Whether the member `id` responds, and since when, if that is known.
-    pub fn link(&self, id: u64) -> Option<Link> {
-        self.health.link(id)
-    }
-
-    /// Sends a vote or pre-vote request to member `id`, and journals the result.
-    pub async fn request_vote(
-        &self,
-        id: u64,
-        node: &Node,
-        request: &VoteRequest<Types>,
-        pre_vote: bool,
-        limit: Duration,
-    ) -> Result<VoteResponse<Types>, Status> {
-        let journal = &self.metrics.journal;
-        self.vote_events.record_campaign(journal, request, pre_vote);
-        let began = Instant::now();
-        let message = peer::VoteRequest {
-            target: Some(self.target(id)),
-            vote: Some(to_wire_vote(&request.vote)),
-            last: request.last_log_id.as_ref().map(to_wire_log_id),
-            pre_vote,
-            leadership_transfer: request.leadership_transfer,
-        };
-        let exchange = async {
-            let mut client = self.client(id, node, ChannelKind::Control)?;
-            let reply = with_timeout(limit, client.vote(message)).await?;
-            self.record_position(id, reply.position);
-            if let Some(last) = reply.last.filter(|_| reply.last_is_durable) {
-                self.voter_logs
-                    .record(id, request.vote.leader_id, from_wire_log_id(last));
-            }
-            Ok(VoteResponse::new(
-                wire_vote(reply.vote)?,
-                reply.last.map(from_wire_log_id),
-                reply.granted,
-            ))
-        };
-        let response = exchange.await;
-        self.vote_events
-            .record_response(journal, id, request, pre_vote, response.as_ref(), began.elapsed());
-        response
-    }
-
-    /// Records the response to a candidate.
-    pub fn record_vote_response(
-        &self,
-        request: &VoteRequest<Types>,
-        pre_vote: bool,
-        response: &VoteResponse<Types>,
-    ) {
-        self.vote_events
-            .record_request(&self.metrics.journal, request, pre_vote, response);
-    }
-
     /// Sets the URLs of a member.
     pub fn set_addresses(&self, member_id: u64, urls: &[String]) {
         let mut addresses = self.addresses.write().unwrap_or_else(PoisonError::into_inner);
@@ -265,16 +202,18 @@ impl Peers {
             urls: urls.to_vec(),
             in_use: 0,
         };
-        if addresses.insert(member_id, address).is_some() {
-            tracing::info!(
-                member = format!("{member_id:x}"),
-                urls = urls.join(","),
-                "the peer URLs of a member changed"
-            );
-        }
-        // Close connections to URLs that no member uses any more.
+        let Some(old) = addresses.insert(member_id, address) else {
+            return;
+        };
+        tracing::info!(
+            member = format!("{member_id:x}"),
+            urls = urls.join(","),
+            "the peer URLs of a member changed"
+        );
+        // Close the connections to its old URLs, unless a member uses them.
+        let is_used = |url: &String| addresses.values().any(|address| address.urls.contains(url));
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        channels.retain(|(url, _), _| addresses.values().any(|address| address.urls.contains(url)));
+        channels.retain(|(url, _), _| !old.urls.contains(url) || is_used(url));
     }
 
     /// The URLs that were last set for member `id`.
@@ -297,11 +236,30 @@ impl Peers {
         node: &Node,
         kind: ChannelKind,
     ) -> Result<PeerClient<MeteredClient>, Status> {
-        self.client_over(
-            &self.url(id, node),
-            kind,
-            Some(PeerMetrics::new(id, self.metrics.clone())),
-        )
+        let channel = self.channel_at(&self.url(id, node), kind)?;
+        let to = (PeerMetrics::new(id, self.metrics.clone()), self.health.clone());
+        Ok(self.client_over(channel, Some(to)))
+    }
+
+    /// Sends a request to member `id`. Only a response shows that a connection works, as TLS 1.3 rejects a
+    /// client after the handshake.
+    pub async fn ping(&self, id: u64, channel: PeerChannel) -> Result<(), Status> {
+        let target = Some(self.target(id));
+        let mut client = self.client_over(channel, None);
+        client
+            .confirm_vote(peer::ConfirmVoteRequest { target })
+            .await
+            .map(drop)
+    }
+
+    /// Closes the connections to `url`, except that for snapshots, which would have to start over.
+    pub fn close_connections(&self, url: &str) {
+        let channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        for ((to, kind), channel) in channels.iter() {
+            if to == url && *kind != ChannelKind::Snapshot {
+                channel.close();
+            }
+        }
     }
 
     /// Switches to the member's next URL, because the current one is unreachable.
@@ -321,21 +279,19 @@ impl Peers {
 
     /// A client for `url`, whichever member is there.
     pub fn client_at(&self, url: &str, kind: ChannelKind) -> Result<PeerClient<MeteredClient>, Status> {
-        self.client_over(url, kind, None)
+        Ok(self.client_over(self.channel_at(url, kind)?, None))
     }
 
     fn client_over(
         &self,
-        url: &str,
-        kind: ChannelKind,
-        to: Option<PeerMetrics>,
-    ) -> Result<PeerClient<MeteredClient>, Status> {
-        let channel = self.channel_at(url, kind)?;
+        channel: PeerChannel,
+        to: Option<(PeerMetrics, Arc<Health>)>,
+    ) -> PeerClient<MeteredClient> {
         let origin = channel.origin();
         let service = MeteredClient::new(channel, self.sender.clone(), to);
-        Ok(PeerClient::with_origin(service, origin)
+        PeerClient::with_origin(service, origin)
             .max_decoding_message_size(MAX_MESSAGE)
-            .max_encoding_message_size(MAX_MESSAGE))
+            .max_encoding_message_size(MAX_MESSAGE)
     }
 
     /// A channel to `url`.
@@ -345,9 +301,17 @@ impl Peers {
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let address = self.dial_overrides.get(url).map_or(url, String::as_str);
-        let channel = PeerChannel::new(address, self.tls.clone(), self.runtime.clone())
-            .map_err(|error| Status::unavailable(format!("peer URL {url}: {error}")))?;
+        // Channels to one URL share its resolved addresses.
+        let sibling = channels.iter().find(|((to, _), _)| to == url);
+        let channel = match sibling {
+            Some((_, sibling)) => sibling.duplicate(),
+            None => {
+                let address = self.dial_overrides.get(url).map_or(url, String::as_str);
+                let connect_timeout = self.timing.patience().min(MAX_CONNECT_TIMEOUT);
+                PeerChannel::new(address, self.tls.clone(), connect_timeout, self.runtime.clone())
+                    .map_err(|error| Status::unavailable(format!("peer URL {url}: {error}")))?
+            }
+        };
         channels.insert(key, channel.clone());
         Ok(channel)
     }
@@ -403,12 +367,17 @@ mod tests {
         assert_eq!(peers.url(2, &node), "http://b:1");
         assert!(peers.client_at("http://b:1", ChannelKind::Control).is_ok());
         assert_eq!(peers.channels.lock().unwrap().len(), 1);
+        assert!(peers.client_at("http://d:1", ChannelKind::Control).is_ok());
         peers.set_addresses(2, &["http://c:1".to_string()]);
         assert_eq!(peers.url(2, &node), "http://c:1");
-        assert!(
-            peers.channels.lock().unwrap().is_empty(),
-            "the old connection is closed"
-        );
+        let open: Vec<_> = peers
+            .channels
+            .lock()
+            .unwrap()
+            .keys()
+            .map(|(url, _)| url.clone())
+            .collect();
+        assert_eq!(open, ["http://d:1"], "only the old connection is closed");
         peers.set_addresses(2, &[]);
         assert_eq!(peers.url(2, &node), "http://c:1");
     }

@@ -1,8 +1,9 @@
 //! Shortens a new leader's search for the end of each follower's log.
 //!
 //! openraft finds it by binary search, with a round trip for each step, and commits nothing meanwhile. But a
-//! voter has reported its last entry with its vote. If the leader's log has that entry too, the logs are
-//! equal up to it (Raft's log matching property), so the steps before it need no request.
+//! voter has reported its last entry with its vote. If the leader's last entry is that one, or a later one
+//! from the same leader, the logs are equal up to it (Raft's log matching property). So the steps before it
+//! need no request.
 //!
 //! The voter has those entries on disk, and only a later leader can remove them. They are from earlier terms,
 //! so counting them commits nothing: the leader's own first entry still goes to the voter.
@@ -10,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 
 use crate::raft::entry::LeaderId;
 use crate::raft::{LogId, Types};
@@ -33,7 +34,13 @@ impl VoterLogs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn record(&self, voter: u64, election: LeaderId, last: LogId) {
+    /// Records the last entry of a voter that granted `request`.
+    pub fn record(&self, voter: u64, request: &VoteRequest<Types>, last: LogId) {
+        let is_prefix = |own: LogId| own.leader_id == last.leader_id && own.index >= last.index;
+        if !request.last_log_id.is_some_and(is_prefix) {
+            return;
+        }
+        let election = request.vote.leader_id;
         let mut voters = self.lock();
         voters.retain(|_, known| known.election >= election);
         let log = VoterLog {
@@ -44,14 +51,8 @@ impl VoterLogs {
         voters.insert(voter, log);
     }
 
-    /// The last log id of `request`, if the voter is known to have it. `is_in_log` checks the leader's own
-    /// log.
-    pub fn skip(
-        &self,
-        voter: u64,
-        request: &AppendEntriesRequest<Types>,
-        is_in_log: impl FnOnce(LogId) -> bool,
-    ) -> Option<LogId> {
+    /// The last log id of `request`, if the voter is known to have it.
+    pub fn skip(&self, voter: u64, request: &AppendEntriesRequest<Types>) -> Option<LogId> {
         let step = request
             .entries
             .last()
@@ -61,7 +62,7 @@ impl VoterLogs {
         let log = voters
             .get_mut(&voter)
             .filter(|log| log.election == request.vote.leader_id)?;
-        if step.index > log.last.index || Some(step.index) <= log.searched || !is_in_log(log.last) {
+        if step.index > log.last.index || Some(step.index) <= log.searched {
             return None;
         }
         log.searched = Some(step.index);
@@ -78,20 +79,22 @@ mod tests {
     #[test]
     fn only_advancing_steps_within_a_matching_log_are_skipped() {
         let logs = VoterLogs::default();
-        logs.record(2, Vote::new(5, 1).leader_id, new_log_id(4, 3, 100));
-        let skips = |term, index, logs_match| {
+        let election = VoteRequest::new(Vote::new(5, 1), Some(new_log_id(4, 3, 110)));
+        logs.record(2, &election, new_log_id(4, 3, 100));
+        logs.record(3, &election, new_log_id(3, 2, 100));
+        let skips = |voter, term, index| {
             let request = AppendEntriesRequest {
                 vote: Vote::new_committed(term, 1),
                 prev_log_id: Some(new_log_id(4, 3, index)),
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            logs.skip(2, &request, |_| logs_match).is_some()
+            logs.skip(voter, &request).is_some()
         };
-        assert!(!skips(5, 50, false), "the voter's log has diverged");
-        assert!(!skips(6, 50, true), "the voter voted in another election");
-        assert!(!skips(5, 101, true));
-        assert!(skips(5, 50, true) && skips(5, 100, true));
-        assert!(!skips(5, 100, true), "replication begins here");
+        assert!(!skips(3, 5, 50), "the voter's log may have diverged");
+        assert!(!skips(2, 6, 50), "the voter voted in another election");
+        assert!(!skips(2, 5, 101));
+        assert!(skips(2, 5, 50) && skips(2, 5, 100));
+        assert!(!skips(2, 5, 100), "replication begins here");
     }
 }

@@ -119,7 +119,7 @@ impl Replica {
         let Ok(mut client) = self.peers().client(id, node, ChannelKind::Control) else {
             return false;
         };
-        let reply = with_timeout(self.timing().election, client.confirm_vote(request)).await;
+        let reply = with_timeout(self.timing().patience(), client.confirm_vote(request)).await;
         reply.is_ok_and(|reply| !reply.disk_is_low)
     }
 }

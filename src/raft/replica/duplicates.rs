@@ -62,7 +62,7 @@ fn decide(claimed: u64, responder: Option<Responder>, probed: Option<u64>) -> De
 impl Replica {
     /// Refuses a request from a copy of a running member.
     pub(in crate::raft) fn check_sender(&self, target: &Target) -> Result<(), Status> {
-        if is_other_run(target.sender_run, self.health().probed_run(target.sender)) {
+        if is_other_run(target.sender_run, self.probed_run(target.sender)) {
             let text = format!("another process is running as member {:x}", target.sender);
             return Err(Status::failed_precondition(text));
         }
@@ -73,11 +73,11 @@ impl Replica {
     /// that other run if it has responded.
     pub async fn move_member(&self, id: u64, run: u64, urls: &[String]) -> Option<String> {
         let known = self.peer_urls_of(id);
-        if known == urls && !is_other_run(run, self.health().probed_run(id)) {
+        if known == urls && !is_other_run(run, self.probed_run(id)) {
             return None;
         }
         let responder = self.find_responder(id, &known).await;
-        match decide(run, responder, self.health().probed_run(id)) {
+        match decide(run, responder, self.probed_run(id)) {
             Decision::Accept => {
                 self.peers().set_addresses(id, urls);
                 None
@@ -106,6 +106,11 @@ impl Replica {
             Decision::Refuse(original) => Some(original),
             Decision::Accept | Decision::Postpone => None,
         }
+    }
+
+    /// The run of member `id` that responds to probes, while the stream is open.
+    fn probed_run(&self, id: u64) -> Option<u64> {
+        self.health().link(id, |link| link.run)?
     }
 
     /// The latest known URLs of a member.

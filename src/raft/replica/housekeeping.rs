@@ -11,6 +11,7 @@ use openraft::errors::Fatal;
 
 use super::{DiskSpace, Replica};
 use crate::raft::Types;
+use crate::raft::leadership::Link;
 use crate::raft::log::purge::{self, Constraints};
 use crate::raft::snapshot::policy::{Observation, SnapshotPolicy};
 use crate::state::GcPace;
@@ -113,7 +114,7 @@ impl Replica {
                     || purge::retains_for_read_replica(wal, *index, is_disk_low, self.disk_budget()))
         };
         let matched = membership.matched.iter().map(|(id, index)| (*id, *index));
-        let responding = matched.filter(|(id, _)| self.peers().responds_to_heartbeats(*id));
+        let responding = matched.filter(|(id, _)| self.health().link(*id, Link::is_down) != Some(true));
         let positions = responding.chain(self.peers().snapshots_in_transit());
         positions.filter(is_retained_for).map(|(_, index)| index).min()
     }

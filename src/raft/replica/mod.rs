@@ -10,8 +10,8 @@
 //! | `scrub`, [`repair`] | find damage on disk, and replace a damaged snapshot |
 //! | `rollback` | stops this member if it or the voters were restored from an older copy |
 //! | `duplicates` | keeps a copy of a running member out of the cluster |
-//! | `leadership` | the current leader, elections, leadership transfers |
-//! | `health` | health reports of all members |
+//! | `leader`, `leader_backoff` | the leader according to the vote, and leadership transfers |
+//! | `supervisor`, `probes`, `votes` | the I/O of the [leadership state machine](super::leadership) |
 //! | `membership` | membership changes through Raft |
 //! | `peer_rpc` | requests to other members besides Raft's own |
 //! | `disk_space` | free disk space on this member and its peers |
@@ -22,37 +22,40 @@
 mod checksum;
 mod disk_space;
 mod duplicates;
-mod health;
 mod housekeeping;
-mod leadership;
+mod leader;
+mod leader_backoff;
 mod membership;
 pub mod open;
 mod peer_rpc;
+mod probes;
 mod progress;
 pub mod repair;
 mod rollback;
 mod scrub;
+mod supervisor;
+pub(in crate::raft) mod votes;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use openraft::type_config::alias::WatchReceiverOf;
+use openraft::type_config::alias::{InstantOf, WatchReceiverOf};
 use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, Notify, oneshot, watch};
+use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 pub use self::checksum::Checksum;
 pub use self::disk_space::{DiskSpace, WRITES_PER_COMMAND};
-pub(in crate::raft) use self::health::InboundProbes;
-pub use self::health::{Health, Interrupted};
-pub use self::leadership::LeaderBackoff;
-use self::leadership::Leadership;
+pub use self::leader_backoff::LeaderBackoff;
 use self::open::{Recovered, recover};
+pub(in crate::raft) use self::probes::InboundProbes;
 pub use self::scrub::Damage;
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
@@ -63,7 +66,9 @@ use super::apply::state_machine::{
 };
 pub use super::fatal_error::FatalErrorSignal;
 use super::fatal_error::watch_core;
+use super::health::Health;
 use super::identity::Identity;
+use super::leadership::Event;
 use super::log::log_store::LogStore;
 use super::log::purge;
 use super::network::{Network, Peers};
@@ -220,8 +225,11 @@ struct Inner {
     disk_budget: DiskBudget,
     /// See [`Replica::reclaim_disk_space`].
     reclaim: Notify,
-    leadership: Leadership,
-    health: Health,
+    /// The same moment as this crate's instant and as openraft's.
+    started_at: (Instant, InstantOf<Types>),
+    leader_priority: i32,
+    /// See [`Replica::subscribe_to_transfers`].
+    transfer_subscriber: OnceLock<mpsc::Sender<oneshot::Sender<()>>>,
     state_closed: Mutex<Option<oneshot::Receiver<()>>>,
     resources: ResourceReport,
 }
@@ -285,7 +293,7 @@ impl Replica {
         let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         let batcher = ProposalBatcher::start(raft.clone(), &options.consensus);
-        let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.election);
+        let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience());
         tokio::spawn(watch_core(raft.clone(), failure.clone()));
         let inner = Inner {
             raft,
@@ -312,8 +320,9 @@ impl Replica {
             headroom: disk_space::Headroom::default(),
             disk_budget: options.engines.budget,
             reclaim: Notify::new(),
-            leadership: Leadership::new(),
-            health: Health::new(options.timing, options.leader_priority),
+            started_at: (Instant::now(), InstantOf::<Types>::now()),
+            leader_priority: options.leader_priority,
+            transfer_subscriber: OnceLock::new(),
             state_closed: Mutex::new(Some(closed)),
         };
         let replica = Replica {
@@ -324,26 +333,19 @@ impl Replica {
             options.snapshot_count,
             options.purge_limits,
         ));
-        options.consensus.spawn(replica.clone().supervise_leader());
+        replica.health().handle(Event::Started);
+        options.consensus.spawn(supervisor::run(replica.clone()));
         Ok(replica)
     }
 
-    /// Runs the health monitor and elections until Raft stops.
-    async fn supervise_leader(self) {
-        let mut metrics = self.raft().server_metrics();
-        tokio::select! {
-            biased;
-            () = async { while metrics.changed().await.is_ok() {} } => {}
-            // Poll the observer first, so that the journal records the loss of a leader before the election.
-            () = leadership::observer::run(self.clone()) => {}
-            () = health::monitor::run(self.clone()) => {}
-            () = leadership::election::run(self.clone()) => {}
-        }
+    /// Whether there is a leader, and the health of this member and of the others.
+    pub fn health(&self) -> &Health {
+        self.inner.peers.health()
     }
 
-    /// The health of this member and of the others.
-    pub fn health(&self) -> &Health {
-        &self.inner.health
+    /// `--leader-priority`.
+    pub fn leader_priority(&self) -> i32 {
+        self.inner.leader_priority
     }
 
     /// openraft's handle.

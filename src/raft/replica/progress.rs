@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
 use super::Replica;
-use super::leadership::observer;
 use crate::journal::{Id, Role};
 use crate::raft::LogId;
 
@@ -27,7 +27,7 @@ impl Replica {
         let index = |log_id: Option<LogId>| log_id.map_or(0, |log_id| log_id.index);
         let matched = metrics.replication.into_iter().flatten();
         Progress {
-            role: match observer::role(metrics.state) {
+            role: match role(metrics.state) {
                 // The member was deposed, but has not persisted the new vote yet.
                 Role::Leader if !self.is_leader() => Role::Follower,
                 role => role,
@@ -39,5 +39,16 @@ impl Replica {
             snapshot: index(metrics.snapshot),
             matched: matched.map(|(id, at)| (Id(id), index(at))).collect(),
         }
+    }
+}
+
+/// The journal's name for a role.
+pub(super) fn role(state: ServerState) -> Role {
+    match state {
+        ServerState::Learner => Role::Learner,
+        ServerState::Follower => Role::Follower,
+        ServerState::Candidate => Role::Candidate,
+        ServerState::Leader => Role::Leader,
+        ServerState::Shutdown => Role::Stopped,
     }
 }

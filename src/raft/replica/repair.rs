@@ -169,7 +169,7 @@ impl Repair {
             return Err("the cluster has no other member".to_string());
         }
         let peers = &self.options.peers();
-        let deadline = Instant::now() + FETCH_TIMEOUT + 5 * self.options.timing.election;
+        let deadline = Instant::now() + FETCH_TIMEOUT + 5 * self.options.timing.patience();
         loop {
             let mut problems = Vec::new();
             let requests = urls

@@ -63,7 +63,7 @@ impl Replica {
         sets.iter().any(|set| set.contains(&me))
     }
 
-    fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
+    pub(super) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
         let metrics = self.raft().server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.membership().get_joint_config().clone()

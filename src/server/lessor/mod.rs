@@ -22,8 +22,9 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use self::primary::PrimaryLessor;
+use crate::raft::health::Interrupted;
 use crate::raft::peer_service::LeaseClock;
-use crate::raft::replica::{Interrupted, LeaderBackoff, Replica};
+use crate::raft::replica::{LeaderBackoff, Replica};
 
 /// The maximum number of queries in a batch.
 const BATCH_MAX: usize = 4096;
@@ -159,7 +160,7 @@ async fn query_leader(
         if leader.node_id == replica.identity().member_id() {
             return Ok(primary.respond(request).await);
         }
-        let limit = 2 * replica.timing().election;
+        let limit = 2 * replica.timing().patience();
         let reply = replica
             .request_lease_clock(leader.node_id, &node, request, limit)
             .await;

@@ -176,7 +176,9 @@ impl PrimaryLessor {
             // A renewal waits for the apply loop too. An error means that the member is stopping.
             let committed = self.replica.status().committed;
             let _ = applied.wait_for(|applied| *applied >= committed).await;
-            if let Some(served_at) = self.replica.last_served_at()
+            let state = self.replica.health().state();
+            let is_serving = self.replica.is_leader() && !state.is_leader_unfit;
+            if let Some(served_at) = state.contact_at.filter(|_| is_serving)
                 && let Some((_, time)) = &mut *self.shared.lock()
             {
                 time.record_service(served_at);

@@ -92,7 +92,7 @@ async fn track_member_records(replica: &Replica) {
 async fn rediscover_peers(replica: &Replica, own_addresses: &AdvertisedPeers) -> Exclusion {
     let mut next_warning = Instant::now();
     loop {
-        if replica.identity().cluster_id() != 0 && !replica.has_quorum_contact() {
+        if replica.identity().cluster_id() != 0 && !replica.health().has_leader() {
             match query_known_urls(replica, own_addresses).await {
                 Some(Finding::Excluded(exclusion)) => return exclusion,
                 Some(Finding::OtherCluster(other)) if Instant::now() >= next_warning => {

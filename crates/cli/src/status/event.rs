@@ -105,9 +105,11 @@ pub enum LeaderLossReason {
     Crashed,
     /// It is unhealthy and did not transfer leadership.
     Unfit,
+    /// Its heartbeats arrive, but its entries reach no quorum.
+    CannotCommit,
     /// A candidate requests votes in a later term.
     Superseded,
-    /// This member is the leader, and has lost contact with the majority.
+    /// It has lost contact with the majority.
     NoMajority,
     /// This member was the leader, and has stepped down.
     SteppedDown,
@@ -128,6 +130,8 @@ pub enum TransferReason {
     LowDisk,
     /// Its log or its apply loop makes no progress.
     Stalled,
+    /// Its entries reach no quorum.
+    CannotCommit,
     /// The successor is connected to more voters.
     Connectivity,
     /// Its log or its apply loop is much slower than a majority's.
@@ -139,13 +143,6 @@ pub enum TransferReason {
     /// A value of a later version.
     #[serde(other)]
     Unknown,
-}
-
-impl TransferReason {
-    /// Whether clients of a healthy member go unserved until leadership moves.
-    pub fn is_urgent(self) -> bool {
-        matches!(self, TransferReason::Stalled | TransferReason::Connectivity)
-    }
 }
 
 /// What is wrong with a running member.
@@ -164,6 +161,8 @@ pub enum ProblemKind {
     SlowLog,
     /// It applies committed entries much later than a majority.
     SlowApply,
+    /// It is the leader, and its entries reach no quorum.
+    CannotCommit,
     /// A value of a later version.
     #[serde(other)]
     Unknown,
@@ -179,9 +178,12 @@ pub struct Problem {
     /// The other ends of the affected links.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<Id>,
-    /// The lag of the log or of the apply loop.
+    /// The lag of the log, of the apply loop, or of the oldest uncommitted entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lag_ms: Option<u64>,
+    /// Why its connections fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub why: Option<String>,
 }
 
 /// The response to a vote request.

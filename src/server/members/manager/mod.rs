@@ -226,7 +226,7 @@ impl MembershipManager {
         &self,
         check: impl Fn(&MemberTable) -> Result<(), Error>,
     ) -> Result<(), Refusal> {
-        let until = Instant::now() + self.replica.timing().election;
+        let until = Instant::now() + self.replica.timing().patience();
         loop {
             match check(&self.member_table(&self.replica.membership_status())) {
                 Err(Error::Unhealthy) if Instant::now() < until => tokio::time::sleep(RETRY).await,
@@ -270,7 +270,7 @@ impl MembershipManager {
         if !status.is_committed {
             return;
         }
-        let limit = self.replica.timing().election;
+        let limit = self.replica.timing().patience();
         let Some(change) = self.catch_up.next_change(&status, Instant::now(), limit) else {
             return;
         };

@@ -1,12 +1,13 @@
 //! A cluster survives the loss of a member: killed, shut down gracefully, paused, partitioned or wiped.
 
+mod connections;
 mod crash_detection;
 mod sick_leader;
 mod sick_machine;
 
 use std::time::Duration;
 
-use pontoon::pb::etcdserverpb::LeaseGrantRequest;
+use pontoon::pb::etcdserverpb::{LeaseGrantRequest, MoveLeaderRequest};
 use tokio::task::JoinHandle;
 use tonic::Code;
 
@@ -81,6 +82,12 @@ async fn grant_lease(cluster: &Cluster, member: usize, ttl: i64) -> i64 {
         .await
         .unwrap()
         .id
+}
+
+async fn move_leader(cluster: &Cluster, to: usize) {
+    let target_id = cluster.status(to).await.unwrap().header.unwrap().member_id;
+    let client = library_client(cluster, cluster.leader().await);
+    client.move_leader(MoveLeaderRequest { target_id }).await.unwrap();
 }
 
 fn library_client(cluster: &Cluster, member: usize) -> pontoon::client::Client {

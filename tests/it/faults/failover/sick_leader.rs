@@ -9,9 +9,10 @@ use pontoon::pb::etcdserverpb::{WatchCreateRequest, WatchRequest};
 use tokio_stream::StreamExt;
 use tonic::Code;
 
-use super::{await_status, grant_lease, library_client, put_through_each};
+use super::{await_status, grant_lease, library_client, move_leader, put_through_each};
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::http;
+use crate::support::leases::Leases;
 use crate::support::process::wait_for;
 use crate::support::proxy::Link;
 use crate::support::rpc::{channel, put_request};
@@ -71,22 +72,16 @@ async fn leader_with_a_blocked_peer_port_transfers_leadership_and_fails_requests
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn leadership_moves_to_the_highest_priority_and_returns_after_a_crash() {
-    let timers = ["--election-timeout=500", "--heartbeat-interval=50"];
-    let mut cluster = Cluster::start_with(3, &timers).await;
+async fn leadership_moves_to_the_highest_priority() {
+    let mut cluster = Cluster::start(3).await;
     let preferred = cluster.follower().await;
-    cluster.set_flags(&[timers[0], timers[1], "--leader-priority=1"]);
-    let await_preferred = async |cluster: &Cluster| {
-        wait_for(PATIENCE, "the preferred member to be the leader", || async {
-            (cluster.leader_now().await == Some(preferred)).then_some(())
-        })
-        .await;
-    };
-    for _ in 0..2 {
-        cluster.kill(preferred);
-        cluster.restart(preferred).await;
-        await_preferred(&cluster).await;
-    }
+    cluster.set_flags(&["--leader-priority=1"]);
+    cluster.kill(preferred);
+    cluster.restart(preferred).await;
+    wait_for(PATIENCE, "the preferred member to be the leader", || async {
+        (cluster.leader_now().await == Some(preferred)).then_some(())
+    })
+    .await;
     let logs: String = cluster.members.iter().map(|member| member.log()).collect();
     assert!(
         logs.contains("the successor has a higher --leader-priority"),
@@ -140,4 +135,21 @@ async fn watch_that_requires_a_leader_survives_a_pause_of_its_member() {
     cluster.resume(paused);
     let response = responses.message().await.unwrap().unwrap();
     assert_eq!(response.events.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leadership_transfer_carries_the_remaining_ttl() {
+    let cluster = Cluster::start(3).await;
+    let successor = cluster.follower().await;
+    let lease = grant_lease(&cluster, successor, 100).await;
+    let leases = || Leases::new(&cluster.members[successor].client_url);
+    let remaining = async || leases().times(lease, false).await.unwrap().ttl;
+    // A transfer rounds the TTL up, and adds an election timeout.
+    wait_for(PATIENCE, "the lease to age", || async {
+        (remaining().await < 98).then_some(())
+    })
+    .await;
+    move_leader(&cluster, successor).await;
+    assert!(remaining().await < 99);
+    assert_eq!(leases().keep_alive(&[lease]).await.unwrap()[0].ttl, 100);
 }

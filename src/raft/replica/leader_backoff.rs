@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 
+use super::Replica;
 use crate::raft::entry::LeaderId;
-use crate::raft::replica::Replica;
 
 /// A new leader refuses requests until its first entry is committed, which takes about this long.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);

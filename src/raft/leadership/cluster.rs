@@ -16,19 +16,18 @@ use crate::raft::Timing;
 use crate::raft::read_index::is_quorum;
 
 /// A slow member lags at least this many times as much as a majority does.
-const SLOW_FACTOR: u64 = 4;
+const SLOW_FACTOR: u32 = 4;
 /// A link with this much packet loss is lossy.
 const LOSSY_PERCENT: u32 = 9;
 /// A link with at most this much is clean. The gap between the two is hysteresis.
 const CLEAN_PERCENT: u32 = 3;
 
 /// The current reports of this member and of all members that it has contact with.
-#[derive(Debug, Clone)]
-pub struct ClusterHealth {
+pub struct Cluster<'a> {
     pub timing: Timing,
     /// One set, or two during a membership change.
-    pub voters: Vec<BTreeSet<u64>>,
-    pub reports: BTreeMap<u64, HealthReport>,
+    pub voters: &'a [BTreeSet<u64>],
+    pub reports: BTreeMap<u64, &'a HealthReport>,
 }
 
 /// A voter that is better placed than the leader.
@@ -36,36 +35,35 @@ pub struct ClusterHealth {
 pub struct Successor {
     pub id: u64,
     pub reason: TransferReason,
+    /// Whether the leader cannot commit the writes of a majority.
+    pub is_urgent: bool,
 }
 
 fn is_up(link: &LinkReport) -> bool {
     link.outbound && link.inbound
 }
 
-fn lag_ms(report: &HealthReport) -> u64 {
-    report.log_lag_ms.max(report.apply_lag_ms)
+fn lag(report: &HealthReport) -> Duration {
+    Duration::from_millis(report.log_lag_ms.max(report.apply_lag_ms))
 }
 
-impl ClusterHealth {
-    /// The best successor for `leader`, if any voter is clearly better placed. A voter for which
-    /// `is_cooling_down` returns true is considered only for an urgent reason.
-    pub fn better_placed(&self, leader: u64, is_cooling_down: impl Fn(u64) -> bool) -> Option<Successor> {
-        let voters = self
-            .reports
-            .keys()
-            .copied()
-            .filter(|id| *id != leader && self.can_lead(*id));
-        let successors = voters.filter_map(|id| {
-            let reason = self.advantage(id, leader)?;
-            (reason.is_urgent() || !is_cooling_down(id)).then_some(Successor { id, reason })
+impl Cluster<'_> {
+    /// The best successor for `leader`, if any voter is clearly better placed.
+    pub fn better_placed(&self, leader: u64) -> Option<Successor> {
+        self.reports.get(&leader)?;
+        let voters = self.reports.keys().copied();
+        let successors = voters.filter(|id| *id != leader && self.can_lead(*id));
+        let successors = successors.filter_map(|id| {
+            let failure = self.failure(leader, id);
+            let reason = failure.or_else(|| self.advantage(id, leader))?;
+            let is_urgent = failure.is_some();
+            Some(Successor {
+                id,
+                reason,
+                is_urgent,
+            })
         });
-        successors.max_by_key(|successor| {
-            (
-                successor.reason.is_urgent(),
-                self.rank(successor.id),
-                successor.id,
-            )
-        })
+        successors.max_by_key(|successor| (successor.is_urgent, self.rank(successor.id), successor.id))
     }
 
     /// Orders members by how well they would lead, best last.
@@ -85,43 +83,53 @@ impl ClusterHealth {
         self.has_quorum(id, |_| true)
     }
 
-    /// Whether `id` is in any voter set.
-    pub fn is_voter(&self, id: u64) -> bool {
-        self.voters.iter().any(|set| set.contains(&id))
+    /// Whether this lag is far above that of a majority.
+    pub fn is_outlier(&self, outlier: Duration) -> bool {
+        self.is_quorum(|_, report| SLOW_FACTOR * lag(report) <= outlier)
     }
 
-    /// Whether this lag is far above that of a majority.
-    pub fn is_outlier(&self, lag: u64) -> bool {
-        let voters = self
-            .reports
-            .iter()
-            .filter(|(_, report)| SLOW_FACTOR * lag_ms(report) <= lag);
-        is_quorum(&self.voters, &voters.map(|(id, _)| *id).collect())
+    /// How long the oldest uncommitted entry of `leader` has waited.
+    pub fn commit_wait(&self, leader: u64) -> Duration {
+        Duration::from_millis(self.reports.get(&leader).map_or(0, |it| it.commit_wait_ms))
+    }
+
+    fn is_quorum(&self, matches: impl Fn(u64, &HealthReport) -> bool) -> bool {
+        let members = self.reports.iter().filter(|(id, report)| matches(**id, report));
+        is_quorum(self.voters, &members.map(|(id, _)| *id).collect())
     }
 
     fn can_lead(&self, id: u64) -> bool {
-        let keeps_up = |report: &HealthReport| {
-            !report.disk_is_low && Duration::from_millis(lag_ms(report)) < self.stall_limit()
-        };
+        let keeps_up = |report: &&HealthReport| !report.disk_is_low && lag(report) < self.stall_limit();
         self.voters.iter().all(|set| set.contains(&id))
             && self.reports.get(&id).is_some_and(keeps_up)
-            && self.is_connected(id)
+            && self.has_quorum(id, |link| !link.cannot_connect)
     }
 
-    /// Why `id` is better placed than `leader`. The criteria are in order of importance, and the first one
-    /// that differs decides. So no two members are each better than the other.
-    fn advantage(&self, id: u64, leader: u64) -> Option<TransferReason> {
-        let theirs = self.reports.get(&leader)?;
-        let ours = self.reports.get(&id)?;
+    /// Why `leader` cannot commit, if that can be fixed by making `successor` the leader.
+    fn failure(&self, leader: u64, successor: u64) -> Option<TransferReason> {
+        let wait = self.commit_wait(leader);
+        // The followers may be the cause.
+        let could_commit = |id, report: &HealthReport| {
+            let log_lag = Duration::from_millis(report.log_lag_ms);
+            id != leader && !report.disk_is_low && SLOW_FACTOR * log_lag <= wait
+        };
         if !self.is_connected(leader) {
-            return Some(TransferReason::Connectivity);
+            Some(TransferReason::Connectivity)
+        } else if self.lags(leader, self.stall_limit()) && self.reaches(leader, successor) {
+            Some(TransferReason::Stalled)
+        } else if wait >= self.stall_limit() && self.is_quorum(could_commit) {
+            Some(TransferReason::CannotCommit)
+        } else {
+            None
         }
+    }
+
+    /// Why `id` is better placed than a leader that can commit. The criteria are in order of importance, and
+    /// the first one that differs decides. So no two members are each better than the other.
+    fn advantage(&self, id: u64, leader: u64) -> Option<TransferReason> {
         // The leader must be able to send its log, and the transfer request.
-        if !self.link(leader, id).is_some_and(|link| link.outbound) {
+        if !self.reaches(leader, id) {
             return None;
-        }
-        if self.lags(leader, self.stall_limit()) {
-            return Some(TransferReason::Stalled);
         }
         // After a partition heals, the links return one by one. So a link is an advantage only once it is
         // stable.
@@ -143,7 +151,7 @@ impl ClusterHealth {
         if !self.has_quorum(leader, |link| self.loss_percent(leader, link) < LOSSY_PERCENT) {
             return Some(TransferReason::PacketLoss);
         }
-        (ours.priority > theirs.priority).then_some(TransferReason::Priority)
+        (self.reports[&id].priority > self.reports[&leader].priority).then_some(TransferReason::Priority)
     }
 
     /// The problems of all members.
@@ -155,7 +163,14 @@ impl ClusterHealth {
                 problem,
                 peers,
                 lag_ms,
+                why: Some(&report.connect_error)
+                    .filter(|why| problem == ProblemKind::OutboundBlocked && !why.is_empty())
+                    .cloned(),
             };
+            if self.commit_wait(*id) >= self.stall_limit() {
+                let wait = Some(report.commit_wait_ms);
+                problems.push(problem(ProblemKind::CannotCommit, Vec::new(), wait));
+            }
             let impaired = self.impaired_links(*id);
             let mut by_kind: BTreeMap<ProblemKind, Vec<Id>> = BTreeMap::new();
             // A bad link has two ends. The end with more bad links is the likely cause.
@@ -198,6 +213,7 @@ impl ClusterHealth {
                 return None;
             }
             let kind = match (link.outbound, link.inbound) {
+                (true, true) if link.cannot_connect => ProblemKind::OutboundBlocked,
                 (true, true) if self.loss_percent(id, link) >= LOSSY_PERCENT => ProblemKind::PacketLoss,
                 (true, false) => ProblemKind::InboundBlocked,
                 (false, true) => ProblemKind::OutboundBlocked,
@@ -210,11 +226,11 @@ impl ClusterHealth {
     }
 
     fn slow_limit(&self) -> Duration {
-        self.timing.election / 4
+        self.timing.patience() / 4
     }
 
     fn stall_limit(&self) -> Duration {
-        self.timing.election * 3 / 2
+        self.timing.patience() * 3 / 2
     }
 
     fn is_slow(&self, id: u64) -> bool {
@@ -223,15 +239,19 @@ impl ClusterHealth {
 
     /// Whether `id` lags by at least `limit`, and far more than a majority does.
     pub fn lags(&self, id: u64, limit: Duration) -> bool {
-        let lag = self.reports.get(&id).map_or(0, lag_ms);
-        Duration::from_millis(lag) >= limit && self.is_outlier(lag)
+        let lag = self.reports.get(&id).map(|report| lag(report));
+        lag.is_some_and(|lag| lag >= limit && self.is_outlier(lag))
     }
 
     fn links(&self, id: u64) -> &[LinkReport] {
         self.reports.get(&id).map_or(&[], |report| &report.links)
     }
 
-    pub fn link(&self, from: u64, to: u64) -> Option<&LinkReport> {
+    fn reaches(&self, from: u64, to: u64) -> bool {
+        self.link(from, to).is_some_and(|link| link.outbound)
+    }
+
+    fn link(&self, from: u64, to: u64) -> Option<&LinkReport> {
         self.links(from).iter().find(|link| link.peer == to)
     }
 
@@ -245,11 +265,12 @@ impl ClusterHealth {
     fn reach(&self, id: u64, matches: impl Fn(&LinkReport) -> bool) -> BTreeSet<u64> {
         let peers = self.links(id).iter().filter(|link| matches(link));
         let reached = peers.map(|link| link.peer).chain([id]);
-        reached.filter(|id| self.is_voter(*id)).collect()
+        let is_voter = |id: &u64| self.voters.iter().any(|set| set.contains(id));
+        reached.filter(is_voter).collect()
     }
 
     fn has_quorum(&self, id: u64, matches: impl Fn(&LinkReport) -> bool) -> bool {
-        is_quorum(&self.voters, &self.reach(id, |link| is_up(link) && matches(link)))
+        is_quorum(self.voters, &self.reach(id, |link| is_up(link) && matches(link)))
     }
 }
 
@@ -261,29 +282,41 @@ mod tests {
     use super::*;
 
     /// Members 1 to `count`, all healthy.
-    fn healthy(count: u64) -> ClusterHealth {
+    fn healthy(count: u64) -> Reports {
         let link = |peer| LinkReport {
             peer,
             outbound: true,
             inbound: true,
             is_stable: true,
-            loss_percent: 0,
+            ..LinkReport::default()
         };
         let report = |id| HealthReport {
             links: (1..=count).filter(|peer| *peer != id).map(link).collect(),
             ..HealthReport::default()
         };
-        ClusterHealth {
-            timing: Timing {
-                heartbeat: Duration::from_millis(100),
-                election: Duration::from_secs(1),
-            },
-            voters: vec![(1..=count).collect()],
+        Reports {
+            voters: [(1..=count).collect()],
             reports: (1..=count).map(|id| (id, report(id))).collect(),
         }
     }
 
-    impl ClusterHealth {
+    struct Reports {
+        voters: [BTreeSet<u64>; 1],
+        reports: BTreeMap<u64, HealthReport>,
+    }
+
+    impl Reports {
+        fn cluster(&self) -> Cluster<'_> {
+            Cluster {
+                timing: Timing {
+                    heartbeat: Duration::from_millis(100),
+                    election: Duration::from_secs(1),
+                },
+                voters: &self.voters,
+                reports: self.reports.iter().map(|(id, report)| (*id, report)).collect(),
+            }
+        }
+
         fn report(&mut self, id: u64) -> &mut HealthReport {
             self.reports.get_mut(&id).unwrap()
         }
@@ -300,12 +333,12 @@ mod tests {
 
         /// The successor of member 1.
         fn verdict(&self) -> Option<(u64, TransferReason)> {
-            let successor = self.better_placed(1, |_| false);
+            let successor = self.cluster().better_placed(1);
             successor.map(|successor| (successor.id, successor.reason))
         }
 
         fn diagnosis(&self) -> Vec<(u64, ProblemKind)> {
-            let problems = self.problems().into_iter();
+            let problems = self.cluster().problems().into_iter();
             problems.map(|found| (found.member.0, found.problem)).collect()
         }
     }
@@ -394,11 +427,6 @@ mod tests {
         let mut cluster = healthy(3);
         cluster.report(2).priority = 1;
         assert_eq!(cluster.verdict(), Some((2, TransferReason::Priority)));
-        assert_eq!(
-            cluster.better_placed(1, |id| id == 2),
-            None,
-            "the member is in its cooldown"
-        );
         cluster.report(2).disk_is_low = true;
         assert_eq!(cluster.verdict(), None);
         cluster.report(2).disk_is_low = false;
@@ -423,7 +451,7 @@ mod tests {
                 }
             }
             let mut leaders = vec![1];
-            while let Some(next) = cluster.better_placed(leaders[leaders.len() - 1], |_| false) {
+            while let Some(next) = cluster.cluster().better_placed(leaders[leaders.len() - 1]) {
                 assert!(
                     !leaders.contains(&next.id),
                     "seed {seed}: {leaders:?}, then {next:?}"

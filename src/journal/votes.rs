@@ -1,0 +1,75 @@
+//! Journals elections without repetitions. A partitioned member repeats its pre-vote at every heartbeat, in
+//! the same term and with the same result.
+
+use std::collections::BTreeMap;
+use std::mem::{Discriminant, discriminant};
+use std::sync::{Mutex, PoisonError};
+
+use super::event::{VoteOutcome, VoteRefusal};
+use super::{Event, Id, Journal};
+
+/// The term, whether it is a pre-vote, and the response without its details: log indexes change with every
+/// request.
+type Summary = (u64, bool, Option<VoteOutcome>, Option<Discriminant<VoteRefusal>>);
+
+/// The last event of each kind and peer.
+#[derive(Default)]
+pub struct VoteEvents(Mutex<BTreeMap<(&'static str, Option<Id>), Summary>>);
+
+impl VoteEvents {
+    /// Records `event`, unless it repeats the last campaign, or the last vote exchanged with that peer.
+    pub fn record(&self, journal: &Journal, event: Event) {
+        let kind = |refusal: Option<VoteRefusal>| refusal.as_ref().map(discriminant);
+        let (peer, summary) = match event {
+            Event::Campaign { term, pre } => (None, (term, pre, None, None)),
+            Event::Vote {
+                voter,
+                term,
+                pre,
+                answer,
+                refusal,
+                ..
+            } => (Some(voter), (term, pre, Some(answer), kind(refusal))),
+            Event::Asked {
+                candidate,
+                term,
+                pre,
+                refusal,
+                ..
+            } => (Some(candidate), (term, pre, None, kind(refusal))),
+            _ => return journal.record(event),
+        };
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.insert((event.kind(), peer), summary) != Some(summary) {
+            journal.record(event);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_campaigns_with_the_same_result_are_journaled_once() {
+        let (events, journal) = (VoteEvents::default(), Journal::default());
+        let refused = |voter_last| Event::Asked {
+            candidate: Id(3),
+            term: 7,
+            pre: true,
+            granted: false,
+            refusal: Some(VoteRefusal::LongerLog {
+                voter_last,
+                candidate_last: 9,
+            }),
+        };
+        for voter_last in 10..13 {
+            events.record(&journal, Event::Campaign { term: 7, pre: true });
+            events.record(&journal, refused(voter_last));
+        }
+        events.record(&journal, Event::Campaign { term: 7, pre: false });
+        let records = journal.records_after(0, 99);
+        let kinds: Vec<_> = records.iter().map(|record| record.event.kind()).collect();
+        assert_eq!(kinds, ["campaign", "asked", "campaign"]);
+    }
+}

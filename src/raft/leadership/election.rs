@@ -1,0 +1,169 @@
+//! Starts elections. openraft's election timer is off: it detects neither that a leader crashed, nor that a
+//! vote is waiting for a slow disk.
+//!
+//! When its [support](super::support) for the leader ends, a voter runs a pre-vote. It polls each voter until
+//! a quorum would vote for it, and only then increases its term.
+//!
+//! **The best candidate goes first.** After a crash all survivors start at the same moment. The responses
+//! show each of them how many others rank higher, by log, then priority, then id. It waits one heartbeat
+//! interval for each of those. So the most up-to-date survivor campaigns alone, and wins in one round.
+//!
+//! **A proxy that resets all connections** makes a healthy leader look crashed to every follower. But it also
+//! resets the connections between the followers, which a crash of the leader does not. So after a crash, only
+//! voters whose connections stayed open count towards the quorum.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::raft::VoteResponse;
+use tokio::time::Instant;
+
+use super::support::Support;
+use super::{Action, Machine};
+use crate::journal::event::LeaderLossReason;
+use crate::raft::entry::LeaderId;
+use crate::raft::read_index::is_quorum;
+use crate::raft::{Timing, Types};
+
+/// The first pause between two pre-vote requests to one voter, which may notice a crash a little later.
+const FIRST_RETRY: Duration = Duration::from_millis(1);
+/// Once a quorum has granted the pre-vote, the least time that the other voters get to respond.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(10);
+
+/// One round of the pre-vote.
+pub struct PreVote {
+    /// The round ends when this member's vote changes.
+    voted_for: Option<LeaderId>,
+    begins_at: Instant,
+    /// Whether better candidates have had their turn.
+    has_waited: bool,
+    /// The latest response of each voter; `None` if the request failed.
+    responses: BTreeMap<u64, Option<VoteResponse<Types>>>,
+    /// When the next request to each voter is due, or `None` while one is in flight, and the last pause.
+    retries: BTreeMap<u64, (Option<Instant>, Duration)>,
+    /// Set once a quorum has granted the pre-vote.
+    ends_at: Option<Instant>,
+}
+
+impl PreVote {
+    fn new(voted_for: Option<LeaderId>, begins_at: Instant, has_waited: bool) -> PreVote {
+        PreVote {
+            voted_for,
+            begins_at,
+            has_waited,
+            responses: BTreeMap::new(),
+            retries: BTreeMap::new(),
+            ends_at: None,
+        }
+    }
+
+    /// Records a response, and schedules the next request with exponential backoff.
+    pub fn record(
+        &mut self,
+        now: Instant,
+        timing: Timing,
+        voter: u64,
+        response: Option<VoteResponse<Types>>,
+    ) {
+        if let Some((due, pause)) = self.retries.get_mut(&voter) {
+            *pause = (2 * *pause).max(FIRST_RETRY).min(timing.heartbeat);
+            *due = Some(now + *pause);
+            self.responses.insert(voter, response);
+        }
+    }
+
+    pub fn deadlines(&self) -> impl Iterator<Item = Instant> {
+        let retries = self.retries.values().filter_map(|(due, _)| *due);
+        retries.chain([self.begins_at]).chain(self.ends_at)
+    }
+
+    fn responders(&self) -> impl Iterator<Item = (u64, &VoteResponse<Types>)> {
+        let responses = self.responses.iter();
+        responses.filter_map(|(id, response)| Some((*id, response.as_ref()?)))
+    }
+}
+
+impl Machine {
+    pub(super) fn elect(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        let (support, voted_for) = (self.support(now), self.local.voted_for);
+        let is_needed = support.until <= now && self.local.may_campaign;
+        let is_over = |round: &mut PreVote| !is_needed || round.voted_for != voted_for;
+        if self.pre_vote.take_if(is_over).is_some() {
+            actions.push(Action::CancelPreVotes);
+        }
+        if !is_needed {
+            return;
+        }
+        let round = self.pre_vote.take();
+        let mut round = round.unwrap_or_else(|| PreVote::new(voted_for, now, false));
+        if now >= round.begins_at
+            && let Some(next) = self.advance(now, support, &mut round, actions)
+        {
+            actions.push(Action::CancelPreVotes);
+            round = next;
+        }
+        self.pre_vote = Some(round);
+    }
+
+    /// Advances a round that has begun. If it ends, returns the round that follows unless the vote changes.
+    fn advance(
+        &self,
+        now: Instant,
+        support: Support,
+        round: &mut PreVote,
+        actions: &mut Vec<Action>,
+    ) -> Option<PreVote> {
+        let (heartbeat, voted_for) = (self.timing.heartbeat, self.local.voted_for);
+        // A voter refuses pre-votes for terms that it has passed. Without adopting its term, a member with
+        // the longest log and an old term could never be elected.
+        let votes = round.responders().map(|(_, response)| response.vote.leader_id);
+        let latest = votes.filter(|vote| vote.node_id != self.me).max();
+        if let Some(later) = latest.filter(|latest| Some(*latest) > voted_for) {
+            actions.push(Action::AdoptVote(later));
+            return Some(PreVote::new(voted_for, now + heartbeat, false));
+        }
+
+        if round.ends_at.is_none() && is_quorum(&self.local.voters, &self.grants(now, support, round)) {
+            let wait = (now - round.begins_at).min(heartbeat).max(STRAGGLER_WAIT);
+            round.ends_at = Some(now + wait);
+        }
+        let failed = support.leader.map(|leader| leader.node_id);
+        let voters = self.local.voters.iter().flatten().copied();
+        let voters: BTreeSet<u64> = voters.filter(|id| *id != self.me).collect();
+        let has_all = (voters.iter()).all(|id| Some(*id) == failed || round.responses.contains_key(id));
+        if round.ends_at.is_some_and(|at| has_all || now >= at) {
+            let better = self.better_candidates(now, round, failed);
+            if better > 0 && !round.has_waited {
+                return Some(PreVote::new(voted_for, now + heartbeat * better, true));
+            }
+            actions.push(Action::Campaign);
+            return Some(PreVote::new(voted_for, now + heartbeat, false));
+        }
+        for voter in voters {
+            let (due, _) = round.retries.entry(voter).or_insert((Some(now), Duration::ZERO));
+            if due.take_if(|due| *due <= now).is_some() {
+                actions.push(Action::RequestPreVote(voter));
+            }
+        }
+        None
+    }
+
+    /// This member, and the voters whose grant counts.
+    fn grants(&self, now: Instant, support: Support, round: &PreVote) -> BTreeSet<u64> {
+        let is_recent = |(_, at)| now < at + self.timing.election;
+        let is_crash = support.reason == LeaderLossReason::Crashed && self.contact.is_some_and(is_recent);
+        let was_reset = |id| self.link(id).is_some_and(|it| it.was_reset_since(support.until));
+        let granted = round.responders();
+        let granted = granted.filter(|(id, it)| it.vote_granted && !(is_crash && was_reset(*id)));
+        granted.map(|(id, _)| id).chain([self.me]).collect()
+    }
+
+    /// The number of voters that responded and rank higher than this member, except the failed leader.
+    fn better_candidates(&self, now: Instant, round: &PreVote, failed: Option<u64>) -> u32 {
+        let own = (self.local.last_log_id, self.local.priority, self.me);
+        let priority = |id| self.peer_report(now, id).map_or(0, |report| report.priority);
+        let others = round.responders().filter(|(id, _)| Some(*id) != failed);
+        let ranks = others.map(|(id, response)| (response.last_log_id, priority(id), id));
+        ranks.filter(|rank| *rank > own).count() as u32
+    }
+}

@@ -1,0 +1,114 @@
+//! How long the log, the apply loop and commits wait.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Local;
+use crate::raft::Timing;
+
+/// Commit indexes that are remembered. With more, the lag is far beyond every limit.
+const MAX_PENDING: usize = 256;
+
+#[derive(Default)]
+pub struct Lags {
+    /// How long the oldest committed entry has waited to be applied.
+    pub apply: Duration,
+    /// On the leader: how long the oldest uncommitted entry has waited, since replication last advanced.
+    /// Time in a queue that moves does not count, so that load does not look like a fault.
+    pub commit: Duration,
+    pub log_peak: RecentPeak,
+    pub apply_peak: RecentPeak,
+    /// Commit indexes that are not applied yet, and when each was first seen.
+    unapplied: VecDeque<(u64, Instant)>,
+    /// The index that a quorum has, and since when later entries have waited.
+    uncommitted: Option<(u64, Instant)>,
+}
+
+impl Lags {
+    /// `committed` is the highest commit index of any member, so a member that does not receive entries lags
+    /// too.
+    pub fn update(&mut self, now: Instant, timing: Timing, local: &Local, committed: u64) {
+        let is_new = self.unapplied.back().is_none_or(|(last, _)| *last < committed);
+        if is_new && self.unapplied.len() < MAX_PENDING {
+            self.unapplied.push_back((committed, now));
+        }
+        self.unapplied.retain(|(index, _)| *index > local.applied);
+        let age = |oldest: Option<&(u64, Instant)>| oldest.map_or(Duration::ZERO, |(_, since)| now - *since);
+        self.apply = age(self.unapplied.front());
+
+        let last = local.last_log_id.map_or(0, |log_id| log_id.index);
+        self.uncommitted = local.replicated.filter(|index| *index < last).map(|index| {
+            let ongoing = self.uncommitted.filter(|(before, _)| *before == index);
+            ongoing.unwrap_or((index, now))
+        });
+        self.commit = age(self.uncommitted.as_ref());
+
+        self.log_peak.update(now, local.log_lag, timing.patience());
+        self.apply_peak.update(now, self.apply, timing.patience());
+    }
+}
+
+/// The peak of recent samples. A slow disk lags little just after each sync, and must not look healthy then.
+#[derive(Default)]
+pub struct RecentPeak {
+    /// In descending order, so the first is the peak.
+    samples: VecDeque<(Instant, Duration)>,
+}
+
+impl RecentPeak {
+    fn update(&mut self, now: Instant, sample: Duration, window: Duration) {
+        self.samples.retain(|(at, it)| now - *at < window && *it > sample);
+        self.samples.push_back((now, sample));
+    }
+
+    pub fn millis(&self) -> u64 {
+        self.samples.front().map_or(0, |(_, it)| it.as_millis() as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn apply_lag_is_the_age_of_the_oldest_unapplied_commit() {
+        let start = Instant::now();
+        let timing = Timing {
+            heartbeat: SECOND / 10,
+            election: SECOND,
+        };
+        let mut lags = Lags::default();
+        for (second, committed, applied, lag) in [
+            (0, 10, 10, 0),
+            (1, 20, 10, 0),
+            (2, 30, 15, 1),
+            (5, 30, 20, 3),
+            (6, 30, 30, 0),
+        ] {
+            let local = Local {
+                applied,
+                ..Local::default()
+            };
+            lags.update(start + second * SECOND, timing, &local, committed);
+            assert_eq!(lags.apply, lag * SECOND, "after {second} s");
+        }
+    }
+
+    #[test]
+    fn peak_expires_with_its_window() {
+        let start = Instant::now();
+        let mut peak = RecentPeak::default();
+        for (second, sample_ms, peak_ms) in [(0, 900, 900), (1, 500, 900), (2, 0, 500), (3, 0, 0)] {
+            peak.update(
+                start + second * SECOND,
+                Duration::from_millis(sample_ms),
+                2 * SECOND,
+            );
+            assert_eq!(peak.millis(), peak_ms);
+        }
+    }
+}

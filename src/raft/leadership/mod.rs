@@ -1,0 +1,352 @@
+//! Elections, leader placement and availability, as one state machine without I/O and without a clock.
+//!
+//! Members probe each other at the heartbeat interval. A probe and its reply both carry the sender's health
+//! report: the peers that it reaches in each direction, and how long its log, its apply loop and its commits
+//! wait. Every member draws the same conclusions from the same reports.
+//!
+//! ```text
+//!   Raft's state ──┐                              ┌─► Action: pre-vote, campaign, transfer leadership
+//!   every response ├─► Machine::handle ─► poll ───┤
+//!   probes ────────┘                              └─► State: is there a leader, can this member serve
+//! ```
+//!
+//! | file | |
+//! |---|---|
+//! | `link` | the state of the link to one peer |
+//! | `lag` | how long the log, the apply loop and commits wait |
+//! | `cluster` | compares the reports: problems, and a better-placed voter |
+//! | `support` | when this member stops supporting its leader |
+//! | `election` | the pre-vote, and the choice of the candidate |
+//! | `placement` | when leadership moves, and the backoff between moves |
+//! | `availability` | the published [`State`] |
+//! | `testscripts/` | one script for each behavior in `docs/operating/failover.md` |
+//!
+//! [`Health`](super::health::Health) shares the machine, and `replica/supervisor.rs` executes its actions.
+//! Raft's safety depends on none of this: a wrong conclusion costs one unnecessary election.
+
+mod availability;
+mod cluster;
+mod election;
+mod lag;
+mod link;
+mod placement;
+#[cfg(test)]
+mod scripts;
+mod support;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::raft::VoteResponse;
+use pontoon_proto::pb::pontoon::peer::HealthReport;
+use tokio::time::Instant;
+
+pub use self::availability::{Leader, State};
+use self::cluster::Cluster;
+use self::election::PreVote;
+use self::lag::Lags;
+pub use self::link::{Link, LinkEvent};
+use self::placement::Placement;
+use super::entry::LeaderId;
+use super::log::log_store::VoteWrite;
+use super::{LogId, Timing, Types};
+use crate::journal::Id;
+use crate::journal::event::{ProblemKind, TransferReason};
+
+/// The longest time between two polls.
+const MAX_TICK: Duration = Duration::from_millis(50);
+/// A poll that is later than this shows that the member is short of CPU time.
+const LATE_POLL: Duration = Duration::from_millis(25);
+
+/// The state of Raft and of the disk on this member.
+#[derive(Debug, Clone, Default)]
+pub struct Local {
+    /// The leader according to the vote, even if that leader is long gone.
+    pub leader: Option<LeaderId>,
+    /// The member that the vote is for.
+    pub voted_for: Option<LeaderId>,
+    /// The latest vote, if this run has saved one.
+    pub vote_write: Option<VoteWrite>,
+    /// One set, or two during a membership change.
+    pub voters: Vec<BTreeSet<u64>>,
+    pub members: BTreeSet<u64>,
+    pub may_campaign: bool,
+    pub last_log_id: Option<LogId>,
+    pub committed: u64,
+    pub applied: u64,
+    /// On the leader: the highest index that a quorum has.
+    pub replicated: Option<u64>,
+    /// On the leader: when it sent the last request that a quorum has acknowledged.
+    pub quorum_ack: Option<Instant>,
+    /// How long the oldest write to the log has waited.
+    pub log_lag: Duration,
+    pub disk_is_low: bool,
+    pub priority: i32,
+}
+
+impl Local {
+    fn is_voter(&self, id: u64) -> bool {
+        self.voters.iter().any(|set| set.contains(&id))
+    }
+}
+
+/// An input of the [`Machine`].
+#[derive(Debug)]
+pub enum Event {
+    /// Raft has started.
+    Started,
+    /// The current state of this member.
+    Observed(Box<Local>),
+    /// A leader sent entries or a heartbeat.
+    LeaderRequest(LeaderId),
+    /// The target of a leadership transfer requested a vote.
+    SuccessorRequest(LeaderId),
+    /// The result of [`Action::RequestPreVote`]; `None` if the request failed.
+    PreVoteResponse(u64, Option<VoteResponse<Types>>),
+    /// Something happened on the link to this peer.
+    Link(u64, LinkEvent),
+}
+
+/// An output of the [`Machine`].
+#[derive(Debug, PartialEq)]
+pub enum Action {
+    StartProbes(u64),
+    StopProbes(u64),
+    /// The peer responds again, so replication need not wait for its backoff.
+    LinkUp(u64),
+    /// The peer stopped responding, with this error.
+    LinkDown(u64, String),
+    RequestPreVote(u64),
+    /// Drop the pre-vote requests that are in flight.
+    CancelPreVotes,
+    /// Save a vote for this candidate.
+    AdoptVote(LeaderId),
+    /// Increase the term, and request votes.
+    Campaign,
+    Transfer(u64, TransferReason),
+}
+
+/// The state machine of one member.
+pub struct Machine {
+    me: u64,
+    timing: Timing,
+    local: Local,
+    links: BTreeMap<u64, Link>,
+    /// The latest contact with a leader, or with a quorum if this member was the leader.
+    contact: Option<(LeaderId, Instant)>,
+    /// The last candidate that was the target of a transfer.
+    successor: Option<LeaderId>,
+    started_at: Instant,
+    polled_at: Instant,
+    /// When a poll last was late, and when it last was so late that the process was probably paused.
+    delayed_at: Option<Instant>,
+    resumed_at: Option<Instant>,
+    lags: Lags,
+    /// This member's report, as of the last poll.
+    report: HealthReport,
+    pre_vote: Option<PreVote>,
+    placement: Placement,
+    /// When the leader last was not absent.
+    led_at: Instant,
+    /// When this member last was connected to a leader, or to a majority that needs one.
+    connected_at: Instant,
+    problems_since: BTreeMap<(Id, ProblemKind), Instant>,
+    /// The conclusions, as of the last poll.
+    pub state: State,
+}
+
+impl Machine {
+    pub fn new(me: u64, timing: Timing, now: Instant) -> Machine {
+        Machine {
+            me,
+            timing,
+            local: Local::default(),
+            links: BTreeMap::new(),
+            contact: None,
+            successor: None,
+            started_at: now,
+            polled_at: now,
+            delayed_at: None,
+            resumed_at: None,
+            lags: Lags::default(),
+            report: HealthReport::default(),
+            pre_vote: None,
+            placement: Placement::default(),
+            led_at: now,
+            connected_at: now,
+            problems_since: BTreeMap::new(),
+            state: State::default(),
+        }
+    }
+
+    /// Records an event. Returns whether the machine should be polled before [`Machine::next_poll`].
+    pub fn handle(&mut self, now: Instant, event: Event) -> bool {
+        match event {
+            Event::Started => *self = Machine::new(self.me, self.timing, now),
+            Event::Observed(local) => {
+                if let Some((leader, at)) = local.leader.zip(local.quorum_ack) {
+                    self.record_contact(leader, at);
+                }
+                self.local = *local;
+            }
+            Event::LeaderRequest(leader) => {
+                self.record_contact(leader, now);
+                return self.state.leader != Leader::Established(leader);
+            }
+            Event::SuccessorRequest(candidate) => self.successor = Some(candidate),
+            Event::PreVoteResponse(voter, response) => {
+                if let Some(pre_vote) = &mut self.pre_vote {
+                    pre_vote.record(now, self.timing, voter, response);
+                }
+            }
+            Event::Link(peer, event) => {
+                let is_busy = self.is_busy(now);
+                let link = self.links.get_mut(&peer);
+                return link.is_some_and(|link| link.handle(now, event, is_busy));
+            }
+        }
+        false
+    }
+
+    /// Updates the report and the [`State`], and returns the actions that are due.
+    pub fn poll(&mut self, now: Instant) -> Vec<Action> {
+        let mut actions = Vec::new();
+        let elapsed = now - self.polled_at;
+        if elapsed > self.tick() + LATE_POLL {
+            self.delayed_at = Some(now);
+        }
+        if self.is_resuming(now) {
+            // All links look dead until the peers' messages are read, but there may have been a leader all
+            // along.
+            self.resumed_at = Some(now);
+            self.led_at += elapsed;
+            self.connected_at += elapsed;
+            self.placement.pending = None;
+        } else {
+            self.update_links(now, &mut actions);
+        }
+        self.polled_at = now;
+        self.update_report(now);
+        self.place_leader(now, &mut actions);
+        self.update_state(now);
+        self.elect(now, &mut actions);
+        actions
+    }
+
+    /// When to poll again if no event requires it earlier.
+    pub fn next_poll(&self) -> Instant {
+        let now = self.polled_at;
+        let deadlines = self.pre_vote.iter().flat_map(PreVote::deadlines);
+        let deadlines = deadlines.chain([self.support(now).until]);
+        deadlines
+            .filter(|at| *at > now)
+            .fold(now + self.tick(), Instant::min)
+    }
+
+    /// The report to send to the peers.
+    pub fn report(&self, now: Instant) -> HealthReport {
+        HealthReport {
+            is_busy: self.is_busy(now),
+            ..self.report.clone()
+        }
+    }
+
+    /// The link to `peer`, if this member probes it.
+    pub fn link(&self, peer: u64) -> Option<&Link> {
+        self.links.get(&peer)
+    }
+
+    /// The best-placed other voter. `matched` is the last index in the log of each.
+    pub fn best_successor(&self, now: Instant, matched: &BTreeMap<u64, u64>) -> Option<u64> {
+        let cluster = self.cluster(now);
+        let voters = matched.iter().filter(|(id, _)| self.local.is_voter(**id));
+        let ranked = voters.filter_map(|(id, matched)| {
+            let link = self.links.get(id)?;
+            let is_reachable = link.responds(now) && link.crashed_at().is_none();
+            Some((is_reachable, cluster.rank(*id), *matched, *id))
+        });
+        ranked.max().map(|(.., id)| id)
+    }
+
+    fn record_contact(&mut self, leader: LeaderId, at: Instant) {
+        self.contact = self.contact.max(Some((leader, at)));
+    }
+
+    fn is_leader(&self) -> bool {
+        self.local.leader.is_some_and(|leader| leader.node_id == self.me)
+    }
+
+    fn tick(&self) -> Duration {
+        (self.timing.heartbeat / 2).min(MAX_TICK)
+    }
+
+    /// Whether this member's own tasks ran late recently. A late probe then does not indicate packet loss.
+    fn is_busy(&self, now: Instant) -> bool {
+        now > self.polled_at + self.tick() + LATE_POLL
+            || self.delayed_at.is_some_and(|at| now < at + 6 * MAX_TICK)
+    }
+
+    /// Whether the process was paused, and has not been polled since.
+    fn is_resuming(&self, now: Instant) -> bool {
+        now > self.polled_at + self.timing.election / 2
+    }
+
+    /// Voters have a link to every member. Other members have links only to the voters.
+    fn update_links(&mut self, now: Instant, actions: &mut Vec<Action>) {
+        let (me, local) = (self.me, &self.local);
+        let is_peer = |id: &u64| *id != me && (local.is_voter(me) || local.is_voter(*id));
+        self.links.retain(|id, _| {
+            let is_kept = local.members.contains(id) && is_peer(id);
+            actions.extend((!is_kept).then_some(Action::StopProbes(*id)));
+            is_kept
+        });
+        for id in local.members.iter().copied().filter(is_peer) {
+            let link = self.links.entry(id).or_insert_with(|| {
+                actions.push(Action::StartProbes(id));
+                Link::new(self.timing, now)
+            });
+            actions.extend(link.poll(id, now));
+        }
+    }
+
+    fn update_report(&mut self, now: Instant) {
+        let reports = self.links.values().filter_map(|link| link.peer_report(now));
+        let committed = reports.map(|(_, report)| report.committed);
+        let committed = committed.fold(self.local.committed, u64::max);
+        self.lags.update(now, self.timing, &self.local, committed);
+        let (moves, since_move) = self.placement.backoff(now);
+        let is_leader = self.is_leader();
+        let error = self.links.values().find_map(|link| link.connect_error(now));
+        self.report = HealthReport {
+            links: self.links.iter().map(|(id, it)| it.report(*id, now)).collect(),
+            connect_error: error.unwrap_or_default().to_string(),
+            log_lag_ms: self.lags.log_peak.millis(),
+            apply_lag_ms: self.lags.apply_peak.millis(),
+            commit_wait_ms: self.lags.commit.as_millis() as u64,
+            committed: self.local.committed,
+            disk_is_low: self.local.disk_is_low,
+            is_busy: false,
+            is_leader,
+            has_leader: self.has_contact(now),
+            has_lost_quorum: is_leader && self.support(now).until <= now,
+            priority: self.local.priority,
+            moves,
+            since_move_ms: since_move.as_millis() as u64,
+        };
+    }
+
+    /// The current report of `peer`.
+    fn peer_report(&self, now: Instant, peer: u64) -> Option<&HealthReport> {
+        Some(self.links.get(&peer)?.peer_report(now)?.1)
+    }
+
+    fn cluster(&self, now: Instant) -> Cluster<'_> {
+        let others = self.links.keys();
+        let others = others.filter_map(|id| Some((*id, self.peer_report(now, *id)?)));
+        Cluster {
+            timing: self.timing,
+            voters: &self.local.voters,
+            reports: others.chain([(self.me, &self.report)]).collect(),
+        }
+    }
+}

@@ -1,0 +1,386 @@
+//! Runs the scripts in `testscripts/` on one machine for each member.
+//!
+//! Raft and the network are stand-ins: messages arrive at once or never, and votes are on disk at once. The
+//! simulator covers the real ones. Members are numbered from 1, and times are in milliseconds.
+//!
+//! | command | |
+//! |---|---|
+//! | `cluster [voters=3] [replicas=0] [election=1000] [heartbeat=100]` | starts a cluster that m1 leads |
+//! | `run MS` | prints what happens during this time |
+//! | `status M` | prints a member's state |
+//! | `crash M [silently]` | its connections close; new ones are refused, or get no response |
+//! | `pause M`, `resume M` | `resume` also restarts a member that has crashed |
+//! | `block A B`, `partition A B`, `heal` | drops the connections that A dials to B, or both directions |
+//! | `reset A B` | closes the connections between two members, which reconnect after `for=` |
+//! | `set M …` | `log_lag=`, `priority=`, `last=` (log index), `lossy`, `small_mtu`, `cannot_connect` |
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use openraft::raft::VoteResponse;
+use tokio::time::Instant;
+
+use super::{Action, Event, Leader, LinkEvent, Local, Machine};
+use crate::raft::entry::{LeaderId, leader_id, new_log_id};
+use crate::raft::log::log_store::VoteWrite;
+use crate::raft::read_index::is_quorum;
+use crate::raft::{Timing, Vote};
+use crate::testing::script::{Args, outline, run_all};
+
+const MS: Duration = Duration::from_millis(1);
+
+#[test]
+fn scripts() {
+    run_all("src/raft/leadership/testscripts", World::default, World::execute);
+}
+
+struct Member {
+    machine: Machine,
+    local: Local,
+    next_poll: Option<Instant>,
+    is_running: bool,
+    is_lossy: bool,
+    /// While it is the leader, its last entry reaches no follower.
+    has_small_mtu: bool,
+    cannot_connect: bool,
+}
+
+#[derive(Default)]
+struct World {
+    /// The timing, and the time at which `elapsed_ms` was 0.
+    start: Option<(Timing, Instant)>,
+    elapsed_ms: u32,
+    members: BTreeMap<u64, Member>,
+    /// Until when the connections from one member to another do not work.
+    blocked: BTreeMap<(u64, u64), u32>,
+    /// Numbers the inbound probe streams.
+    stream: u64,
+    output: Vec<String>,
+}
+
+impl World {
+    fn execute(&mut self, args: &mut Args) -> String {
+        let command = args.word();
+        match command.as_str() {
+            "cluster" => self.start(args),
+            "run" => {
+                (0..args.number::<u32>()).for_each(|_| self.step());
+                return outline(format!("at {} ms", self.elapsed_ms), self.output.drain(..));
+            }
+            "status" => return self.status(args.number()),
+            "crash" => {
+                let (id, is_silent) = (args.number(), args.flag("silently"));
+                self.member(id).is_running = false;
+                self.others(id)
+                    .for_each(|other| self.close(other, id, !is_silent));
+            }
+            "pause" | "resume" => self.member(args.number()).is_running = command == "resume",
+            "block" => drop(self.blocked.insert((args.number(), args.number()), u32::MAX)),
+            "partition" | "reset" => {
+                let (one, other) = (args.number(), args.number());
+                let until = args
+                    .option("for")
+                    .map_or(u32::MAX, |ms: u32| self.elapsed_ms + ms);
+                for (from, to) in [(one, other), (other, one)] {
+                    self.blocked.insert((from, to), until);
+                    if command == "reset" {
+                        self.close(from, to, true);
+                    }
+                }
+            }
+            "heal" => self.blocked.clear(),
+            "set" => self.set(args),
+            other => panic!("unknown command {other}"),
+        }
+        "ok".to_string()
+    }
+
+    fn start(&mut self, args: &mut Args) {
+        let voters: u64 = args.option("voters").unwrap_or(3);
+        let count = voters + args.option("replicas").unwrap_or(0);
+        let timing = Timing {
+            election: args.option("election").unwrap_or(1000) * MS,
+            heartbeat: args.option("heartbeat").unwrap_or(100) * MS,
+        };
+        let start = Instant::now();
+        *self = World {
+            start: Some((timing, start)),
+            stream: 1,
+            ..World::default()
+        };
+        for id in 1..=count {
+            let member = Member {
+                machine: Machine::new(id, timing, start),
+                local: Local {
+                    voters: vec![(1..=voters).collect()],
+                    members: (1..=count).collect(),
+                    last_log_id: Some(new_log_id(1, 1, 10)),
+                    ..Local::default()
+                },
+                next_poll: None,
+                is_running: true,
+                is_lossy: false,
+                has_small_mtu: false,
+                cannot_connect: false,
+            };
+            self.members.insert(id, member);
+            self.vote(id, leader_id(1, 1), true);
+        }
+        // The links become stable.
+        (0..4000).for_each(|_| self.step());
+        (self.start, self.elapsed_ms) = (Some((timing, self.now())), 0);
+        self.output.clear();
+    }
+
+    fn set(&mut self, args: &mut Args) {
+        let member = self.member(args.number());
+        let local = &mut member.local;
+        local.log_lag = args.option("log_lag").map_or(local.log_lag, |ms: u32| ms * MS);
+        local.priority = args.option("priority").unwrap_or(local.priority);
+        local.last_log_id = (args.option("last").map(|index| new_log_id(1, 1, index))).or(local.last_log_id);
+        member.is_lossy |= args.flag("lossy");
+        member.has_small_mtu |= args.flag("small_mtu");
+        member.cannot_connect |= args.flag("cannot_connect");
+    }
+
+    fn status(&self, id: u64) -> String {
+        let machine = &self.members[&id].machine;
+        let state = &machine.state;
+        let leader = match state.leader {
+            Leader::Established(leader) => format!("m{}", leader.node_id),
+            other => format!("{other:?}"),
+        };
+        let peers: Vec<_> = machine.links.keys().collect();
+        let problems = state.problems.iter().map(|problem| {
+            let why = problem.why.as_ref().map(|why| format!(": {why}"));
+            format!(
+                "m{:?} {:?} {:?}{}",
+                problem.member,
+                problem.problem,
+                problem.peers,
+                why.unwrap_or_default()
+            )
+        });
+        let available = state.unavailable.is_none();
+        outline(
+            format!("m{id} leader={leader} available={available} probes={peers:?}"),
+            problems,
+        )
+    }
+
+    fn now(&self) -> Instant {
+        self.start.unwrap().1 + self.elapsed_ms * MS
+    }
+
+    fn member(&mut self, id: u64) -> &mut Member {
+        self.members.get_mut(&id).unwrap()
+    }
+
+    fn others(&self, id: u64) -> impl Iterator<Item = u64> + use<> {
+        (1..=self.members.len() as u64).filter(move |other| *other != id)
+    }
+
+    fn can_dial(&self, from: u64, to: u64) -> bool {
+        let is_open = (self.blocked.get(&(from, to))).is_none_or(|until| *until <= self.elapsed_ms);
+        is_open && self.members[&from].is_running && self.members[&to].is_running
+    }
+
+    fn print(&mut self, id: u64, what: &str) {
+        self.output.push(format!("{:>6} m{id} {what}", self.elapsed_ms));
+    }
+
+    fn deliver(&mut self, id: u64, event: Event) {
+        let now = self.now();
+        let member = self.member(id);
+        let is_response = matches!(event, Event::PreVoteResponse(..));
+        if member.machine.handle(now, event) || is_response {
+            member.next_poll = None;
+        }
+    }
+
+    /// Closes both probe streams of member `id` with `peer`.
+    fn close(&mut self, id: u64, peer: u64, refuses: bool) {
+        let stream = self.members[&id]
+            .machine
+            .links
+            .get(&peer)
+            .map(|link| link.inbound_stream);
+        self.deliver(
+            id,
+            Event::Link(peer, LinkEvent::InboundClosed(stream.unwrap_or(0))),
+        );
+        self.stream += 1;
+        for is_connect_error in [false, true].into_iter().take(1 + usize::from(refuses)) {
+            let why = "connection refused".to_string();
+            self.deliver(
+                id,
+                Event::Link(
+                    peer,
+                    LinkEvent::ProbesFailed {
+                        why,
+                        is_connect_error,
+                    },
+                ),
+            );
+        }
+    }
+
+    fn vote(&mut self, id: u64, voted_for: LeaderId, committed: bool) {
+        let now = self.now();
+        let member = self.member(id);
+        let local = &mut member.local;
+        local.voted_for = Some(voted_for);
+        local.leader = committed.then_some(voted_for);
+        local.vote_write = Some(VoteWrite {
+            vote: Vote {
+                leader_id: voted_for,
+                committed,
+            },
+            synced: Some((now, Duration::ZERO)),
+            elections: u32::from(!committed),
+        });
+        let is_leader = committed && voted_for.node_id == id;
+        local.may_campaign = local.is_voter(id) && !is_leader;
+        local.quorum_ack = None;
+        member.next_poll = None;
+    }
+
+    fn step(&mut self) {
+        self.elapsed_ms += 1;
+        let heartbeat_ms = self.start.unwrap().0.heartbeat.as_millis() as u32;
+        let ids = 1..=self.members.len() as u64;
+        if self.elapsed_ms.is_multiple_of(heartbeat_ms) {
+            for id in ids.clone() {
+                self.send_probes(id, self.elapsed_ms / heartbeat_ms);
+                self.send_heartbeats(id);
+            }
+        }
+        let now = self.now();
+        for id in ids {
+            while self.members[&id].is_running && self.members[&id].next_poll.is_none_or(|at| at <= now) {
+                self.poll(id);
+            }
+        }
+    }
+
+    fn send_probes(&mut self, from: u64, number: u32) {
+        let now = self.now();
+        for to in self.others(from) {
+            if !self.can_dial(from, to) || self.members[&from].machine.link(to).is_none() {
+                continue;
+            }
+            let [sender, receiver] = [from, to].map(|id| &self.members[&id]);
+            let is_late = (sender.is_lossy || receiver.is_lossy) && number.is_multiple_of(4);
+            let round_trip = if is_late { 200 * MS } else { MS };
+            let probe = LinkEvent::Probe(self.stream, sender.machine.report(now));
+            let reply = LinkEvent::ProbeReply(round_trip, None, receiver.machine.report(now));
+            let error = sender.cannot_connect.then(|| "certificate expired".to_string());
+            self.deliver(to, Event::Link(from, probe));
+            self.deliver(from, Event::Link(to, reply));
+            self.deliver(
+                from,
+                Event::Link(to, LinkEvent::Connected(error.map_or(Ok(()), Err))),
+            );
+        }
+    }
+
+    fn send_heartbeats(&mut self, id: u64) {
+        let Some(leader) = self.members[&id].local.leader.filter(|it| it.node_id == id) else {
+            return;
+        };
+        let mut acks = BTreeSet::from([id]);
+        for follower in self.others(id) {
+            let Local {
+                voted_for,
+                leader: known,
+                ..
+            } = self.members[&follower].local;
+            if !self.can_dial(id, follower) {
+                continue;
+            }
+            if let Some(later) = voted_for.filter(|vote| *vote > leader) {
+                return self.vote(id, later, false);
+            }
+            if known != Some(leader) {
+                self.vote(follower, leader, true);
+            }
+            self.deliver(follower, Event::LeaderRequest(leader));
+            acks.insert(follower);
+        }
+        if is_quorum(&self.members[&id].local.voters, &acks) {
+            self.member(id).local.quorum_ack = Some(self.now());
+        }
+    }
+
+    fn poll(&mut self, id: u64) {
+        let now = self.now();
+        let Member {
+            machine,
+            local,
+            next_poll,
+            has_small_mtu,
+            ..
+        } = self.member(id);
+        let is_leader = local.leader.is_some_and(|leader| leader.node_id == id);
+        local.replicated = (is_leader && *has_small_mtu).then_some(0);
+        let before = machine.state.clone();
+        machine.handle(now, Event::Observed(Box::new(local.clone())));
+        let actions = machine.poll(now);
+        *next_poll = Some(machine.next_poll());
+        let state = machine.state.clone();
+        match (before.leader, state.leader) {
+            (before, after) if before == after => {}
+            (Leader::Established(lost), _) => {
+                self.print(
+                    id,
+                    &format!("lost m{}: {:?}", lost.node_id, state.loss_reason.unwrap()),
+                );
+            }
+            (_, Leader::Lost) => self.print(id, "ends the streams that require a leader"),
+            _ => {}
+        }
+        if before.unavailable != state.unavailable {
+            let what = state.unavailable.map(|why| format!("is unavailable: {why}"));
+            self.print(id, what.as_deref().unwrap_or("is available"));
+        }
+        for action in actions {
+            match action {
+                Action::RequestPreVote(voter) => {
+                    let response = self.can_dial(id, voter).then(|| self.respond(voter, id, false));
+                    self.deliver(id, Event::PreVoteResponse(voter, response));
+                }
+                Action::AdoptVote(candidate) => self.vote(id, candidate, false),
+                Action::Campaign => self.campaign(id, false),
+                Action::Transfer(to, reason) => {
+                    self.print(id, &format!("transfers leadership to m{to}: {reason:?}"));
+                    if self.can_dial(id, to) {
+                        self.campaign(to, true);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn respond(&self, voter: u64, candidate: u64, is_transfer: bool) -> VoteResponse<crate::raft::Types> {
+        let (Member { machine, local, .. }, now) = (&self.members[&voter], self.now());
+        let is_granted = (is_transfer || machine.support(now).until <= now)
+            && self.members[&candidate].local.last_log_id >= local.last_log_id;
+        VoteResponse::new(local.vote_write.unwrap().vote, local.last_log_id, is_granted)
+    }
+
+    fn campaign(&mut self, id: u64, is_transfer: bool) {
+        let local = self.members[&id].local.clone();
+        let candidate = leader_id(local.voted_for.unwrap().term + 1, id);
+        let grants =
+            |voter: &u64| self.can_dial(id, *voter) && self.respond(*voter, id, is_transfer).vote_granted;
+        let voters: BTreeSet<u64> = self.others(id).filter(grants).chain([id]).collect();
+        let has_won = is_quorum(&local.voters, &voters);
+        for voter in voters.into_iter().filter(|voter| local.is_voter(*voter)) {
+            self.vote(voter, candidate, has_won && voter == id);
+        }
+        let result = if has_won { "wins" } else { "loses" };
+        self.print(id, &format!("{result} the election of term {}", candidate.term));
+        self.send_heartbeats(id);
+    }
+}

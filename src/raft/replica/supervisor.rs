@@ -1,0 +1,143 @@
+//! The task that drives the [leadership state machine](crate::raft::leadership): it passes in the state of
+//! Raft, and executes the actions.
+
+use std::collections::BTreeMap;
+
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use openraft::async_runtime::WatchReceiver;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep_until};
+
+use super::progress::role;
+use super::{DiskSpace, Replica, next_change, probes};
+use crate::journal::transitions::{Observation, Transitions};
+use crate::journal::{self, Id};
+use crate::raft::StoredMembership;
+use crate::raft::leadership::{Action, Event, Leader, Local};
+
+/// Runs until Raft stops.
+pub(super) async fn run(replica: Replica) {
+    let (replica, health) = (&replica, replica.health());
+    let mut transitions = Transitions::default();
+    let mut votes = replica.log().vote_writes();
+    let mut server_metrics = replica.raft().server_metrics();
+    let mut pre_votes = FuturesUnordered::new();
+    // These tasks end with this one.
+    let mut tasks = JoinSet::new();
+    let mut probes: BTreeMap<u64, AbortHandle> = BTreeMap::new();
+    loop {
+        replica.peers().set_voter(replica.is_voter());
+        let (actions, next_poll) = health.poll(replica.observe());
+        // The journal shows the loss of a leader before the election that follows.
+        replica.journal_transitions(&mut transitions);
+        let journal = &replica.metrics().journal;
+        // Calls to Raft fail only if it has stopped. They get their own tasks, as its queue may be full.
+        for action in actions {
+            let owned = replica.clone();
+            match action {
+                Action::StartProbes(peer) => drop(probes.insert(peer, tasks.spawn(probes::run(owned, peer)))),
+                Action::StopProbes(peer) => probes.remove(&peer).iter().for_each(AbortHandle::abort),
+                Action::LinkUp(peer) => {
+                    journal.record(journal::Event::LinkUp { peer: Id(peer) });
+                    tasks.spawn(async move { drop(owned.raft().trigger().reset_backoff([peer]).await) });
+                }
+                Action::LinkDown(peer, why) => {
+                    journal.record(journal::Event::LinkDown { peer: Id(peer), why });
+                    let traffic = replica.metrics().peer_traffic.peer(peer);
+                    traffic.inspect(|traffic| traffic.record_probe(None));
+                }
+                Action::RequestPreVote(voter) => {
+                    let response = replica.request_pre_vote(voter);
+                    pre_votes.push(response.map(move |it| Event::PreVoteResponse(voter, it)));
+                }
+                Action::CancelPreVotes => pre_votes.clear(),
+                Action::AdoptVote(candidate) => drop(tasks.spawn(owned.adopt_vote(candidate))),
+                Action::Campaign => {
+                    tasks.spawn(async move { drop(owned.raft().trigger().elect(false).await) });
+                }
+                Action::Transfer(to, why) => {
+                    let limit = 5 * replica.timing().patience();
+                    tasks.spawn(async move { owned.transfer_leader(to, why, limit).map(drop).await });
+                }
+            }
+        }
+        while tasks.try_join_next().is_some() {}
+        // A leader is established by the first acknowledgment of a quorum.
+        let awaits_quorum = replica.is_leader() && !matches!(health.leader(), Leader::Established(_));
+        tokio::select! {
+            biased;
+            changed = server_metrics.changed() => if changed.is_err() {
+                return;
+            },
+            _ = votes.changed() => {}
+            Some(response) = pre_votes.next() => health.handle(response),
+            () = health.wait_for_event() => {}
+            () = next_change(replica.raft().data_metrics()), if awaits_quorum => {}
+            () = sleep_until(next_poll) => {}
+        }
+    }
+}
+
+impl Replica {
+    /// The current state of Raft and of the disk.
+    pub(super) fn observe(&self) -> Local {
+        let me = self.identity().member_id();
+        let (leader, quorum_ack) = (self.leader_id(), self.last_quorum_ack());
+        let metrics = self.raft().metrics();
+        let metrics = metrics.borrow_watched();
+        let membership = metrics.membership_config.membership();
+        let voters = membership.get_joint_config();
+        let has_vote = |stored: &StoredMembership| stored.voter_ids().any(|id| id == me);
+        let replicated = metrics.replication.as_ref().and_then(|matched| {
+            let index = |id| matched.get(id).copied().flatten().map_or(0, |it| it.index);
+            let medians = voters.iter().filter_map(|set| {
+                let mut indexes: Vec<u64> = set.iter().map(index).collect();
+                indexes.sort_unstable_by(|a, b| b.cmp(a));
+                indexes.get(set.len() / 2).copied()
+            });
+            medians.min()
+        });
+        Local {
+            leader,
+            // A log that cannot be read stops the member.
+            voted_for: self.vote().ok().flatten().map(|vote| vote.leader_id),
+            last_log_id: self.log().last_log_id().unwrap_or_default(),
+            vote_write: self.log().vote_write(),
+            voters: voters.clone(),
+            members: membership.nodes().map(|(id, _)| *id).collect(),
+            // A voter whose removal is not committed yet may have the only complete log.
+            may_campaign: !metrics.state.is_leader()
+                && (has_vote(&metrics.membership_config) || has_vote(&metrics.committed_membership_config)),
+            committed: metrics.local_committed.map_or(0, |log_id| log_id.index),
+            applied: *self.inner.applied.borrow(),
+            replicated,
+            quorum_ack,
+            log_lag: self.log().backlog().lag(),
+            disk_is_low: self.disk_space() != DiskSpace::Enough,
+            priority: self.leader_priority(),
+        }
+    }
+
+    fn journal_transitions(&self, transitions: &mut Transitions) {
+        let metrics = self.raft().server_metrics().borrow_watched().clone();
+        let state = self.health().state();
+        let membership = metrics.membership_config.membership();
+        let names = membership.nodes().map(|(id, node)| (*id, node.name.as_str()));
+        let observation = Observation {
+            role: role(metrics.state),
+            term: metrics.vote.leader_id.term,
+            leader: match state.leader {
+                Leader::Established(leader) => Some((Id(leader.node_id), leader.term)),
+                _ => None,
+            },
+            loss_reason: state.loss_reason,
+            silence: state.contact_at.map(|at| Instant::now() - at),
+            voters: membership.voter_ids().collect(),
+            names: names.collect(),
+            problems: state.problems,
+            unavailable: state.unavailable,
+        };
+        transitions.record(&self.metrics().journal, observation);
+    }
+}

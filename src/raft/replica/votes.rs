@@ -1,0 +1,77 @@
+//! Vote requests. The [leadership state machine](crate::raft::leadership) decides whether this member still
+//! supports its leader, and openraft checks the term and the log.
+
+use openraft::raft::{VoteRequest, VoteResponse};
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::Replica;
+use crate::raft::entry::LeaderId;
+use crate::raft::leadership::Event;
+use crate::raft::{Raft, Types, Vote};
+
+impl Replica {
+    /// Handles a vote request. A pre-vote changes nothing, so it does not wait for openraft or the disk.
+    pub(in crate::raft) async fn handle_vote(
+        &self,
+        request: &VoteRequest<Types>,
+        is_pre_vote: bool,
+    ) -> Result<VoteResponse<Types>, Status> {
+        self.health().handle(Event::Observed(Box::new(self.observe())));
+        let now = Instant::now();
+        let support = self.health().read(|machine| machine.support(now));
+        let mut response = self.vote_refusal()?;
+        if is_pre_vote {
+            response.vote_granted = support.until <= now
+                && request.last_log_id >= response.last_log_id
+                && request.vote >= response.vote;
+            return Ok(response);
+        }
+        if request.leadership_transfer {
+            self.health()
+                .handle(Event::SuccessorRequest(request.vote.leader_id));
+        } else if support.leader.is_some() && support.until > now {
+            return Ok(response);
+        }
+        let response = vote_despite_lease(self.raft(), request.clone()).await?;
+        if response.vote_granted {
+            self.log().assert_durable(&request.vote);
+        }
+        Ok(response)
+    }
+
+    /// Sends a pre-vote request for the next term. Returns `None` if it fails.
+    pub(super) async fn request_pre_vote(&self, voter: u64) -> Option<VoteResponse<Types>> {
+        let own = self.vote_refusal().ok()?;
+        let vote = Vote::new(own.vote.leader_id.term + 1, self.identity().member_id());
+        let request = VoteRequest::new(vote, own.last_log_id);
+        let (node, limit) = (self.node(voter)?, self.timing().patience());
+        let response = self.peers().request_vote(voter, &node, &request, true, limit);
+        response.await.ok()
+    }
+
+    /// Saves a vote for `candidate` but grants it nothing: the response is dropped, and openraft compares the
+    /// logs before the votes if the candidate's own request arrives.
+    pub(super) async fn adopt_vote(self, candidate: LeaderId) {
+        let Ok(own) = self.vote_refusal() else { return };
+        let request = VoteRequest::new(Vote::new(candidate.term, candidate.node_id), own.last_log_id);
+        // If it fails, the next pre-vote brings the vote again.
+        let _ = vote_despite_lease(self.raft(), request).await;
+    }
+
+    /// A refusal with this member's vote and last log id.
+    fn vote_refusal(&self) -> Result<VoteResponse<Types>, Status> {
+        let vote = self.vote()?.unwrap_or(Vote::new(0, 0));
+        Ok(VoteResponse::new(vote, self.log().last_log_id()?, false))
+    }
+}
+
+/// Passes a request to openraft. Its own leader lease is skipped, as for a transfer.
+pub(in crate::raft) async fn vote_despite_lease(
+    raft: &Raft,
+    mut request: VoteRequest<Types>,
+) -> Result<VoteResponse<Types>, Status> {
+    request.leadership_transfer = true;
+    let response = raft.vote(request).await;
+    response.map_err(|error| Status::unavailable(format!("this member is stopping: {error}")))
+}
