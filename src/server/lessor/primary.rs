@@ -15,6 +15,9 @@
 //!
 //! **Checkpoints enter the log in order.** A checkpoint of "540 s left" must not follow the entry that
 //! removes it for a renewal, so checkpoints are proposed one at a time.
+//!
+//! **A leadership transfer carries the remaining TTLs:** the leader checkpoints all leases first. Otherwise
+//! each transfer would restart the TTL of an abandoned lease.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -167,7 +170,34 @@ impl PrimaryLessor {
     /// Checks the clock periodically. Runs until it is aborted.
     pub async fn run(self: Arc<Self>) {
         // A revocation may wait for the disk, and the clock must keep running meanwhile.
-        tokio::join!(self.keep_time(), self.expire_due_leases());
+        tokio::join!(
+            self.keep_time(),
+            self.expire_due_leases(),
+            self.prepare_transfers()
+        );
+    }
+
+    async fn prepare_transfers(&self) {
+        let mut transfers = self.replica.subscribe_to_transfers();
+        while let Some(prepared) = transfers.recv().await {
+            if let Err(Refused(why)) = self.checkpoint_all().await {
+                tracing::info!(%why, "could not pass the remaining TTLs of leases to the next leader");
+            }
+            // The transfer may have begun already.
+            let _ = prepared.send(());
+        }
+    }
+
+    async fn checkpoint_all(&self) -> Result<(), Refused> {
+        let _in_order = self.checkpoints.lock().await;
+        let (term, leases) = match &mut *self.shared.lock() {
+            Some((clock, time)) => (clock.term(), clock.checkpoint_all(time.now())),
+            None => return Ok(()),
+        };
+        // Each lease is in one command, so the order of these does not matter.
+        let chunks = leases.chunks(MAX_CHECKPOINTS_PER_TICK);
+        let proposals = chunks.map(|leases| self.checkpoint(term, leases.to_vec()));
+        futures::future::join_all(proposals).await.into_iter().collect()
     }
 
     async fn keep_time(&self) {

@@ -194,6 +194,15 @@ impl Clock {
             .collect()
     }
 
+    /// Returns a checkpoint of each lease that has less time left than the log shows.
+    pub fn checkpoint_all(&mut self, now: Instant) -> Vec<LeaseRemaining> {
+        let is_outdated = |timed: &&mut TimedLease| {
+            timed.seconds_left(now) < timed.lease.remaining.unwrap_or(timed.lease.ttl)
+        };
+        let outdated = self.leases.values_mut().filter(is_outdated);
+        outdated.map(|timed| timed.take_checkpoint(now)).collect()
+    }
+
     /// The remaining TTL in whole seconds, and the granted TTL.
     pub fn times(&self, id: i64, now: Instant) -> Option<(i64, i64)> {
         let timed = self.leases.get(&id)?;
@@ -237,12 +246,7 @@ impl Clock {
                 });
             } else {
                 if timed.checkpoint_due(&self.settings).is_some_and(|at| at <= now) {
-                    let remaining = timed.deadline.saturating_duration_since(now);
-                    // Round up, so that the lease never expires early.
-                    let remaining = (remaining.as_millis().div_ceil(1000) as i64).min(timed.lease.ttl);
-                    timed.lease.remaining = Some(remaining);
-                    timed.last_change = now;
-                    due_leases.checkpoints.push(timed.checkpoint(remaining));
+                    due_leases.checkpoints.push(timed.take_checkpoint(now));
                 }
                 timed.due = timed.next(&self.settings);
             }
@@ -262,6 +266,21 @@ impl TimedLease {
     fn checkpoint_due(&self, settings: &Settings) -> Option<Instant> {
         let is_long = seconds(self.lease.ttl) > MAX_UNCHECKPOINTED_INTERVALS * settings.checkpoint_interval;
         is_long.then(|| self.last_change + settings.checkpoint_interval)
+    }
+
+    /// Rounded up, so that the lease never expires early. A checkpoint of 0 would be a removal.
+    fn seconds_left(&self, now: Instant) -> i64 {
+        let left = self.deadline.saturating_duration_since(now);
+        (left.as_millis().div_ceil(1000) as i64)
+            .min(self.lease.ttl)
+            .max(1)
+    }
+
+    fn take_checkpoint(&mut self, now: Instant) -> LeaseRemaining {
+        let seconds = self.seconds_left(now);
+        self.lease.remaining = Some(seconds);
+        self.last_change = now;
+        self.checkpoint(seconds)
     }
 
     fn checkpoint(&self, seconds: i64) -> LeaseRemaining {
