@@ -7,6 +7,7 @@ mod crash;
 mod failure;
 mod forwarded_proposals;
 mod lost_entries;
+mod openraft_contracts;
 mod read_index;
 mod sim_network;
 

@@ -19,8 +19,16 @@ use tokio::sync::watch;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::read_index::VoteClient;
 use crate::raft::snapshot::SnapshotFile;
-use crate::raft::{Node, Raft, Snapshot, Types, Vote};
+use crate::raft::{LogId, Node, Raft, Snapshot, Types, Vote};
 use crate::storage::fs::{Fs, SimFs};
+
+/// The requests that are acknowledged without being delivered. All other entries are lost.
+#[derive(Clone, Copy)]
+pub enum Invented {
+    Heartbeats,
+    /// Heartbeats, and the entries up to this one.
+    AppendsUpTo(LogId),
+}
 
 /// The running members and the partitioned links.
 pub struct SimNetwork {
@@ -32,6 +40,7 @@ pub struct SimNetwork {
     vote_requests_pass: AtomicBool,
     /// Whether the commit index is removed from appends.
     hides_commit_index: AtomicBool,
+    invented: Mutex<Option<Invented>>,
     /// The number of vote requests sent so far.
     pub vote_requests: watch::Sender<usize>,
 }
@@ -44,6 +53,7 @@ impl Default for SimNetwork {
             hold_vote_responses: watch::channel(false).0,
             vote_requests_pass: AtomicBool::default(),
             hides_commit_index: AtomicBool::default(),
+            invented: Mutex::default(),
             vote_requests: watch::channel(0).0,
         }
     }
@@ -84,6 +94,10 @@ impl SimNetwork {
     /// Removes the commit index from appends, or stops doing so.
     pub fn hide_commit_index(&self, keep: bool) {
         self.hides_commit_index.store(keep, Ordering::Relaxed);
+    }
+
+    pub fn invent(&self, responses: Option<Invented>) {
+        *self.invented.lock().unwrap() = responses;
     }
 
     /// The running members.
@@ -139,6 +153,14 @@ impl RaftNetworkFactory<Types> for NetworkLinks {
             network: self.network.clone(),
             me: self.me,
             target,
+            is_for_heartbeats: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Node) -> Link {
+        Link {
+            is_for_heartbeats: true,
+            ..self.new_client(target, node).await
         }
     }
 }
@@ -147,6 +169,7 @@ pub struct Link {
     network: Arc<SimNetwork>,
     me: u64,
     target: u64,
+    is_for_heartbeats: bool,
 }
 
 impl Link {
@@ -173,7 +196,15 @@ impl RaftNetworkV2<Types> for Link {
         if self.network.hides_commit_index.load(Ordering::Relaxed) {
             request.leader_commit = None;
         }
-        self.call(async |raft| raft.append_entries(request).await).await
+        let invented = *self.network.invented.lock().unwrap();
+        match invented {
+            None => self.call(async |raft| raft.append_entries(request).await).await,
+            Some(_) if self.is_for_heartbeats => Ok(AppendEntriesResponse::Success),
+            Some(Invented::AppendsUpTo(last)) if request.prev_log_id < Some(last) => {
+                Ok(AppendEntriesResponse::PartialSuccess(Some(last)))
+            }
+            Some(_) => Err(Unreachable::from_string("the entries are lost").into()),
+        }
     }
 
     async fn vote(
