@@ -42,6 +42,9 @@ const MAX_DRIFT: f64 = 0.06;
 /// How long a lease may survive after all faults are healed: several leaders may each restart its TTL.
 pub const MAX_LEASE_LENGTH: Duration = Duration::from_secs(3 * MAX_TTL as u64 + 6);
 
+/// The key of the lease that is abandoned before a lasting fault.
+const ABANDONED: &str = "lease/abandoned";
+
 /// A key with a lease that was kept alive for a while.
 struct RenewedLease {
     key: String,
@@ -51,6 +54,7 @@ struct RenewedLease {
 }
 
 pub struct Clients {
+    begin: Instant,
     endpoints: Vec<String>,
     /// `None` after the workload is stopped.
     keys: Option<Workload>,
@@ -108,6 +112,7 @@ impl Clients {
             Observer::start(endpoints, watch("k", "l", 1))
         };
         Clients {
+            begin,
             keys: Some(Workload::start_with_pauses(
                 &endpoints,
                 workers,
@@ -125,9 +130,32 @@ impl Clients {
 
     /// Puts a key through this member.
     pub fn put(&self, member: usize, key: &str) -> impl Future<Output = Result<(), ClientError>> + use<> {
+        self.put_value(member, key, b"")
+    }
+
+    pub fn put_value(
+        &self,
+        member: usize,
+        key: &str,
+        value: &[u8],
+    ) -> impl Future<Output = Result<(), ClientError>> + use<> {
         let client = self.client(member);
-        let request = put_request(key.as_bytes(), b"");
+        let request = put_request(key.as_bytes(), value);
         async move { client.put(request).await.map(drop) }
+    }
+
+    /// Grants a lease with a key, and never renews it.
+    pub fn abandon_lease(&self, ttl: Duration) -> impl Future<Output = Result<(), ClientError>> + use<> {
+        let (client, begin, leases) = (self.client(0), self.begin, self.leases.clone());
+        async move {
+            let lease = hold_lease(&client, ABANDONED, ttl.as_secs() as i64, begin, Duration::ZERO).await?;
+            leases.lock().unwrap().push(lease);
+            Ok(())
+        }
+    }
+
+    pub fn has_abandoned_lease(&self, ledger: &Ledger) -> bool {
+        !Clients::expired_leases(ledger).contains_key(ABANDONED)
     }
 
     /// A client of one member.

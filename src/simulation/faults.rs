@@ -215,7 +215,7 @@ impl World {
     }
 
     pub(super) fn heal_all_faults(&mut self) {
-        self.lossy = None;
+        self.intermittent = None;
         self.network.restore();
         for number in 0..self.members.len() {
             self.drift[number] = 0;

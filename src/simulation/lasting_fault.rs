@@ -1,4 +1,5 @@
-//! Liveness during a fault: one fault lasts until every healthy member has acknowledged several writes.
+//! Liveness during a fault: one fault lasts until every healthy member has acknowledged several writes and
+//! an abandoned lease has expired. Leadership must not flap meanwhile.
 //!
 //! The other faults overlap and end by themselves, so progress is checked only after them. The faults here
 //! begin on a healthy cluster, which determines which members must serve, and how soon.
@@ -8,15 +9,22 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use super::network::SMALL_MTU;
 use super::world::World;
 
-/// The time limit for the first write of each healthy member, in election timeouts.
+/// The time limit for the first write of each healthy member, in election timeouts for a failure
+/// that is detected by silence, and otherwise in seconds.
 const FIRST_WRITE_LIMIT: u32 = 5;
 /// The time limit for each later write.
 const NEXT_WRITE_LIMIT: u32 = 3;
 const ROUNDS: usize = 3;
+const MAX_LEADER_CHANGES: usize = 2;
+const SECOND: Duration = Duration::from_secs(1);
+/// The link between a flaky follower and its leader stalls for this long, once per period.
+const FLAKY_STALL: Duration = Duration::from_millis(2500);
+const FLAKY_PERIOD: Duration = Duration::from_secs(6);
 
-/// A lasting fault. All but the last affect one member.
+/// A lasting fault of one member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastingFault {
     Crash,
@@ -34,10 +42,18 @@ pub enum LastingFault {
     HungDisk,
     /// Every disk is slow, and the member crashes.
     AllDisksSlow,
+    /// A follower's link to the current leader stalls repeatedly.
+    FlakyFollower,
+    /// No member can open a connection, and the member crashes.
+    DnsOutage,
+    /// The member's connections are reset every second. It is healthy.
+    Resets,
+    /// The member's large packets are dropped.
+    WrongMtu,
 }
 
 impl LastingFault {
-    const ALL: [LastingFault; 10] = [
+    const ALL: [LastingFault; 14] = [
         LastingFault::Crash,
         LastingFault::Pause,
         LastingFault::InboundBlocked,
@@ -48,6 +64,10 @@ impl LastingFault {
         LastingFault::SlowDisk,
         LastingFault::HungDisk,
         LastingFault::AllDisksSlow,
+        LastingFault::FlakyFollower,
+        LastingFault::DnsOutage,
+        LastingFault::Resets,
+        LastingFault::WrongMtu,
     ];
 
     /// Half of the seeds have a lasting fault.
@@ -68,14 +88,34 @@ impl World {
         }
         let members = self.members.len();
         let leader = self.leader().filter(|_| self.rng.random_ratio(4, 5));
-        let target = leader.unwrap_or_else(|| self.rng.random_range(0..members));
+        let mut target = leader.unwrap_or_else(|| self.rng.random_range(0..members));
+        let is_flaky = fault == LastingFault::FlakyFollower;
+        if is_flaky && Some(target) == self.leader() {
+            target = (target + 1) % self.plan.voters;
+        }
+        // This lease would outlive a leader that changed with every stall.
+        let ttl = if is_flaky {
+            FLAKY_PERIOD + 2 * SECOND
+        } else {
+            2 * SECOND
+        };
+        self.abandon_lease(ttl)?;
+        let reports = self
+            .members
+            .iter()
+            .filter_map(|member| Some(member.replica()?.health().report()));
+        let earlier_moves = reports.map(|report| report.moves).max().unwrap_or(0);
+        let (began, earlier_leaders) = (self.now, self.leaders.len());
+
         self.record(&format!("injected {fault:?} on m{target}"));
         self.inject(fault, target);
         let is_healthy = |member: &usize| match fault {
-            // Leadership does not move for a read replica that cannot reach the leader.
+            // Leadership does not move for a read replica that cannot reach the leader, or during the backoff.
             LastingFault::PartialPartition => {
-                *member < self.plan.voters || ![target, (target + 1) % members].contains(member)
+                (*member < self.plan.voters && earlier_moves == 0)
+                    || ![target, (target + 1) % members].contains(member)
             }
+            LastingFault::Resets => true,
             _ => *member != target,
         };
         let healthy: Vec<usize> = (0..members).filter(is_healthy).collect();
@@ -85,23 +125,57 @@ impl World {
             .map(|member| self.members[*member].disk_delay)
             .max();
         let disk_time = 2 * disk_delay.unwrap_or_default();
-        let mut limit = FIRST_WRITE_LIMIT * self.plan.election + 8 * disk_time;
-        for round in 0..ROUNDS {
+        let unit = match fault {
+            LastingFault::Crash | LastingFault::Pause | LastingFault::DnsOutage => self.plan.election,
+            _ => SECOND,
+        };
+        let mut limit = FIRST_WRITE_LIMIT * unit + 8 * disk_time;
+        if fault == LastingFault::WrongMtu {
+            limit += SECOND / 2 * 2u32.pow(earlier_moves.min(3));
+        }
+        let expiry_limit = began + limit + ttl + 2 * SECOND;
+        let end = began
+            + if is_flaky {
+                FLAKY_PERIOD * 5 / 2
+            } else {
+                Duration::ZERO
+            };
+        for round in 0.. {
+            let during = format!("in round {round} of {fault:?} on m{target}");
+            let has_lease = self.clients.has_abandoned_lease(&self.ledger);
+            if round >= ROUNDS && self.now >= end && !has_lease {
+                break;
+            }
+            if has_lease && self.now > expiry_limit {
+                return Err(format!("an abandoned lease of {ttl:?} still exists {during}"));
+            }
             if let Some(member) = self.find_stalled_member(&healthy, limit)? {
                 return Err(format!(
-                    "m{member} acknowledged no write within {limit:?} in round {round} of {fault:?} on \
-                     m{target}"
+                    "m{member} acknowledged no write within {limit:?} {during}"
                 ));
             }
-            limit = NEXT_WRITE_LIMIT * self.plan.election + 8 * disk_time;
+            limit = NEXT_WRITE_LIMIT * unit + 8 * disk_time;
             // Later rounds overlap with the leadership transfer that the fault causes.
-            let next_round = self.now + self.plan.election;
-            while self.now < next_round {
-                self.step()?;
+            self.run_for(self.plan.election)?;
+            let changes = self.leaders.len() - earlier_leaders;
+            if changes > MAX_LEADER_CHANGES {
+                return Err(format!("the leader changed {changes} times {during}"));
             }
         }
         self.record(&format!("healed {fault:?} on m{target}"));
         Ok(())
+    }
+
+    fn abandon_lease(&mut self, ttl: Duration) -> Result<(), String> {
+        let limit = self.now + 30 * SECOND;
+        loop {
+            let mut grant = self.spawn(self.clients.abandon_lease(ttl));
+            match self.wait(limit, &mut grant)? {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(_)) => {}
+                None => return Err("a healthy cluster granted no lease".to_string()),
+            }
+        }
     }
 
     fn inject(&mut self, fault: LastingFault, target: usize) {
@@ -124,7 +198,21 @@ impl World {
                 self.network.block_connections(target, (target + 1) % members);
                 self.network.block_connections((target + 1) % members, target);
             }
-            LastingFault::PacketLoss => self.lossy = Some(target),
+            LastingFault::PacketLoss | LastingFault::FlakyFollower | LastingFault::Resets => {
+                self.intermittent = Some((fault, target, self.now));
+            }
+            LastingFault::DnsOutage => {
+                self.network
+                    .faults
+                    .send_modify(|faults| faults.refuses_new = true);
+                self.kill(target);
+            }
+            LastingFault::WrongMtu => {
+                self.network
+                    .faults
+                    .send_modify(|faults| faults.small_mtu = Some(target));
+                drop(self.spawn(self.clients.put_value(target, "large", &[0; 2 * SMALL_MTU])));
+            }
             LastingFault::SlowDisk => self.members[target].disk_delay = election,
             LastingFault::HungDisk => self.members[target].disk_delay = Duration::from_secs(3600),
             LastingFault::AllDisksSlow => {
@@ -134,10 +222,28 @@ impl World {
         }
     }
 
-    /// Blocks a random fifth of the lossy member's links, as TCP stalls until it has retransmitted a packet.
-    pub(super) fn lose_packets(&mut self, lossy: usize) {
-        for other in (0..self.members.len()).filter(|other| *other != lossy) {
-            self.network.set_link(lossy, other, self.rng.random_ratio(4, 5));
+    /// Advances a fault that comes and goes.
+    pub(super) fn vary_intermittent_fault(&mut self) {
+        let Some((fault, target, began)) = self.intermittent else {
+            return;
+        };
+        let others = (0..self.members.len()).filter(|other| *other != target);
+        match fault {
+            // TCP stalls until it has retransmitted a lost packet.
+            LastingFault::PacketLoss if self.interval_elapsed(self.plan.election / 5) => {
+                others.for_each(|other| self.network.set_link(target, other, self.rng.random_ratio(4, 5)));
+            }
+            LastingFault::Resets if self.interval_elapsed(SECOND) => self.network.reset_connections(target),
+            LastingFault::FlakyFollower if self.interval_elapsed(SECOND / 10) => {
+                let phase = (self.now - began).as_millis() % FLAKY_PERIOD.as_millis();
+                if phase >= FLAKY_STALL.as_millis() {
+                    self.network.restore();
+                } else if let Some(leader) = self.leader().filter(|leader| phase < 100 && *leader != target) {
+                    self.network.set_link(target, leader, false);
+                    self.network.set_link(leader, target, false);
+                }
+            }
+            _ => {}
         }
     }
 

@@ -1,5 +1,5 @@
-//! The simulated network. Members and clients reach each member through a proxy, which can delay traffic or
-//! block it in one or both directions.
+//! The simulated network. Members and clients reach each member through a proxy, which can delay traffic,
+//! block it in one or both directions, drop large packets, and refuse or reset connections.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use pontoon_cli::tools::cluster::link_proxy::{LinkMode, LinkState, forward};
 use rand::Rng;
 use rand::rngs::StdRng;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
@@ -33,7 +34,22 @@ pub fn link(from: From, to: usize) -> String {
     }
 }
 
+/// The largest packet that a member with a wrong MTU can send, in bytes.
+pub const SMALL_MTU: usize = 1400;
+
+/// The faults that affect the connections between members, but not those of clients.
+#[derive(Clone, Copy, Default)]
+pub struct ConnectionFaults {
+    /// Open connections work but new ones fail, as without DNS or with an expired certificate.
+    pub refuses_new: bool,
+    /// The member whose large packets are dropped. TCP then delivers nothing more on that connection.
+    pub small_mtu: Option<usize>,
+}
+
 pub struct Network {
+    pub faults: watch::Sender<ConnectionFaults>,
+    /// Closes all connections of a member.
+    resets: Vec<watch::Sender<()>>,
     /// Each direction of a link has its own state.
     outbound: BTreeMap<(From, usize), watch::Sender<LinkState>>,
     inbound: BTreeMap<(From, usize), watch::Sender<LinkState>>,
@@ -45,6 +61,8 @@ impl Network {
     /// `max_delay_ms`.
     pub fn open(members: usize, max_delay_ms: u64, rng: &mut StdRng) -> Network {
         let mut network = Network {
+            faults: watch::Sender::default(),
+            resets: (0..members).map(|_| watch::Sender::new(())).collect(),
             outbound: BTreeMap::new(),
             inbound: BTreeMap::new(),
             delays: BTreeMap::new(),
@@ -57,7 +75,19 @@ impl Network {
             let delay = Duration::from_millis(rng.random_range(1..=max_delay_ms));
             let outbound = watch::Sender::new(slow(delay));
             let inbound = watch::Sender::new(slow(delay));
-            tokio::spawn(accept(from, to, outbound.subscribe(), inbound.subscribe()));
+            let ends = match from {
+                From::Member(from) => vec![from, to],
+                From::Clients => Vec::new(),
+            };
+            let route = Route {
+                from,
+                to,
+                outbound: outbound.subscribe(),
+                inbound: inbound.subscribe(),
+                faults: network.faults.subscribe(),
+                resets: ends.iter().map(|end| network.resets[*end].subscribe()).collect(),
+            };
+            tokio::spawn(route.accept());
             network.outbound.insert((from, to), outbound);
             network.inbound.insert((from, to), inbound);
             network.delays.insert((from, to), delay);
@@ -101,8 +131,14 @@ impl Network {
         states[&link].send_replace(state);
     }
 
-    /// Unblocks all links.
+    /// Closes the connections between `member` and all other members.
+    pub fn reset_connections(&self, member: usize) {
+        self.resets[member].send_replace(());
+    }
+
+    /// Heals all faults.
     pub fn restore(&self) {
+        self.faults.send_replace(ConnectionFaults::default());
         for states in [&self.outbound, &self.inbound] {
             for link in states.keys() {
                 self.set(states, *link, true);
@@ -118,31 +154,73 @@ fn slow(delay: Duration) -> LinkState {
     }
 }
 
-async fn accept(
+/// The way from one dialer to one member.
+#[derive(Clone)]
+struct Route {
     from: From,
     to: usize,
     outbound: watch::Receiver<LinkState>,
     inbound: watch::Receiver<LinkState>,
-) {
-    let listener = UnixListener::bind(link(from, to)).unwrap();
-    while let Ok((dialer, _)) = listener.accept().await {
-        // If the member is down, the connection is closed.
-        if let Ok(member) = UnixStream::connect(socket(to, from)).await {
-            tokio::spawn(proxy(dialer, member, outbound.clone(), inbound.clone()));
+    faults: watch::Receiver<ConnectionFaults>,
+    resets: Vec<watch::Receiver<()>>,
+}
+
+impl Route {
+    async fn accept(self) {
+        let listener = UnixListener::bind(link(self.from, self.to)).unwrap();
+        while let Ok((dialer, _)) = listener.accept().await {
+            if self.from != From::Clients && self.faults.borrow().refuses_new {
+                continue;
+            }
+            // If the member is down, the connection is closed.
+            if let Ok(member) = UnixStream::connect(socket(self.to, self.from)).await {
+                tokio::spawn(self.clone().proxy(dialer, member));
+            }
+        }
+    }
+
+    async fn proxy(mut self, dialer: UnixStream, member: UnixStream) {
+        let (from_dialer, to_dialer) = dialer.into_split();
+        let (from_member, to_member) = member.into_split();
+        let From::Member(from) = self.from else {
+            return tokio::select! {
+                () = forward(from_dialer, to_member, self.outbound) => {}
+                () = forward(from_member, to_dialer, self.inbound) => {}
+            };
+        };
+        let resets = self.resets.iter_mut().map(|reset| {
+            reset.mark_unchanged();
+            Box::pin(reset.changed())
+        });
+        tokio::select! {
+            () = send(from, from_dialer, to_member, self.outbound, self.faults.clone()) => {}
+            () = send(self.to, from_member, to_dialer, self.inbound, self.faults) => {}
+            _ = futures::future::select_all(resets) => {}
         }
     }
 }
 
-async fn proxy(
-    dialer: UnixStream,
-    member: UnixStream,
-    outbound: watch::Receiver<LinkState>,
-    inbound: watch::Receiver<LinkState>,
+/// Forwards the bytes of member `sender`, and holds back a packet that is too large.
+async fn send(
+    sender: usize,
+    mut from: impl AsyncRead + Unpin,
+    to: impl AsyncWrite + Unpin,
+    state: watch::Receiver<LinkState>,
+    mut faults: watch::Receiver<ConnectionFaults>,
 ) {
-    let (from_dialer, to_dialer) = dialer.into_split();
-    let (from_member, to_member) = member.into_split();
+    let mut packet = vec![0; 64 << 10];
+    let (mut link_input, link_output) = duplex(packet.len());
+    let filter = async {
+        while let Ok(length @ 1..) = from.read(&mut packet).await {
+            let fits = |faults: &ConnectionFaults| length <= SMALL_MTU || faults.small_mtu != Some(sender);
+            if faults.wait_for(fits).await.is_err() || link_input.write_all(&packet[..length]).await.is_err()
+            {
+                return;
+            }
+        }
+    };
     tokio::select! {
-        () = forward(from_dialer, to_member, outbound) => {}
-        () = forward(from_member, to_dialer, inbound) => {}
+        () = filter => {}
+        () = forward(link_output, to, state) => {}
     }
 }

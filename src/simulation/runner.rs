@@ -367,6 +367,8 @@ enum Checker {
     LogAfterSnapshot,
     /// Healthy members serve during a lasting fault.
     Progress,
+    /// Leadership does not flap during a lasting fault.
+    Stability,
 }
 
 impl Checker {
@@ -400,13 +402,14 @@ impl Checker {
             Checker::StateDirectories => &["should have one state directory"],
             Checker::LogAfterSnapshot => &["but the sender's log begins at"],
             Checker::Progress => &["acknowledged no write"],
+            Checker::Stability => &["the leader changed"],
         };
         messages.iter().any(|message| reason.contains(message))
     }
 }
 
 /// Each injected bug, the check that must report it, and a seed with which it does.
-const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
+const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
     (InjectedBug::LeaderRestore, Checker::History, 32),
     (InjectedBug::ReadWithoutQuorum, Checker::History, 10),
     (InjectedBug::ReadFromFollower, Checker::History, 1),
@@ -433,6 +436,7 @@ const FOUND_BY: [(InjectedBug, Checker, u64); 27] = [
     (InjectedBug::UnusedStateLeaks, Checker::StateDirectories, 21),
     (InjectedBug::LogPurgedInTransit, Checker::LogAfterSnapshot, 21),
     (InjectedBug::SickLeaderStays, Checker::Progress, 2),
+    (InjectedBug::MovesWithoutBackoff, Checker::Stability, 1),
     (InjectedBug::StampFromOwnClock, Checker::Stamps, 2),
 ];
 

@@ -1,6 +1,7 @@
 //! The main loop of a run. It steps the members, the network and the clients in turn on one thread, and
 //! injects faults between steps.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -10,6 +11,7 @@ use tokio::task::JoinHandle;
 
 use super::clients::{Clients, MAX_LEASE_LENGTH};
 use super::files::check_log_after_snapshot;
+use super::lasting_fault::LastingFault;
 use super::ledger::Ledger;
 use super::member::Member;
 use super::network::Network;
@@ -50,7 +52,7 @@ pub struct World {
     client_runtime: Runtime,
     /// Sorted by time.
     pending_actions: Vec<(Duration, Action)>,
-    ledger: Ledger,
+    pub(super) ledger: Ledger,
     pub(super) trace: Trace,
     /// Per member: its clock drift, in thousandths.
     pub(super) drift: Vec<i32>,
@@ -68,8 +70,10 @@ pub struct World {
     pub(super) is_replaced: Vec<bool>,
     /// The operators' running commands.
     pub(super) operators: Vec<JoinHandle<()>>,
-    /// The member that loses packets.
-    pub(super) lossy: Option<usize>,
+    /// A lasting fault that comes and goes, its member, and when it began.
+    pub(super) intermittent: Option<(LastingFault, usize, Duration)>,
+    /// The term and number of each leader so far.
+    pub(super) leaders: BTreeSet<(u64, usize)>,
 }
 
 impl World {
@@ -118,7 +122,8 @@ impl World {
             may_be_damaged: vec![false; plan.members],
             is_replaced: vec![false; plan.members],
             operators: Vec::new(),
-            lossy: None,
+            intermittent: None,
+            leaders: BTreeSet::new(),
             members,
             network,
             clients,
@@ -186,12 +191,7 @@ impl World {
             let (_, action) = self.pending_actions.remove(0);
             self.execute(action);
         }
-        if let Some(lossy) = self
-            .lossy
-            .filter(|_| self.interval_elapsed(self.plan.election / 5))
-        {
-            self.lose_packets(lossy);
-        }
+        self.vary_intermittent_fault();
         if self.interval_elapsed(CHECK_INTERVAL) {
             self.check_members()?;
         }
@@ -206,7 +206,7 @@ impl World {
         Ok(())
     }
 
-    fn run_for(&mut self, time: Duration) -> Result<(), String> {
+    pub(super) fn run_for(&mut self, time: Duration) -> Result<(), String> {
         let end = self.now + time;
         while self.now < end {
             self.step()?;
@@ -215,7 +215,7 @@ impl World {
     }
 
     /// Whether the last tick began another interval of this length.
-    fn interval_elapsed(&self, interval: Duration) -> bool {
+    pub(super) fn interval_elapsed(&self, interval: Duration) -> bool {
         let count = |time: Duration| time.as_millis() / interval.as_millis();
         count(self.now) != count(self.now - self.plan.tick)
     }
@@ -234,6 +234,9 @@ impl World {
     fn check_members(&mut self) -> Result<(), String> {
         for (number, member) in self.members.iter().enumerate() {
             if let Some(replica) = member.replica() {
+                if replica.is_leader() {
+                    self.leaders.insert((replica.term(), number));
+                }
                 if member.lags_feature_level() {
                     return Err(format!(
                         "the cluster has a feature level that m{number} does not support"
