@@ -85,8 +85,9 @@ impl BoundListener {
     }
 }
 
-/// Binds every address of the URLs given by `flag`. One port may have both schemes.
-pub async fn bind(urls: &[String], flag: &str) -> anyhow::Result<Vec<BoundListener>> {
+/// Binds every address of the URLs given by `flag`. One port may have both schemes. `all_urls` are those of
+/// all flags.
+pub async fn bind(urls: &[String], flag: &str, all_urls: &[String]) -> anyhow::Result<Vec<BoundListener>> {
     let mut bound: Vec<BoundListener> = Vec::new();
     for url in urls {
         let mut same = bound
@@ -97,7 +98,7 @@ pub async fn bind(urls: &[String], flag: &str) -> anyhow::Result<Vec<BoundListen
             same.for_each(|bound| bound.has_both_schemes |= is_encrypted(&bound.url) != is_encrypted(url));
             continue;
         }
-        let listeners = bind_one(url, urls, flag).await?;
+        let listeners = bind_one(url, all_urls, flag).await?;
         bound.extend(listeners.into_iter().map(|listener| BoundListener {
             listener,
             url: url.clone(),
@@ -175,7 +176,7 @@ mod tests {
 
     async fn bound(urls: &[&str]) -> Vec<BoundListener> {
         let urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
-        bind(&urls, "--listen").await.unwrap()
+        bind(&urls, "--listen", &urls).await.unwrap()
     }
 
     #[tokio::test]
@@ -213,7 +214,7 @@ mod tests {
     async fn port_conflict_error_names_flag_and_address() {
         let first = bound(&["http://127.0.0.1:0"]).await;
         let address = first[0].listener.address();
-        let again = bind(&[format!("http://{address}")], "--listen-client-urls").await;
+        let again = bind(&[format!("http://{address}")], "--listen-client-urls", &[]).await;
         let error = again.err().unwrap().to_string();
         assert!(
             error.contains(&format!("--listen-client-urls: {address} is in use")),
