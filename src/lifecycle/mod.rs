@@ -201,7 +201,12 @@ struct Opened {
 /// Binds the sockets, then opens the data directory, so that a port conflict is detected before anything is
 /// written.
 async fn open(config: &Config, environment: &Environment) -> anyhow::Result<Opened> {
-    let all = [&config.listen_client_urls[..], &config.listen_metrics_urls, &config.listen_peer_urls].concat();
+    let all = [
+        &config.listen_client_urls[..],
+        &config.listen_metrics_urls,
+        &config.listen_peer_urls,
+    ]
+    .concat();
     let clients = bind(&config.listen_client_urls, "--listen-client-urls", &all).await?;
     let metrics = bind(&config.listen_metrics_urls, "--listen-metrics-urls", &all).await?;
     let peers = bind(&config.listen_peer_urls, "--listen-peer-urls", &all).await?;

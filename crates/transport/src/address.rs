@@ -56,15 +56,6 @@ impl Address {
         }
     }
 
-    /// Why the latest DNS lookup failed, or `None` if it succeeded. Connections may still open, to the
-    /// previous addresses.
-    pub fn lookup_error(&self) -> Option<String> {
-        match &self.target {
-            Target::Host { host, .. } => host.lookup_error(),
-            Target::Socket(_) => None,
-        }
-    }
-
     /// Connects, without TLS and without a timeout. A name is resolved each time, but its previous addresses
     /// are used if the lookup fails or is slow.
     pub async fn connect(&self) -> io::Result<Stream> {

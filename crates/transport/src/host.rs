@@ -80,7 +80,7 @@ impl Host {
         &self.name
     }
 
-    pub fn lookup_error(&self) -> Option<String> {
+    fn lookup_error(&self) -> Option<String> {
         self.state().lookup_error.clone()
     }
 
@@ -157,7 +157,13 @@ impl Host {
                 state.addresses = addresses;
                 state.lookup_error = None;
             }
-            Err(error) => state.lookup_error = Some(describe_failed_lookup(&self.name, &error)),
+            Err(error) => {
+                let error = describe_failed_lookup(&self.name, &error);
+                if state.lookup_error.is_none() && !state.addresses.is_empty() {
+                    tracing::warn!(%error, "fell back to the last known addresses of a host");
+                }
+                state.lookup_error = Some(error);
+            }
         }
     }
 
