@@ -4,6 +4,7 @@
 const LABELS = {
   "inbound-blocked": "inbound blocked", "outbound-blocked": "outbound blocked", partitioned: "partitioned",
   "packet-loss": "packet loss", "slow-log": "slow disk", "slow-apply": "slow apply",
+  "cannot-commit": "cannot commit",
 };
 
 export const problemLabel = (problem) => LABELS[problem.problem] ?? problem.problem;

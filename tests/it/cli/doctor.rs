@@ -149,17 +149,16 @@ async fn partitioned_read_replica_is_not_a_lost_leader() {
     await_text("/ui/journal", "leader-lost").await;
     await_text("/ui/state", "unavailable").await;
 
-    let (findings, code) = doctor(replica_url, &["--command-timeout", "2s"]);
+    let (findings, _) = doctor(replica_url, &["--command-timeout", "2s"]);
     let headline = &findings["election"].1;
     assert!(
         headline.starts_with("n1 has been the leader since"),
         "{findings:#?}"
     );
     assert!(
-        findings["serving"].1.starts_with("n2 cannot serve"),
+        findings["replicas"].1.contains("n2 cannot serve"),
         "{findings:#?}"
     );
-    assert_eq!(code, Some(1));
     let events = cluster.pontoon(replica, &["events"]).await;
     assert!(events.starts_with("n1 has been the leader since"), "{events}");
 }

@@ -225,7 +225,16 @@ impl<'a> History<'a> {
         let at = match transfer {
             Some((_, at)) => at.min(noticed_at),
             // The last message may be a whole heartbeat interval older than the failover.
-            None if any(LeaderLossReason::Crashed) || any(LeaderLossReason::Unfit) => noticed_at,
+            None if [
+                LeaderLossReason::Crashed,
+                LeaderLossReason::Unfit,
+                LeaderLossReason::CannotCommit,
+            ]
+            .into_iter()
+            .any(any) =>
+            {
+                noticed_at
+            }
             None => followers()
                 .map(|loss| loss.last_message_at)
                 .max()
@@ -249,10 +258,13 @@ impl<'a> History<'a> {
             Some(TransferReason::Connectivity) => because(transferred, "another member was better connected"),
             Some(TransferReason::Slow) => because(transferred, "it was slower than another member"),
             Some(TransferReason::PacketLoss) => because(transferred, "it was losing packets"),
-            Some(TransferReason::Unknown) => transferred.to_string(),
+            Some(TransferReason::CannotCommit | TransferReason::Unknown) => transferred.to_string(),
             None if has_recorded(|event| matches!(event, Event::Stopping {})) => "was shut down".to_string(),
             None if has_recorded(|event| matches!(event, Event::Failed { .. })) => "failed".to_string(),
             None if any(LeaderLossReason::Crashed) => "crashed".to_string(),
+            None if any(LeaderLossReason::CannotCommit) => {
+                "was replaced because its entries reached no majority".to_string()
+            }
             None if any(LeaderLossReason::Unfit) => because("was replaced", "it was unhealthy"),
             None if was_superseded && problem.is_none() => transferred.to_string(),
             None if !was_superseded && self.has_died(leader, at) => "crashed".to_string(),
@@ -311,7 +323,9 @@ impl<'a> History<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::event::LeaderLossReason::{Crashed, NoMajority, Silent, Superseded, Unfit};
+    use crate::status::event::LeaderLossReason::{
+        CannotCommit, Crashed, NoMajority, Silent, Superseded, Unfit,
+    };
     use crate::status::event::{Problem, ProblemKind};
 
     /// The time, the member that records the event, and the event.
@@ -378,6 +392,7 @@ mod tests {
             problem: ProblemKind::SlowLog,
             peers: Vec::new(),
             lag_ms: None,
+            why: None,
         };
         (at, 2, kind(problem))
     }
@@ -395,6 +410,12 @@ mod tests {
                 Crashed,
                 vec![(9990, 1, Event::Stopping {})],
                 "was shut down",
+                10_000,
+            ),
+            (
+                CannotCommit,
+                vec![],
+                "was replaced because its entries reached no majority",
                 10_000,
             ),
             (Silent, vec![], "stopped responding", 9000),

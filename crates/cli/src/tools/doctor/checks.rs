@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn read_replica_fails_only_if_it_reports_that_it_cannot_serve() {
+    fn partitioned_read_replica_is_only_a_warning() {
         let mut cluster = healthy_cluster();
         cluster.members.push(MemberView {
             is_voter: false,
@@ -518,11 +518,14 @@ mod tests {
         assert_eq!(problems(&cluster), [("replicas", Verdict::Warn, expected)]);
         set_figures(&mut cluster, 3, serde_json::json!({"unavailable": "no leader"}));
         let expected = "r cannot serve: no leader".to_string();
-        assert_eq!(problems(&cluster)[0], ("serving", Verdict::Fail, expected));
+        assert_eq!(
+            problems(&cluster),
+            [("replicas", Verdict::Warn, format!("read replica {expected}"))]
+        );
     }
 
     #[test]
-    fn each_reported_problem_fails_once_even_if_its_kind_is_unknown() {
+    fn each_reported_problem_is_shown_once_even_if_its_kind_is_unknown() {
         let mut cluster = healthy_cluster();
         let problem = |kind: &str| serde_json::json!({"member": "1", "problem": kind, "says": kind});
         let blocked = problem("inbound-blocked");
@@ -532,7 +535,7 @@ mod tests {
         let unknown = ["new-a", "new-b"].map(problem);
         set_figures(&mut cluster, 0, serde_json::json!({"problems": unknown}));
         let expected = ["inbound-blocked", "slow-log", "new-a", "new-b"]
-            .map(|message| ("health", Verdict::Fail, message.to_string()));
+            .map(|message| ("health", Verdict::Warn, message.to_string()));
         assert_eq!(problems(&cluster), expected);
     }
 

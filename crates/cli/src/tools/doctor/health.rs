@@ -5,23 +5,18 @@ use super::finding::Finding;
 use crate::status::event::ProblemKind;
 use crate::status::member::{DescribedProblem, reported_problems};
 
-/// The member's own report that it cannot serve.
-fn unavailable(member: &MemberView) -> Option<&String> {
-    member.figures()?.unavailable.as_ref()
-}
-
 /// Why a running member cannot serve.
 fn cannot_serve(member: &MemberView) -> Option<String> {
     // etcd and older members report no reason, but their reads fail too.
-    let reason = unavailable(member).or_else(|| member.read.as_ref()?.as_ref().err())?;
+    let reported = member.figures().and_then(|status| status.unavailable.as_ref());
+    let reason = reported.or_else(|| member.read.as_ref()?.as_ref().err())?;
     Some(format!("{} cannot serve: {reason}", member.name))
 }
 
-/// Fails if a running voter cannot serve writes, or if any other member reports that it cannot serve.
+/// Fails if a running voter cannot serve writes.
 pub fn serving(cluster: &ClusterView) -> Option<Finding> {
-    let members = cluster.members.iter();
-    let members = members.filter(|member| member.is_voter || unavailable(member).is_some());
-    let mut reasons: Vec<String> = members.filter_map(cannot_serve).collect();
+    let voters = cluster.members.iter().filter(|member| member.is_voter);
+    let mut reasons: Vec<String> = voters.filter_map(cannot_serve).collect();
     reasons.extend(cluster.starting().into_iter().map(str::to_string));
     Some(if reasons.is_empty() {
         Finding::ok("serving", "every reachable voter can serve reads and writes")
@@ -60,7 +55,7 @@ pub fn read_replicas(cluster: &ClusterView) -> Option<Finding> {
     })
 }
 
-/// One failure for each problem. None if no member reports on health.
+/// One finding for each problem. None if no member reports on health.
 pub fn problems(cluster: &ClusterView) -> Vec<Finding> {
     let statuses = || cluster.members.iter().filter_map(MemberView::figures);
     let problems = reported_problems(statuses());
@@ -70,8 +65,10 @@ pub fn problems(cluster: &ClusterView) -> Vec<Finding> {
             "no member reports a network, disk or apply problem",
         )];
     }
-    let finding =
-        |found: &DescribedProblem| Finding::fail("health", &found.says, advice(found.problem.problem));
+    let finding = |found: &DescribedProblem| match found.problem.problem {
+        kind @ ProblemKind::CannotCommit => Finding::fail("health", &found.says, advice(kind)),
+        kind => Finding::warn("health", &found.says, advice(kind)),
+    };
     problems.into_iter().map(finding).collect()
 }
 
@@ -98,6 +95,9 @@ fn advice(kind: ProblemKind) -> &'static str {
         }
         ProblemKind::SlowApply => {
             "check its CPU, memory and data disk, and look for very large transactions or deletions"
+        }
+        ProblemKind::CannotCommit => {
+            "check the followers' disks, and that large packets reach them: a wrong MTU passes only heartbeats"
         }
         ProblemKind::Unknown => "check its log",
     }
