@@ -250,7 +250,11 @@ impl ResponseReader {
             ids.extend(batch.ids);
         }
         fail_all(self.replica.forwarded_proposals(), self.leader, &ids, &why);
-        self.fence(&node, &ids).await;
+        // Commands that were not proposed may be on the next stream already, and the fence must not apply to
+        // that attempt.
+        if matches!(why, ProposeError::Unknown(_)) {
+            self.fence(&node, &ids).await;
+        }
     }
 
     /// Requests a fence for as long as any of these commands has an unknown outcome and a waiting request.
