@@ -194,10 +194,11 @@ impl PrimaryLessor {
             Some((clock, time)) => (clock.term(), clock.checkpoint_all(time.now())),
             None => return Ok(()),
         };
-        // Each lease is in one command, so the order of these does not matter.
-        let chunks = leases.chunks(MAX_CHECKPOINTS_PER_TICK);
-        let proposals = chunks.map(|leases| self.checkpoint(term, leases.to_vec()));
-        futures::future::join_all(proposals).await.into_iter().collect()
+        // One at a time, so that writes need not wait for all of them.
+        for leases in leases.chunks(MAX_CHECKPOINTS_PER_TICK) {
+            self.checkpoint(term, leases.to_vec()).await?;
+        }
+        Ok(())
     }
 
     async fn keep_time(&self) {

@@ -194,13 +194,18 @@ impl Clock {
             .collect()
     }
 
-    /// Returns a checkpoint of each lease that has less time left than the log shows.
+    /// Returns a checkpoint of each lease that has less time left than the log shows. The leases that are
+    /// most likely abandoned come first.
     pub fn checkpoint_all(&mut self, now: Instant) -> Vec<LeaseRemaining> {
         let is_outdated = |timed: &&mut TimedLease| {
             timed.seconds_left(now) < timed.lease.remaining.unwrap_or(timed.lease.ttl)
         };
-        let outdated = self.leases.values_mut().filter(is_outdated);
-        outdated.map(|timed| timed.take_checkpoint(now)).collect()
+        let mut outdated: Vec<_> = self.leases.values_mut().filter(is_outdated).collect();
+        outdated.sort_unstable_by_key(|timed| (timed.seconds_left(now) - timed.lease.ttl, timed.lease.id));
+        outdated
+            .into_iter()
+            .map(|timed| timed.take_checkpoint(now))
+            .collect()
     }
 
     /// The remaining TTL in whole seconds, and the granted TTL.

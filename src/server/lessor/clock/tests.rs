@@ -133,12 +133,11 @@ fn transfer_checkpoints_the_leases_that_have_aged() {
     let mut clock = granted(&[lease(1, 15), lease(2, 15), lease(3, 5)], now);
     let later = after(now, 6500);
     assert_eq!(clock.renew(2, later), Renewal::Renewed(15));
-    let mut checkpoints: Vec<_> = clock
+    let checkpoints: Vec<_> = clock
         .checkpoint_all(later)
         .iter()
         .map(|it| (it.id, it.seconds))
         .collect();
-    checkpoints.sort_unstable();
     assert_eq!(checkpoints, [(1, 9), (3, 1)]);
     assert_eq!(clock.checkpoint_all(later), []);
     assert_eq!(clock.renew(1, later), Renewal::Checkpointed);
