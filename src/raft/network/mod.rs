@@ -1,8 +1,8 @@
 //! The client side of Raft's RPCs.
 //!
-//! A member has up to four connections to each peer, one for each [`ChannelKind`]: a long-lived stream for
+//! A member has up to five connections to each peer, one for each [`ChannelKind`]: a long-lived stream for
 //! log entries, with many requests in flight; one for heartbeats, votes and read indexes, so that these never
-//! queue behind entries; one for snapshots; and one for forwarded client requests.
+//! queue behind entries; one for snapshots; one for forwarded client requests; and one for statuses.
 //!
 //! | file | |
 //! |---|---|

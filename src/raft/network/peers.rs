@@ -50,6 +50,8 @@ pub enum ChannelKind {
     Snapshot,
     /// Client requests that are forwarded to the leader.
     Forward,
+    /// Member statuses, which are large and must not delay writes.
+    Status,
 }
 
 /// The addresses of the other members and the connections to them.

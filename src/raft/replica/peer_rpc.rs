@@ -185,7 +185,7 @@ impl Replica {
             run,
             after,
         };
-        let mut client = self.inner.peers.client(id, node, ChannelKind::Forward)?;
+        let mut client = self.inner.peers.client(id, node, ChannelKind::Status)?;
         with_timeout(limit, client.look(request)).await
     }
 

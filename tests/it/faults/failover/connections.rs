@@ -24,8 +24,8 @@ async fn leader_changes_need_no_new_connection() {
     let mut cluster = Cluster::start_with(3, &SLOW_TIMERS).await;
     await_links(&cluster).await;
     for member in 0..3 {
-        wait_for(PATIENCE, "three connections from each peer", || async {
-            (cluster.peer_connections(member) >= 6).then_some(())
+        wait_for(PATIENCE, "all connections but that for snapshots", || async {
+            (cluster.peer_connections(member) >= 8).then_some(())
         })
         .await;
         cluster.set_link(member, Link::RefuseNew);
@@ -67,6 +67,21 @@ async fn leader_whose_entries_are_dropped_is_replaced() {
             .await;
         cluster.client(follower).put("key", "value").await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn leader_that_receives_no_large_packets_is_replaced() {
+    let cluster = Cluster::start(3).await;
+    put_through_each(&cluster).await;
+    let faulty = cluster.leader().await;
+    let followers = [(faulty + 1) % 3, (faulty + 2) % 3];
+    cluster.set_link(faulty, Link::SmallMtu);
+    wait_for(PATIENCE, "another leader", || async {
+        followers.iter().for_each(|it| put_large_value(&cluster, *it));
+        cluster.leader_now().await.filter(|leader| *leader != faulty)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
