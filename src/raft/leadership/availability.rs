@@ -86,7 +86,7 @@ impl Machine {
 
     /// Whether this member can send requests to a leader, or is part of a majority that is electing one.
     fn is_connected(&self, now: Instant) -> bool {
-        let responds = |id| id == self.me || self.link(id).is_some_and(|link| link.has_responded(now));
+        let responds = |id| id == self.me || self.link(id).is_some_and(|link| link.can_forward(now));
         if self.has_contact(now) && self.contact.is_some_and(|(leader, _)| responds(leader.node_id)) {
             return true;
         }

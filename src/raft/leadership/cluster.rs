@@ -108,12 +108,16 @@ impl Cluster<'_> {
     /// Why `leader` cannot commit, if that can be fixed by making `successor` the leader.
     fn failure(&self, leader: u64, successor: u64) -> Option<TransferReason> {
         let wait = self.commit_wait(leader);
-        // The followers may be the cause.
+        // The followers may be the cause, or a slow network. But an entry that takes much longer times out and
+        // is sent again forever.
         let could_commit = |id, report: &HealthReport| {
             let log_lag = Duration::from_millis(report.log_lag_ms);
-            id != leader && !report.disk_is_low && SLOW_FACTOR * log_lag <= wait
+            let is_arriving = report.is_receiving && wait < 3 * self.stall_limit();
+            id != leader && !report.disk_is_low && !is_arriving && SLOW_FACTOR * log_lag <= wait
         };
-        if !self.is_connected(leader) {
+        let can_forward =
+            |link: &LinkReport| self.link(link.peer, leader).is_none_or(|it| !it.cannot_connect);
+        if !self.has_quorum(leader, can_forward) {
             Some(TransferReason::Connectivity)
         } else if self.lags(leader, self.stall_limit()) && self.reaches(leader, successor) {
             Some(TransferReason::Stalled)

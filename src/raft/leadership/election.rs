@@ -132,7 +132,7 @@ impl Machine {
         let voters: BTreeSet<u64> = voters.filter(|id| *id != self.me).collect();
         let has_all = (voters.iter()).all(|id| Some(*id) == failed || round.responses.contains_key(id));
         if round.ends_at.is_some_and(|at| has_all || now >= at) {
-            let better = self.better_candidates(now, round, failed);
+            let better = self.better_candidates(now, round, support);
             if better > 0 && !round.has_waited {
                 return Some(PreVote::new(voted_for, now + heartbeat * better, true));
             }
@@ -159,11 +159,16 @@ impl Machine {
     }
 
     /// The number of voters that responded and rank higher than this member, except the failed leader.
-    fn better_candidates(&self, now: Instant, round: &PreVote, failed: Option<u64>) -> u32 {
-        let own = (self.local.last_log_id, self.local.priority, self.me);
-        let priority = |id| self.peer_report(now, id).map_or(0, |report| report.priority);
-        let others = round.responders().filter(|(id, _)| Some(*id) != failed);
-        let ranks = others.map(|(id, response)| (response.last_log_id, priority(id), id));
-        ranks.filter(|rank| *rank > own).count() as u32
+    fn better_candidates(&self, now: Instant, round: &PreVote, support: Support) -> u32 {
+        // A candidate with the entries that reach no quorum would be stuck with them too.
+        let prefers_shorter_log = support.reason == LeaderLossReason::CannotCommit;
+        let own = (self.local.priority, self.me);
+        let is_better = |(id, response): &(u64, &VoteResponse<Types>)| {
+            let log = response.last_log_id.cmp(&self.local.last_log_id);
+            let priority = self.peer_report(now, *id).map_or(0, |report| report.priority);
+            let log = if prefers_shorter_log { log.reverse() } else { log };
+            support.leader.is_none_or(|it| it.node_id != *id) && log.then((priority, *id).cmp(&own)).is_gt()
+        };
+        round.responders().filter(is_better).count() as u32
     }
 }

@@ -18,12 +18,16 @@ pub struct Lags {
     /// On the leader: how long the oldest uncommitted entry has waited, since replication last advanced.
     /// Time in a queue that moves does not count, so that load does not look like a fault.
     pub commit: Duration,
+    /// Whether large frames have arrived from the leader recently, so that its entries are on their way.
+    pub is_receiving: bool,
     pub log_peak: RecentPeak,
     pub apply_peak: RecentPeak,
     /// Commit indexes that are not applied yet, and when each was first seen.
     unapplied: VecDeque<(u64, Instant)>,
     /// The index that a quorum has, and since when later entries have waited.
     uncommitted: Option<(u64, Instant)>,
+    /// The number of large frames, and when it last changed.
+    large_frames: (u64, Option<Instant>),
 }
 
 impl Lags {
@@ -45,6 +49,10 @@ impl Lags {
         });
         self.commit = age(self.uncommitted.as_ref());
 
+        if local.large_frames != self.large_frames.0 {
+            self.large_frames = (local.large_frames, Some(now));
+        }
+        self.is_receiving = self.large_frames.1.is_some_and(|at| now < at + timing.patience());
         self.log_peak.update(now, local.log_lag, timing.patience());
         self.apply_peak.update(now, self.apply, timing.patience());
     }

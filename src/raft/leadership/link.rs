@@ -25,7 +25,10 @@ pub enum LinkEvent {
     /// The outbound probe stream ended, or could not be opened.
     ProbesFailed { why: String, is_connect_error: bool },
     /// The result of opening the connections for replication and forwarding.
-    Connected(Result<(), String>),
+    Connected {
+        error: Option<String>,
+        can_forward: bool,
+    },
     /// A probe arrived on the inbound stream with this number. Newer streams have higher numbers.
     Probe(u64, HealthReport),
     /// The inbound stream with this number ended.
@@ -50,6 +53,7 @@ pub struct Link {
     /// The last error of the outbound stream, and that of the other connections.
     probe_error: Option<String>,
     connect_error: Option<String>,
+    can_forward: bool,
     /// When the peer's last probe arrived.
     probed_at: Option<Instant>,
     inbound_closed_at: Option<Instant>,
@@ -75,6 +79,7 @@ impl Link {
             failed_dials: 0,
             probe_error: None,
             connect_error: None,
+            can_forward: true,
             probed_at: None,
             inbound_closed_at: None,
             reset_at: None,
@@ -107,7 +112,9 @@ impl Link {
                 }
                 return true;
             }
-            LinkEvent::Connected(result) => self.connect_error = result.err(),
+            LinkEvent::Connected { error, can_forward } => {
+                (self.connect_error, self.can_forward) = (error, can_forward)
+            }
             LinkEvent::Probe(stream, report) => {
                 (self.probed_at, self.report) = (Some(now), Some((now, report)));
                 if stream > self.inbound_stream {
@@ -148,14 +155,14 @@ impl Link {
         matches!(self.status, Some((false, _)))
     }
 
-    /// Whether the peer has responded recently.
-    pub(super) fn has_responded(&self, now: Instant) -> bool {
-        self.is_recent(self.responded_at, now)
+    /// Whether requests can be forwarded to the peer. A refusal counts only after a link timeout, like silence.
+    pub(super) fn can_forward(&self, now: Instant) -> bool {
+        self.is_recent(self.responded_at, now) && self.can_forward
     }
 
-    /// Whether it has also refused no connection since.
+    /// Whether the peer has responded recently, and has not refused a connection since.
     pub(super) fn responds(&self, now: Instant) -> bool {
-        self.has_responded(now) && self.failed_dials < 2
+        self.is_recent(self.responded_at, now) && self.failed_dials < 2
     }
 
     /// Why connections to the peer fail although it is running.

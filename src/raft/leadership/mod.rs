@@ -78,6 +78,8 @@ pub struct Local {
     pub replicated: Option<u64>,
     /// On the leader: when it sent the last request that a quorum has acknowledged.
     pub quorum_ack: Option<Instant>,
+    /// The number of large frames that have arrived from the leader.
+    pub large_frames: u64,
     /// How long the oldest write to the log has waited.
     pub log_lag: Duration,
     pub disk_is_low: bool,
@@ -326,6 +328,7 @@ impl Machine {
             committed: self.local.committed,
             disk_is_low: self.local.disk_is_low,
             is_busy: false,
+            is_receiving: self.lags.is_receiving,
             is_leader,
             has_leader: self.has_contact(now),
             has_lost_quorum: is_leader && self.support(now).until <= now,

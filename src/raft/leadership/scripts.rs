@@ -12,7 +12,7 @@
 //! | `pause M`, `resume M` | `resume` also restarts a member that has crashed |
 //! | `block A B`, `partition A B`, `heal` | drops the connections that A dials to B, or both directions |
 //! | `reset A B` | closes the connections between two members, which reconnect after `for=` |
-//! | `set M …` | `log_lag=`, `priority=`, `last=` (log index), `lossy`, `small_mtu`, `cannot_connect` |
+//! | `set M …` | `log_lag=`, `priority=`, `last=` (log index), `lossy`, `small_mtu`, `cannot_connect`, … |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,6 +43,10 @@ struct Member {
     /// While it is the leader, its last entry reaches no follower.
     has_small_mtu: bool,
     cannot_connect: bool,
+    /// Only probes reach it.
+    is_unreachable: bool,
+    /// Parts of a large entry keep arriving.
+    is_receiving: bool,
 }
 
 #[derive(Default)]
@@ -122,6 +126,8 @@ impl World {
                 is_lossy: false,
                 has_small_mtu: false,
                 cannot_connect: false,
+                is_unreachable: false,
+                is_receiving: false,
             };
             self.members.insert(id, member);
             self.vote(id, leader_id(1, 1), true);
@@ -141,6 +147,8 @@ impl World {
         member.is_lossy |= args.flag("lossy");
         member.has_small_mtu |= args.flag("small_mtu");
         member.cannot_connect |= args.flag("cannot_connect");
+        member.is_unreachable |= args.flag("unreachable");
+        member.is_receiving |= args.flag("receiving");
     }
 
     fn status(&self, id: u64) -> String {
@@ -275,12 +283,11 @@ impl World {
             let probe = LinkEvent::Probe(self.stream, sender.machine.report(now));
             let reply = LinkEvent::ProbeReply(round_trip, None, receiver.machine.report(now));
             let error = sender.cannot_connect.then(|| "certificate expired".to_string());
+            let can_forward = !receiver.is_unreachable;
+            let error = error.or((!can_forward).then(|| "request timed out".to_string()));
             self.deliver(to, Event::Link(from, probe));
             self.deliver(from, Event::Link(to, reply));
-            self.deliver(
-                from,
-                Event::Link(to, LinkEvent::Connected(error.map_or(Ok(()), Err))),
-            );
+            self.deliver(from, Event::Link(to, LinkEvent::Connected { error, can_forward }));
         }
     }
 
@@ -319,10 +326,12 @@ impl World {
             local,
             next_poll,
             has_small_mtu,
+            is_receiving,
             ..
         } = self.member(id);
         let is_leader = local.leader.is_some_and(|leader| leader.node_id == id);
         local.replicated = (is_leader && *has_small_mtu).then_some(0);
+        local.large_frames += u64::from(*is_receiving);
         let before = machine.state.clone();
         machine.handle(now, Event::Observed(Box::new(local.clone())));
         let actions = machine.poll(now);

@@ -24,6 +24,9 @@ use crate::raft::leadership::{Event, LinkEvent};
 /// The header with the sender's member id, in hex.
 const FROM: HeaderName = HeaderName::from_static("pontoon-from");
 
+/// A frame of this many bytes exceeds a jumbo packet. HTTP/2 splits large messages into frames of 16 KiB.
+const LARGE_FRAME: usize = 10_000;
+
 type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// The value of that header.
@@ -150,22 +153,26 @@ struct Kind {
     bytes: fn(&PeerTraffic) -> &Counter,
     /// Incremented if the body ends with an error.
     failures: Option<fn(&PeerTraffic) -> &Counter>,
+    is_inbound_request: bool,
 }
 
 /// A request or a response that this member sends.
 const SENT: Kind = Kind {
     bytes: |exchange| &exchange.sent_bytes,
     failures: None,
+    is_inbound_request: false,
 };
 /// A response that this member receives.
 const RESPONSE_RECEIVED: Kind = Kind {
     bytes: |exchange| &exchange.received_bytes,
     failures: Some(|exchange| &exchange.sent_failures),
+    is_inbound_request: false,
 };
 /// A request that this member receives.
 const REQUEST_RECEIVED: Kind = Kind {
     bytes: |exchange| &exchange.received_bytes,
     failures: Some(|exchange| &exchange.received_failures),
+    is_inbound_request: true,
 };
 
 /// A body whose bytes are counted.
@@ -212,6 +219,9 @@ where
                 Ok(frame) => {
                     let length = frame.data_ref().map_or(0, Bytes::len);
                     (kind.bytes)(exchange).add(length as u64);
+                    if kind.is_inbound_request && length >= LARGE_FRAME {
+                        exchange.large_request_frames.increment();
+                    }
                 }
                 Err(_) => {
                     if let Some(failures) = kind.failures {

@@ -149,24 +149,29 @@ async fn keep_connected(
     let _ = replies.changed().await;
     loop {
         let may_lead = |id| replica.voter_sets().iter().any(|set| set.contains(&id));
-        let needed = [
-            // The probes may still use an earlier URL.
-            Some(ChannelKind::Control),
-            may_lead(replica.identity().member_id()).then_some(ChannelKind::Replication),
-            may_lead(peer).then_some(ChannelKind::Forward),
-        ];
-        let open = |kind| async move {
-            let channel = peers.channel_at(&peers.url(peer, node), kind)?;
-            if channel.is_open() {
-                return Ok(());
+        let open = async |kind, is_needed: bool| {
+            let channel = peers.channel_at(&peers.url(peer, node), kind).ok()?;
+            // A large packet that is always dropped blocks the writes after it, but not the probes.
+            let is_in_use =
+                kind == ChannelKind::Forward && replica.leader().is_some_and(|(id, _)| id == peer);
+            if !is_needed || (channel.is_open() && !is_in_use) {
+                return None;
             }
-            peers.ping(peer, channel).await
+            let pinged = timeout(replica.timing().stream_idle(), peers.ping(peer, channel)).await;
+            pinged.map_or(Some("request timed out".to_string()), |it| {
+                Some(root_cause(&it.err()?))
+            })
         };
-        let result = futures::future::try_join_all(needed.into_iter().flatten().map(open)).await;
-        let result = result.map(drop).map_err(|error| root_cause(&error));
+        let (forward, replication, control) = tokio::join!(
+            open(ChannelKind::Forward, may_lead(peer)),
+            open(ChannelKind::Replication, may_lead(replica.identity().member_id())),
+            // The probes may still use an earlier URL.
+            open(ChannelKind::Control, true),
+        );
+        let (can_forward, error) = (forward.is_none(), forward.or(replication).or(control));
         replica
             .health()
-            .handle(Event::Link(peer, LinkEvent::Connected(result)));
+            .handle(Event::Link(peer, LinkEvent::Connected { error, can_forward }));
         sleep(replica.timing().link_timeout()).await;
     }
 }

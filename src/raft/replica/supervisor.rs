@@ -84,6 +84,7 @@ impl Replica {
     pub(super) fn observe(&self) -> Local {
         let me = self.identity().member_id();
         let (leader, quorum_ack) = (self.leader_id(), self.last_quorum_ack());
+        let traffic = leader.and_then(|leader| self.metrics().peer_traffic.peer(leader.node_id));
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -113,6 +114,7 @@ impl Replica {
             applied: *self.inner.applied.borrow(),
             replicated,
             quorum_ack,
+            large_frames: traffic.map_or(0, |traffic| traffic.large_request_frames.get()),
             log_lag: self.log().backlog().lag(),
             disk_is_low: self.disk_space() != DiskSpace::Enough,
             priority: self.leader_priority(),
