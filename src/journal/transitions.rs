@@ -82,7 +82,7 @@ impl Transitions {
         only_in(&before, &self.problems).for_each(|problem| journal.record(Event::ProblemCleared(problem)));
         if std::mem::replace(&mut self.unavailable, now.unavailable) != now.unavailable {
             journal.record(match now.unavailable {
-                Some(why) => Event::Unavailable { why: why.into() },
+                Some(why) => Event::Unavailable { why },
                 None => Event::Available {},
             });
         }
