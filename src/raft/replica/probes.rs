@@ -110,7 +110,7 @@ async fn stream_probes(replica: &Replica, peer: u64, node: &Node, replied: &watc
 }
 
 /// Returns when the probes get no reply although a new connection works. After a partition, TCP may wait for
-/// seconds before it retransmits.
+/// seconds before it retransmits. A shorter silence is probably packet loss, which a new one suffers too.
 async fn wait_until_stalled(replica: &Replica, peer: u64, url: &str, mut replies: watch::Receiver<bool>) {
     let (peers, limit) = (replica.peers(), replica.timing().link_timeout());
     let new_connection_works = async || {
@@ -128,7 +128,7 @@ async fn wait_until_stalled(replica: &Replica, peer: u64, url: &str, mut replies
         }
     };
     loop {
-        while timeout(limit, replies.changed()).await.is_ok() {}
+        while timeout(2 * limit, replies.changed()).await.is_ok() {}
         tokio::select! {
             biased;
             _ = replies.changed() => {}

@@ -4,7 +4,7 @@
 //! case when there is no leader, when the leader changes before the proposal is sent, and when the log
 //! continues without it after an election or a connection reset. So clients see either as a slow write, not
 //! as an error. A proposal whose outcome is unknown is never retried, as it may have been applied. A member
-//! that cannot serve fails requests early ([`Health::limit`](crate::raft::replica::Health::limit)).
+//! that cannot serve fails requests early ([`Health::limit`](crate::raft::health::Health::limit)).
 //!
 //! **Forwarding.** A follower sends its commands to the leader in batches ([`forwarder`]). It gets each
 //! command's outcome from its own log ([`crate::raft::proposals::forwarded`]). So a client that wrote through
