@@ -110,7 +110,7 @@ impl World {
         self.record(&format!("injected {fault:?} on m{target}"));
         self.inject(fault, target);
         let is_healthy = |member: &usize| match fault {
-            // Leadership does not move for a read replica that cannot reach the leader, or during the backoff.
+            // Leadership does not move for a read replica that cannot reach it, or during the backoff.
             LastingFault::PartialPartition => {
                 (*member < self.plan.voters && earlier_moves == 0)
                     || ![target, (target + 1) % members].contains(member)

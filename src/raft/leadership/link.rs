@@ -1,4 +1,4 @@
-//! The state of the link to one peer, from the responses on all connections and the probes in both directions.
+//! The state of the link to one peer, from all responses and from the probes in both directions.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -155,7 +155,7 @@ impl Link {
         matches!(self.status, Some((false, _)))
     }
 
-    /// Whether requests can be forwarded to the peer. A refusal counts only after a link timeout, like silence.
+    /// Whether requests can be forwarded to the peer. Refused probes count only after a link timeout.
     pub(super) fn can_forward(&self, now: Instant) -> bool {
         self.is_recent(self.responded_at, now) && self.can_forward
     }

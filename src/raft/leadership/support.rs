@@ -41,7 +41,7 @@ impl Machine {
             leader,
         };
         let Some(write) = self.local.vote_write else {
-            // The vote has not changed since the start. If there is a leader, its next heartbeat arrives soon.
+            // The vote has not changed since the start. If there is a leader, a heartbeat arrives soon.
             return match self.local.leader {
                 Some(leader) => self.support_for(now, leader, self.started_at + 2 * timing.heartbeat),
                 None => until_silent(self.started_at, None),

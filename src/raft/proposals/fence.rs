@@ -1,6 +1,6 @@
 //! Fences forwarding streams that broke, so that the outcome of their commands can be determined.
 //!
-//! After a connection reset, a follower cannot tell which of its commands reached the leader. Some may still
+//! After a connection reset, a follower cannot determine which commands reached the leader. Some may still
 //! be in the leader's socket buffer, or wait for room in its log. Sending them again could apply them twice.
 //!
 //! A follower therefore numbers its streams. When one breaks, it requests a fence, and the leader
