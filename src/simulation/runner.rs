@@ -436,7 +436,7 @@ const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
     (InjectedBug::UnusedStateLeaks, Checker::StateDirectories, 21),
     (InjectedBug::LogPurgedInTransit, Checker::LogAfterSnapshot, 21),
     (InjectedBug::SickLeaderStays, Checker::Progress, 2),
-    (InjectedBug::MovesWithoutBackoff, Checker::Stability, 1),
+    (InjectedBug::MovesWithoutBackoff, Checker::Stability, 32),
     (InjectedBug::StampFromOwnClock, Checker::Stamps, 2),
 ];
 
