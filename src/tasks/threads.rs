@@ -173,7 +173,7 @@ pub mod simulated {
     }
 
     /// Panics if a read of the log or a snapshot could block the consensus runtime. The runtimes cannot be
-    /// told apart, so no task may read these files. Startup and the checkers run outside tasks.
+    /// distinguished, so no task may read these files. Startup and the checkers run outside tasks.
     pub fn check_raft_read() {
         let may_block = RUNNER.get() == Runner::Blocking || tokio::task::try_id().is_none();
         assert!(
