@@ -53,29 +53,36 @@ impl SimTrees {
 
     /// The trees as the next process finds them after a kill.
     pub fn after_kill(&self) -> SimTrees {
+        self.reopen(|tree| tree.flushed.clone())
+    }
+
+    /// The worst case of a power loss: the newest metadata survives, so a tree looks complete and current,
+    /// but other keys are lost. A tree without its metadata would be rebuilt in any case.
+    pub fn after_power_cut(&self, rng: &mut StdRng) -> SimTrees {
+        self.reopen(|tree| {
+            let mut lost = Batch::default();
+            for (key, _) in tree.scan(Bytes::new()..keys::END).flatten() {
+                if ![keys::STORE_META, keys::RAFT_META].contains(&&key[..]) && rng.random_ratio(1, 3) {
+                    lost.delete(key);
+                }
+            }
+            let survivors = tree.current.clone();
+            survivors.commit(lost).unwrap();
+            survivors
+        })
+    }
+
+    fn reopen(&self, mut contents: impl FnMut(&Arc<SimTree>) -> MemoryEngine) -> SimTrees {
         let reopen = |(dir, tree): (&PathBuf, &Arc<SimTree>)| {
+            let flushed = contents(tree);
             let tree = SimTree {
-                current: tree.flushed.clone(),
-                flushed: tree.flushed.clone(),
+                current: flushed.clone(),
+                flushed,
                 unflushed: Mutex::default(),
             };
             (dir.clone(), Arc::new(tree))
         };
         SimTrees(Arc::new(Mutex::new(self.lock().iter().map(reopen).collect())))
-    }
-
-    pub fn after_power_cut(&self, rng: &mut StdRng) -> SimTrees {
-        let trees = self.after_kill();
-        for tree in trees.lock().values() {
-            let mut lost = Batch::default();
-            for (key, _) in tree.scan(Bytes::new()..keys::END).flatten() {
-                if rng.random_ratio(1, 3) {
-                    lost.delete(key);
-                }
-            }
-            tree.apply(lost).and_then(|()| tree.flush()).unwrap();
-        }
-        trees
     }
 }
 
