@@ -173,6 +173,11 @@ impl Identity {
     }
 }
 
+/// Whether a request was refused because it reached another member than its target.
+pub fn is_misdirected(status: &Status) -> bool {
+    status.code() == tonic::Code::FailedPrecondition && status.message().starts_with("request for member ")
+}
+
 fn mismatch(what: &str, expected: u64, actual: u64) -> Status {
     Status::failed_precondition(format!(
         "request for {what} {expected:x} reached {what} {actual:x}"

@@ -19,6 +19,7 @@ use tower::Service;
 use crate::metrics::peer_traffic::PeerTraffic;
 use crate::metrics::{Counter, Metrics};
 use crate::raft::health::Health;
+use crate::raft::identity::is_misdirected;
 use crate::raft::leadership::{Event, LinkEvent};
 
 /// The header with the sender's member id, in hex.
@@ -96,16 +97,28 @@ impl Service<Request<Body>> for MeteredClient {
         let (mut peer, health) = self.to.clone().unzip();
         let metered = |body| Body::new(MeteredBody::new(body, peer.clone(), SENT));
         let response = self.channel.call(request.map(metered));
+        let channel = self.channel.clone();
         Box::pin(async move {
             let response = response.await;
             if let (Err(_), Some(exchange)) = (&response, peer.as_mut().and_then(PeerMetrics::exchange)) {
                 exchange.sent_failures.increment();
             }
-            Ok(response?.map(|body| MeteredBody {
+            let response = response?;
+            close_if_misdirected(&channel, response.headers());
+            Ok(response.map(|body| MeteredBody {
                 health,
+                channel: Some(channel),
                 ..MeteredBody::new(body, peer, RESPONSE_RECEIVED)
             }))
         })
+    }
+}
+
+/// Closes a connection that leads to another member. It was opened with an outdated IP address, and would
+/// otherwise stay open and fail every request.
+fn close_if_misdirected(channel: &PeerChannel, headers: &HeaderMap) {
+    if Status::from_header_map(headers).is_some_and(|status| is_misdirected(&status)) {
+        channel.close();
     }
 }
 
@@ -182,6 +195,8 @@ pub struct MeteredBody<B> {
     kind: Kind,
     /// Set for a response from a member.
     health: Option<Arc<Health>>,
+    /// Set for a response.
+    channel: Option<PeerChannel>,
 }
 
 impl<B> MeteredBody<B> {
@@ -191,6 +206,7 @@ impl<B> MeteredBody<B> {
             peer,
             kind,
             health: None,
+            channel: None,
         }
     }
 }
@@ -208,6 +224,11 @@ where
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let kind = self.kind;
+        if let (Some(channel), Some(Ok(frame))) = (&self.channel, &frame)
+            && let Some(trailers) = frame.trailers_ref()
+        {
+            close_if_misdirected(channel, trailers);
+        }
         // A refusal, such as that of another member at this address, has no data.
         if let (Some(health), Some(peer), Some(Ok(frame))) = (&self.health, &self.peer, &frame)
             && frame.is_data()

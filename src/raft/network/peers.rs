@@ -342,17 +342,46 @@ pub async fn with_timeout<T>(
 
 #[cfg(test)]
 mod tests {
+    use hyper::service::service_fn;
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tonic::body::Body;
+
     use super::*;
 
-    #[tokio::test]
-    async fn latest_urls_are_used_in_rotation() {
-        let identity = Identity::new(1, 1, Box::new(|_| Ok(())));
+    fn identity(member: u64) -> Arc<Identity> {
+        Arc::new(Identity::new(member, 1, Box::new(|_| Ok(()))))
+    }
+
+    fn peers() -> Peers {
         let second = Duration::from_secs(1);
         let timing = Timing {
             heartbeat: second / 10,
             election: second,
         };
-        let peers = Peers::new(Arc::new(identity), timing, None, Arc::default());
+        Peers::new(identity(1), timing, None, Arc::default())
+    }
+
+    #[tokio::test]
+    async fn connection_to_another_member_is_closed() {
+        let peers = peers();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let refusal = identity(3).check(Some(peers.target(2))).unwrap_err();
+        tokio::spawn(async move {
+            let respond = |_| std::future::ready(Ok::<_, Status>(refusal.clone().into_http::<Body>()));
+            let stream = TokioIo::new(listener.accept().await.unwrap().0);
+            let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            server.serve_connection(stream, service_fn(respond)).await
+        });
+        let channel = peers.channel_at(&url, ChannelKind::Forward).unwrap();
+        let error = peers.ping(2, channel.clone()).await.unwrap_err();
+        assert_eq!(error.message(), "request for member 2 reached member 3");
+        assert!(!channel.is_open());
+    }
+
+    #[tokio::test]
+    async fn latest_urls_are_used_in_rotation() {
+        let peers = peers();
         let node = Node {
             peer_urls: vec!["http://added:1".to_string()],
             ..Node::default()
