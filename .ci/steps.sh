@@ -67,6 +67,13 @@ record() {
 # Prints the table, and fails unless every step passed or was skipped.
 summary() {
     local name result start seconds remark status=0 row='%-16s %-10s %6s %8s  %s\n'
+    # A long log would otherwise push the cause of another failure out of sight.
+    while read -r name; do
+        if grep -qs '^FAILED ' "$steps/$name.result"; then
+            printf '\n=== end of %s\n' "$name"
+            tail -n 12 "$steps/$name.log" | cut -c -300
+        fi
+    done <"$steps/order"
     # shellcheck disable=SC2059
     printf "\n$row" step result start seconds ''
     while read -r name; do

@@ -26,6 +26,7 @@ export PONTOON_PUBLISH_ADDRESS=127.0.0.23
 work=$(mktemp -d)
 writer=
 bystander=
+awaited=
 clean() {
     [ -z "$bystander" ] || docker rm -fv "$bystander" >/dev/null 2>&1 || true
     compose down -v --remove-orphans >/dev/null 2>&1 || true
@@ -39,6 +40,7 @@ finish() {
         compose logs --tail 40 || true
     fi
     clean
+    [ "$code" -eq 0 ] || echo "failed after $SECONDS s, in or after the wait for: $awaited"
     rm -rf "$work"
     exit "$code"
 }
@@ -65,6 +67,7 @@ port() {
 pontoon() { local node=$1; shift; "$client" --endpoints "$PONTOON_PUBLISH_ADDRESS:$(port "$node")" --command-timeout 5s "$@"; }
 within() {
     local what=$1 limit=$((SECONDS + 90)); shift
+    awaited=$what
     until "$@" >/dev/null 2>&1; do
         [ "$SECONDS" -lt "$limit" ] || { echo "waited in vain for $what"; return 1; }
         sleep 0.1
