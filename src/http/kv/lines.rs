@@ -120,8 +120,16 @@ pub(super) fn format_time(time_ms: i64) -> Option<String> {
     (time_ms != 0).then(|| format!("{time:.3}"))
 }
 
-/// Appends bytes as escaped text that contains no tabs or line breaks.
+/// Appends bytes as escaped text that contains no control characters, so that it is safe on a terminal.
 fn escape(bytes: &[u8], line: &mut String) {
+    let in_hexadecimal = |bytes: &[u8], line: &mut String| {
+        for byte in bytes {
+            let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+            line.push_str("\\x");
+            line.push(digit(byte >> 4));
+            line.push(digit(byte & 15));
+        }
+    };
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
@@ -129,15 +137,13 @@ fn escape(bytes: &[u8], line: &mut String) {
                 '\t' => line.push_str("\\t"),
                 '\n' => line.push_str("\\n"),
                 '\r' => line.push_str("\\r"),
-                character => line.push(character),
+                _ if character.is_control() => {
+                    in_hexadecimal(character.encode_utf8(&mut [0; 4]).as_bytes(), line);
+                }
+                _ => line.push(character),
             }
         }
-        for byte in chunk.invalid() {
-            let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-            line.push_str("\\x");
-            line.push(digit(byte >> 4));
-            line.push(digit(byte & 15));
-        }
+        in_hexadecimal(chunk.invalid(), line);
     }
 }
 
@@ -158,8 +164,8 @@ mod tests {
     #[test]
     fn escaping_keeps_value_on_one_line() {
         let mut line = String::new();
-        escape(b"a\tb\nc\\d\xff\xc3\xa4\r\0", &mut line);
-        assert_eq!(line, "a\\tb\\nc\\\\d\\xffä\\r\0");
+        escape(b"a\tb\nc\\d\xff\xc3\xa4\r\0\x1b\x7f\xc2\x9b", &mut line);
+        assert_eq!(line, "a\\tb\\nc\\\\d\\xffä\\r\\x00\\x1b\\x7f\\xc2\\x9b");
     }
 
     #[test]
