@@ -5,7 +5,7 @@
 //! revision, loses its stream and with it the pin that delays garbage collection.
 //!
 //! A partitioned member would look idle. The stream therefore passes the read barrier every second, and ends
-//! if that fails.
+//! if that fails. Each pass also lets the archiver record until when it is complete.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub async fn start(
         )));
     }
     let cursor = ChangeCursor::new(server.reader().clone(), first.from_revision).map_err(status)?;
-    acknowledge(&server, &first);
+    acknowledge(&server, first);
 
     let (to, responses) = mpsc::channel(1);
     // The error has its own channel, as the queue of a stalled client is full.
@@ -87,18 +87,16 @@ async fn send_changes(
         response.header = Some(header(server, server.reader().revision()));
         to.send_timeout(response, MAX_STALL).await.map_err(|_| stalled())
     };
-    let first = FollowResponse {
-        revision: cursor.position(),
-        ..FollowResponse::default()
-    };
-    send(first).await?;
-    let mut barrier_passed = Instant::now();
+    send(cursor.first_response(now_ms())).await?;
+    let mut barrier_passed: Option<Instant> = None;
     let mut pin_moved = Instant::now();
     loop {
-        let is_heartbeat = barrier_passed.elapsed() >= HEARTBEAT_INTERVAL;
+        let is_heartbeat = barrier_passed.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL);
         if is_heartbeat {
+            let time_ms = now_ms();
             pass_barrier(server).await?;
-            barrier_passed = Instant::now();
+            cursor.mark_complete(time_ms);
+            barrier_passed = Some(Instant::now());
         }
         let newest = server.reader().revision();
         let (response, took) = timed(|| cursor.next_response());
@@ -108,7 +106,11 @@ async fn send_changes(
         } else if pin_moved.elapsed() > MAX_STALL {
             return Err(status(Error::Compacted));
         }
-        if is_heartbeat || !response.changes.is_empty() || response.auth.is_some() {
+        if is_heartbeat
+            || !response.changes.is_empty()
+            || response.auth.is_some()
+            || response.complete_ms != 0
+        {
             send(response).await?;
         }
         if cursor.position() >= newest {
@@ -123,19 +125,23 @@ async fn send_changes(
 async fn receive_acknowledgements(server: &Server, mut requests: Streaming<FollowRequest>) {
     loop {
         match requests.message().await {
-            Ok(Some(request)) => acknowledge(server, &request),
+            Ok(Some(request)) => acknowledge(server, request),
             Ok(None) => std::future::pending().await,
             Err(_) => return,
         }
     }
 }
 
-fn acknowledge(server: &Server, request: &FollowRequest) {
-    let revision = request.archived_revision.clamp(0, server.reader().revision());
-    server
-        .metrics()
-        .archived_revision
-        .raise_to(revision.unsigned_abs());
+fn acknowledge(server: &Server, request: FollowRequest) {
+    if request.archived_revision > 0 {
+        let revision = request.archived_revision.min(server.reader().revision());
+        let archives = &server.metrics().archives;
+        archives.record(revision, request.report.unwrap_or_default());
+    }
+}
+
+fn now_ms() -> i64 {
+    jiff::Timestamp::now().as_millisecond()
 }
 
 async fn pass_barrier(server: &Server) -> Result<(), Status> {

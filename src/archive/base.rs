@@ -2,40 +2,29 @@
 //!
 //! The manifest is written last, so an interrupted upload leaves only parts, which readers ignore.
 
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 
 use anyhow::{Context, Result, ensure};
 use flate2::Compression;
+use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
-use prost::Message;
 use ring::digest;
 
 use super::Archive;
-use super::names::{BaseName, ClusterId};
+use super::envelope::Privacy;
+use super::files::Damage;
+use super::names::{BaseName, TimelineId};
 use crate::backup::CHECKSUM;
 use crate::tasks::threads;
 
 /// Uncompressed bytes per part. The writer holds two copies of one part in memory.
 const PART_BYTES: usize = 16 << 20;
+const BUFFER_BYTES: usize = 64 << 10;
 
-#[derive(Clone, Copy, PartialEq, Message)]
-pub struct Manifest {
-    /// The number of parts.
-    #[prost(uint32, tag = "1")]
-    pub parts: u32,
-}
-
-impl Manifest {
-    pub async fn read(archive: &Archive, cluster: ClusterId, base: BaseName) -> Result<Manifest> {
-        let path = base.manifest().path(cluster);
-        Manifest::decode(archive.read(&path).await?).with_context(|| format!("{path} is damaged"))
-    }
-}
-
-/// Uploads a backup as it arrives.
+/// Splits a backup into sealed parts as it arrives.
 pub struct BaseWriter<'a> {
     archive: &'a Archive,
-    cluster: ClusterId,
+    timeline: TimelineId,
     name: BaseName,
     parts: u32,
     part: GzEncoder<Vec<u8>>,
@@ -44,10 +33,10 @@ pub struct BaseWriter<'a> {
 }
 
 impl<'a> BaseWriter<'a> {
-    pub fn new(archive: &'a Archive, cluster: ClusterId, name: BaseName) -> BaseWriter<'a> {
+    pub fn new(archive: &'a Archive, timeline: TimelineId, name: BaseName) -> BaseWriter<'a> {
         BaseWriter {
             archive,
-            cluster,
+            timeline,
             name,
             parts: 0,
             part: new_part(),
@@ -56,38 +45,83 @@ impl<'a> BaseWriter<'a> {
         }
     }
 
-    pub async fn write(&mut self, bytes: &[u8]) -> Result<()> {
-        if self.part_bytes >= PART_BYTES {
-            self.upload_part().await?;
-        }
+    /// The number of parts that may have been stored.
+    pub fn parts(&self) -> u32 {
+        self.parts
+    }
+
+    pub fn is_part_full(&self) -> bool {
+        self.part_bytes >= PART_BYTES
+    }
+
+    /// Whether the bytes so far form a whole backup.
+    pub fn is_complete(&self) -> bool {
+        self.checksum.is_valid()
+    }
+
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.part_bytes += bytes.len();
-        Ok(threads::block_in_place(|| {
+        threads::block_in_place(|| {
             self.checksum.write_all(bytes)?;
             self.part.write_all(bytes)
-        })?)
+        })
     }
 
-    pub async fn finish(mut self) -> Result<()> {
-        ensure!(
-            self.checksum.is_valid(),
-            "the backup from the member is incomplete or damaged"
-        );
-        self.upload_part().await?;
-        let path = self.name.manifest().path(self.cluster);
-        let manifest = Manifest { parts: self.parts }.encode_to_vec();
-        self.archive.put(&path, self.archive.seal(&path, &manifest)).await
-    }
-
-    async fn upload_part(&mut self) -> Result<()> {
-        let path = self.name.part(self.parts).path(self.cluster);
+    /// Ends the current part, and returns its path and its file.
+    pub fn take_part(&mut self) -> io::Result<(String, bytes::Bytes)> {
+        let path = self.name.part(self.parts).path(self.timeline);
         let contents = std::mem::replace(&mut self.part, new_part()).finish()?;
-        let archive = self.archive;
-        let sealed = threads::block_in_place(|| archive.seal(&path, &contents));
-        drop(contents);
+        let sealed = threads::block_in_place(|| self.archive.seal(&path, &contents, Privacy::Encrypted));
         self.parts += 1;
         self.part_bytes = 0;
-        archive.put(&path, sealed).await
+        Ok((path, sealed))
     }
+}
+
+/// Reassembles a backup from its parts.
+pub struct BaseReader {
+    /// The path of the manifest.
+    path: String,
+    checksum: TrailingChecksum,
+}
+
+impl BaseReader {
+    pub fn new(timeline: TimelineId, base: BaseName) -> BaseReader {
+        BaseReader {
+            path: base.manifest().path(timeline),
+            checksum: TrailingChecksum::default(),
+        }
+    }
+
+    /// Decompresses the next part into `out`.
+    pub fn add(&mut self, path: &str, contents: &[u8], out: &mut impl Write) -> Result<()> {
+        let mut decoder = GzDecoder::new(contents);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let damaged = |error| Damage::corrupt(path, error);
+        while let length @ 1.. = decoder.read(&mut buffer).map_err(damaged)? {
+            self.checksum.write_all(&buffer[..length])?;
+            out.write_all(&buffer[..length])
+                .context("cannot write a temporary file")?;
+        }
+        Ok(())
+    }
+
+    pub fn finish(self) -> Result<()> {
+        let damage = Damage::corrupt(&self.path, "its parts do not form a backup");
+        ensure!(self.checksum.is_valid(), damage);
+        Ok(())
+    }
+}
+
+/// Reads all parts of a base, and fails unless they form a backup.
+pub async fn read_through(archive: &Archive, timeline: TimelineId, base: BaseName, parts: u32) -> Result<()> {
+    let mut reader = BaseReader::new(timeline, base);
+    for part in 0..parts {
+        let path = base.part(part).path(timeline);
+        let file = archive.read(&path).await?;
+        threads::block_in_place(|| reader.add(&path, &file.contents, &mut io::sink()))?;
+    }
+    reader.finish()
 }
 
 fn new_part() -> GzEncoder<Vec<u8>> {
@@ -95,7 +129,7 @@ fn new_part() -> GzEncoder<Vec<u8>> {
 }
 
 /// Checks that a stream ends with the SHA-256 of everything before it, as a backup does.
-pub struct TrailingChecksum {
+struct TrailingChecksum {
     hash: digest::Context,
     /// The last bytes, which are not hashed because they may be the checksum.
     tail: Vec<u8>,
@@ -111,7 +145,7 @@ impl Default for TrailingChecksum {
 }
 
 impl TrailingChecksum {
-    pub fn is_valid(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.hash.clone().finish().as_ref() == self.tail
     }
 }

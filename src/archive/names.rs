@@ -2,28 +2,51 @@
 //!
 //! ```text
 //! CLUSTER/id/RANDOM
-//! CLUSTER/base/REVISION-TIME-RANDOM.PART
-//! CLUSTER/base/REVISION-TIME-RANDOM.done
-//! CLUSTER/changes/FIRST-LAST-TIME-AUTH-RANDOM
+//! TIMELINE/records/origin
+//! TIMELINE/records/mark-SESSION
+//! TIMELINE/base/REVISION-TIME-RANDOM.PART
+//! TIMELINE/base/REVISION-TIME-RANDOM.done
+//! TIMELINE/changes/FIRST-LAST-TIME-AUTH-RANDOM-PREVIOUS
 //! ```
 //!
-//! Revisions are zero-padded, so that a listing can start at a revision. The random suffix keeps two
-//! archivers from writing the same file.
+//! Revisions are zero-padded, so that a listing can start at a revision. The random part keeps two archivers
+//! from writing the same file.
 
 use std::fmt;
 
-/// A cluster's ID, which names its directory. A restore creates a new ID, so forked histories never mix.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ClusterId(pub u64);
 
 impl ClusterId {
-    pub(super) fn parse(name: &str) -> Option<ClusterId> {
-        let id = ClusterId(u64::from_str_radix(name, 16).ok()?);
-        (id.to_string() == name).then_some(id)
-    }
-
     pub(super) fn ids(self) -> String {
         format!("{self}/id")
+    }
+}
+
+impl fmt::Display for ClusterId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// The name of a timeline's directory: `CLUSTER` for a cluster's first timeline, then `CLUSTER.2` and so on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TimelineId {
+    pub cluster: ClusterId,
+    pub number: u32,
+}
+
+impl TimelineId {
+    pub(super) fn parse(name: &str) -> Option<TimelineId> {
+        let (cluster, number) = name.split_once('.').unwrap_or((name, "1"));
+        let id = TimelineId {
+            cluster: ClusterId(u64::from_str_radix(cluster, 16).ok()?),
+            number: number
+                .parse()
+                .ok()
+                .filter(|number| (1..u32::MAX).contains(number))?,
+        };
+        (id.to_string() == name).then_some(id)
     }
 
     pub(super) fn bases(self) -> String {
@@ -33,12 +56,33 @@ impl ClusterId {
     pub(super) fn changes(self) -> String {
         format!("{self}/changes")
     }
+
+    pub(super) fn records(self) -> String {
+        format!("{self}/records")
+    }
+
+    pub(super) fn origin(self) -> String {
+        format!("{self}/records/origin")
+    }
+
+    pub(super) fn mark(self, session: u64) -> String {
+        format!("{self}/records/mark-{session}")
+    }
 }
 
-impl fmt::Display for ClusterId {
+impl fmt::Display for TimelineId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
+        match self.number {
+            1 => write!(f, "{}", self.cluster),
+            number => write!(f, "{}.{number}", self.cluster),
+        }
     }
+}
+
+/// Returns the session of a mark.
+pub(super) fn parse_mark(name: &str) -> Option<u64> {
+    let session: u64 = name.strip_prefix("mark-")?.parse().ok()?;
+    (session < u64::MAX && name == format!("mark-{session}")).then_some(session)
 }
 
 /// Formats a revision as the start of a name.
@@ -49,7 +93,7 @@ pub(super) fn revision_prefix(revision: i64) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BaseName {
     pub revision: i64,
-    /// When the base was taken, by the archiver's clock.
+    /// When the base was taken, by the member's clock.
     pub time_ms: i64,
     pub(super) random: u32,
 }
@@ -93,8 +137,8 @@ impl BaseFile {
         (file.to_string() == name).then_some(file)
     }
 
-    pub(super) fn path(self, cluster: ClusterId) -> String {
-        format!("{}/{self}", cluster.bases())
+    pub(super) fn path(self, timeline: TimelineId) -> String {
+        format!("{}/{self}", timeline.bases())
     }
 }
 
@@ -118,11 +162,13 @@ pub struct SegmentName {
     pub first: i64,
     /// `first - 1` if only users or roles changed.
     pub last: i64,
-    /// The time of the last revision, or the archiver's clock if that revision has no stamp.
+    /// The latest time in its stamps, or else when it was received.
     pub time_ms: i64,
     /// The version of the users and roles at the end of the segment ([`auth_version`]), or 0 if unknown.
     pub(super) auth: u64,
     pub(super) random: u32,
+    /// The `random` of the previous segment, or 0 at the start of a chain. Format 1 does not have it.
+    pub(super) previous: Option<u32>,
 }
 
 impl SegmentName {
@@ -134,12 +180,18 @@ impl SegmentName {
             time_ms: fields.next()?.parse().ok()?,
             auth: fields.next()?.parse().ok()?,
             random: u32::from_str_radix(fields.next()?, 16).ok()?,
+            previous: fields.next().and_then(|text| u32::from_str_radix(text, 16).ok()),
         };
-        (segment.to_string() == name).then_some(segment)
+        (segment.first - 1 <= segment.last && segment.to_string() == name).then_some(segment)
     }
 
-    pub(super) fn path(self, cluster: ClusterId) -> String {
-        format!("{}/{self}", cluster.changes())
+    pub(super) fn path(self, timeline: TimelineId) -> String {
+        format!("{}/{self}", timeline.changes())
+    }
+
+    /// Increases with every segment of a chain.
+    pub(super) fn position(self) -> (i64, u64) {
+        (self.last, self.auth)
     }
 
     pub(super) fn has_revisions(self) -> bool {
@@ -155,14 +207,16 @@ impl fmt::Display for SegmentName {
             f,
             "{first}-{last}-{}-{}-{:08x}",
             self.time_ms, self.auth, self.random
-        )
+        )?;
+        self.previous
+            .map_or(Ok(()), |previous| write!(f, "-{previous:08x}"))
     }
 }
 
 /// Returns a number that increases with every change to users and roles. The auth revision alone is not
 /// enough, because enabling authentication does not increment it.
-pub(super) fn auth_version(revision: u64, enabled: bool) -> u64 {
-    revision.saturating_mul(2) | u64::from(enabled)
+pub(super) const fn auth_version(revision: u64, enabled: bool) -> u64 {
+    revision.saturating_mul(2) | enabled as u64
 }
 
 /// Rejects revisions that have no predecessor or successor.

@@ -5,8 +5,8 @@
 //! member  = (length u32 | Batch) …            (big-endian)
 //! ```
 //!
-//! The previous segment's name lets a reader report a missing file by name. It is empty at the start of an
-//! archive and after a gap.
+//! The previous segment's name lets a reader report a missing file by name. It is empty at the start of a
+//! timeline.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
@@ -18,8 +18,11 @@ use flate2::write::GzEncoder;
 use pontoon_proto::pb::pontoon::client::{Change, FollowResponse};
 use prost::Message;
 
-use super::names::{SegmentName, auth_version};
-use super::now_ms;
+use super::Archive;
+use super::envelope::File;
+use super::files::Damage;
+use super::fingerprint::{Digest, Fingerprinter, NO_CHANGES};
+use super::names::{SegmentName, TimelineId, auth_version};
 use crate::mvcc::Revision;
 
 /// One response of `History.Follow`.
@@ -27,7 +30,7 @@ use crate::mvcc::Revision;
 pub struct Batch {
     #[prost(message, required, tag = "1")]
     pub response: FollowResponse,
-    /// When the archiver received the response. Changes to users and roles have no other time.
+    /// About when the archiver received the response. It dates changes that have no time of their own.
     #[prost(int64, tag = "2")]
     pub received_ms: i64,
 }
@@ -53,21 +56,65 @@ impl Segment {
         [&[previous.len() as u8], previous.as_bytes(), &self.body].concat()
     }
 
-    pub fn decode(name: SegmentName, mut contents: Bytes) -> Result<Segment> {
-        let length = usize::from(contents.try_get_u8()?);
-        ensure!(length <= contents.len(), "its header is truncated");
-        let previous = contents.split_to(length);
-        Ok(Segment {
+    pub fn decode(timeline: TimelineId, name: SegmentName, file: File) -> Result<StoredSegment, Damage> {
+        let path = name.path(timeline);
+        let mut body = file.contents;
+        let length = body.try_get_u8().ok().map(usize::from);
+        let length = length.filter(|length| *length <= body.len());
+        let previous =
+            body.split_to(length.ok_or_else(|| Damage::corrupt(&path, "its header is truncated"))?);
+        Ok(StoredSegment {
             name,
             previous: SegmentName::parse(&String::from_utf8_lossy(&previous)),
-            body: contents,
+            checksum: file.checksum,
+            path,
+            body,
         })
     }
 
+    pub async fn read(archive: &Archive, timeline: TimelineId, name: SegmentName) -> Result<StoredSegment> {
+        Ok(Segment::decode(
+            timeline,
+            name,
+            archive.read(&name.path(timeline)).await?,
+        )?)
+    }
+}
+
+/// A segment that was read from the archive.
+pub struct StoredSegment {
+    pub name: SegmentName,
+    pub previous: Option<SegmentName>,
+    pub checksum: Digest,
+    path: String,
+    body: Bytes,
+}
+
+impl StoredSegment {
     /// Decompresses one batch at a time. Every change has its stamp.
-    pub fn batches(self) -> impl Iterator<Item = Result<Batch>> {
-        let mut reader = BufReader::new(MultiGzDecoder::new(self.body.reader()));
-        std::iter::from_fn(move || read_batch(&mut reader).transpose())
+    pub fn batches(&self) -> impl Iterator<Item = Result<Batch>> + use<> {
+        let mut reader = BufReader::new(MultiGzDecoder::new(self.body.clone().reader()));
+        let path = self.path.clone();
+        let batches = std::iter::from_fn(move || read_batch(&mut reader).transpose());
+        batches.map(move |batch| batch.map_err(|error| Damage::corrupt(&path, error).into()))
+    }
+
+    pub fn for_each_change(&self, mut visit: impl FnMut(Change)) -> Result<()> {
+        for batch in self.batches() {
+            batch?.response.changes.into_iter().for_each(&mut visit);
+        }
+        Ok(())
+    }
+
+    /// The fingerprint of one of its revisions.
+    pub fn fingerprint(&self, revision: i64) -> Result<Digest> {
+        let mut fingerprinter = Fingerprinter::default();
+        self.for_each_change(|change| {
+            if revision_of(&change).main == revision {
+                fingerprinter.add(&change);
+            }
+        })?;
+        Ok(fingerprinter.of(revision))
     }
 }
 
@@ -91,11 +138,28 @@ fn read_batch(reader: &mut impl BufRead) -> Result<Option<Batch>> {
     Ok(Some(batch))
 }
 
+/// The end of a chain, and what is needed to check that a cluster still has it.
+#[derive(Debug, Clone, Copy)]
+pub struct ChainEnd {
+    pub tip: SegmentName,
+    /// The fingerprint of the last revision.
+    pub fingerprint: Digest,
+    /// The time of the last change of users or roles, or 0 if it is unknown.
+    pub auth_changed_ms: i64,
+}
+
 /// Compresses responses as they arrive, and cuts them into segments.
 pub struct SegmentBuilder {
-    previous: Option<SegmentName>,
+    /// The end of the last segment that was cut.
+    end: Option<ChainEnd>,
     /// The next segment's name, given the responses so far.
     name: SegmentName,
+    fingerprinter: Fingerprinter,
+    /// The fingerprint of the last complete revision.
+    fingerprint: Digest,
+    auth_changed_ms: i64,
+    /// The latest time in the stamps since the last segment.
+    stamped_ms: Option<i64>,
     /// Finished gzip members, which precede `current`.
     members: Vec<u8>,
     current: Option<GzEncoder<Vec<u8>>>,
@@ -107,22 +171,32 @@ pub struct SegmentBuilder {
 }
 
 impl SegmentBuilder {
-    /// Starts after `revision`. `previous` is the segment that ends there, if there is one.
-    pub fn new(revision: i64, previous: Option<SegmentName>) -> SegmentBuilder {
+    /// Starts after `revision`. `end` is the chain that ends there, if there is one.
+    pub fn new(revision: i64, end: Option<ChainEnd>) -> SegmentBuilder {
         SegmentBuilder {
-            previous,
+            end,
             name: SegmentName {
                 first: revision + 1,
                 last: revision,
                 time_ms: 0,
-                auth: previous.map_or(0, |previous| previous.auth),
+                auth: end.map_or(0, |end| end.tip.auth),
                 random: 0,
+                previous: None,
             },
+            fingerprinter: Fingerprinter::default(),
+            fingerprint: end.map_or(NO_CHANGES, |end| end.fingerprint),
+            auth_changed_ms: end.map_or(0, |end| end.auth_changed_ms),
+            stamped_ms: None,
             members: Vec::new(),
             current: None,
             partial: None,
             bytes: 0,
         }
+    }
+
+    /// The end of the last segment that was cut.
+    pub fn end(&self) -> Option<ChainEnd> {
+        self.end
     }
 
     /// The last complete revision.
@@ -139,7 +213,7 @@ impl SegmentBuilder {
     }
 
     /// Adds a response, unless it has nothing new.
-    pub fn add(&mut self, mut response: FollowResponse) -> io::Result<()> {
+    pub fn add(&mut self, mut response: FollowResponse, received_ms: i64) -> io::Result<()> {
         let auth = response
             .auth
             .as_ref()
@@ -151,9 +225,17 @@ impl SegmentBuilder {
             }
         }
         response.header = None;
+        response.complete_ms = 0;
+        let changes = &response.changes;
+        let stamps = changes.iter().filter_map(|change| change.stamp.as_ref());
+        self.stamped_ms = self.stamped_ms.max(stamps.map(|stamp| stamp.time_ms).max());
+        let last = changes.last().map(|change| revision_of(change).main);
+        for change in &changes[changes.partition_point(|change| Some(revision_of(change).main) < last)..] {
+            self.fingerprinter.add(change);
+        }
         let batch = Batch {
             response,
-            received_ms: now_ms(),
+            received_ms,
         };
         let is_partial = batch.response.partial;
         let member = if is_partial || self.partial.is_some() {
@@ -177,37 +259,44 @@ impl SegmentBuilder {
             self.finish_member()?;
             self.current = Some(completed);
         }
-        if !batch.response.changes.is_empty() || !self.name.has_revisions() {
-            let stamp = batch
-                .response
-                .changes
-                .iter()
-                .rev()
-                .find_map(|change| change.stamp.as_ref());
-            self.name.time_ms = stamp.map_or(batch.received_ms, |stamp| stamp.time_ms).max(0);
+        if batch.response.revision > self.name.last {
+            self.name.last = batch.response.revision;
+            self.fingerprint = self.fingerprinter.of(self.name.last);
         }
-        self.name.last = batch.response.revision;
-        self.name.auth = self.name.auth.max(auth);
+        self.name.time_ms = self.stamped_ms.unwrap_or(received_ms).max(0);
+        if let Some(state) = &batch.response.auth {
+            self.name.auth = auth;
+            self.auth_changed_ms = state.changed_ms;
+        }
         Ok(())
     }
 
     /// Discards an incomplete revision. The next stream sends it again from its start.
     pub fn discard_partial(&mut self) {
         self.partial = None;
+        self.fingerprinter = Fingerprinter::default();
     }
 
     /// Returns all complete revisions as a segment, and starts the next one. The builder must not be empty.
-    pub fn cut(&mut self) -> io::Result<Segment> {
+    pub fn cut(&mut self, random: u32) -> io::Result<Segment> {
         self.finish_member()?;
+        let previous = self.end.map(|end| end.tip);
         let name = SegmentName {
-            random: rand::random(),
+            random: random.max(1),
+            previous: Some(previous.map_or(0, |previous| previous.random)),
             ..self.name
         };
+        self.end = Some(ChainEnd {
+            tip: name,
+            fingerprint: self.fingerprint,
+            auth_changed_ms: self.auth_changed_ms,
+        });
         self.name.first = name.last + 1;
         self.bytes = 0;
+        self.stamped_ms.take_if(|_| self.partial.is_none());
         Ok(Segment {
             name,
-            previous: self.previous.replace(name),
+            previous,
             body: std::mem::take(&mut self.members).into(),
         })
     }

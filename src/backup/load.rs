@@ -8,6 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
+use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use prost::Message;
 use sha2::{Digest, Sha256};
@@ -15,7 +16,7 @@ use sha2::{Digest, Sha256};
 use super::bolt::{Bucket, Database};
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CHECKSUM, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, META, ROLES,
-    SCHEDULED, SECTOR, STAMPS, USERS, corrupt, parse_revision_key,
+    SCHEDULED, SECTOR, SOURCE, STAMPS, USERS, corrupt, parse_revision_key,
 };
 use crate::mvcc::{EncodedStamp, NEVER_COMPACTED, Revision, Version};
 use crate::storage::keys;
@@ -179,6 +180,14 @@ impl Backup {
     /// Whether any version records its time and author.
     pub fn has_stamps(&self) -> bool {
         self.buckets.contains_key(STAMPS.as_bytes())
+    }
+
+    /// The cluster that the backup was taken from, given the backup's newest revision. etcd keeps the bucket
+    /// of a backup that it restored, so a source with another revision is outdated.
+    pub fn source(&self, revision: i64) -> io::Result<Option<Parent>> {
+        let pair = self.pairs(SOURCE)?.next().transpose()?;
+        let source = pair.map(|(_, value)| Parent::decode(value).map_err(corrupt));
+        Ok(source.transpose()?.filter(|source| source.revision == revision))
     }
 
     /// Leases, users and roles, as the state stores them (`storage/keys.rs`), in key order.

@@ -32,6 +32,8 @@ const CONSISTENT_INDEX: &str = "consistent_index";
 /// Pontoon's own bucket, which etcd ignores. Stamps must not be in the `key` bucket, which etcd hashes and
 /// serves.
 const STAMPS: &str = "pontoon_stamps";
+/// Pontoon's own bucket with one key of the same name, whose value is the `Parent` of a restored cluster.
+const SOURCE: &str = "pontoon_source";
 const AUTH: &str = "auth";
 const AUTH_ENABLED: &str = "authEnabled";
 const AUTH_REVISION: &str = "authRevision";

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use pontoon_proto::pb::etcdserverpb::Member;
+use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
 use prost::Message;
 use serde_json::json;
@@ -12,7 +13,7 @@ use serde_json::json;
 use super::bolt::Writer;
 use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS, META, ROLES,
-    SCHEDULED, STAMPS, TOMBSTONE, USERS, revision_key, text,
+    SCHEDULED, SOURCE, STAMPS, TOMBSTONE, USERS, revision_key, text,
 };
 use crate::mvcc::{EncodedStamp, Revision, SnapshotSource, Version};
 use crate::storage::{self, keys};
@@ -20,9 +21,10 @@ use crate::storage::{self, keys};
 /// The etcd version whose format is written.
 const CLUSTER_VERSION: &str = "3.5.0";
 
-/// The cluster that a backup was taken from. It is recorded for etcd's tools and ignored by a restore.
+/// The cluster that a backup was taken from. Only `source` is used by a restore; the rest is for etcd's tools.
 #[derive(Debug, Clone, Default)]
 pub struct Origin {
+    pub source: Option<Parent>,
     pub term: u64,
     /// Index of the last entry in the backup.
     pub index: u64,
@@ -84,6 +86,10 @@ impl<W: Write + Seek> BackupWriter<W> {
             sorted(within(records, keys::removed_members()).map(removed)),
         )?;
         writer.bucket(META, sorted(meta(compacted, origin).into_iter()))?;
+        if let Some(source) = &origin.source {
+            let pair = (text(SOURCE), source.encode_to_vec().into());
+            writer.bucket(SOURCE, std::iter::once(Ok(pair)))?;
+        }
         let mut stamps = stamps.map(|stamp| stamp.map(stamp_pair)).peekable();
         if stamps.peek().is_some() {
             writer.bucket(STAMPS, stamps)?;

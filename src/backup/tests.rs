@@ -26,6 +26,7 @@ fn origin() -> Origin {
         ..Member::default()
     };
     Origin {
+        source: None,
         term: 3,
         index: 99,
         members: vec![member(1, false), member(10, false), member(2, true)],
@@ -50,6 +51,8 @@ fn add_records(store: &Store) {
         write.set_record(keys::lease(id), Some(lease.encode_to_vec().into()));
     }
     let status = AuthStatus {
+        changed_revision: 0,
+        changed_ms: 0,
         enabled: true,
         revision: 8,
     };

@@ -7,11 +7,14 @@ use bytes::Bytes;
 use pontoon_cli::commands::{ArchiveQuery, BackupPairs, KeyRange, LocalData};
 use pontoon_cli::terminal::error::CommandError;
 use pontoon_cli::terminal::output;
+use pontoon_cli::terminal::time::format_time;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
 
 use super::archive;
-use crate::archive::read::{Query, Target, select_cluster};
+use crate::archive::coverage::Coverage;
+use crate::archive::files::READ_PATIENCE;
+use crate::archive::read::Query;
 use crate::backup::{Backup, OpenError};
 use crate::mvcc;
 
@@ -23,18 +26,31 @@ impl LocalData for Files {
     }
 
     async fn archived_changes(&self, query: &ArchiveQuery<'_>) -> Result<Vec<Change>, CommandError> {
-        let (source, catalogs) = archive::open(query.location, query.options).await?;
-        let catalog = select_cluster(&catalogs, Target::Latest, "--cluster").map_err(archive::failure)?;
+        let source = archive::open(query.location, query.options, READ_PATIENCE)?;
+        let location = archive::load(&source, query.location).await?;
+        let head = location
+            .select(query.options.cluster, "--cluster")
+            .map_err(archive::failure)?;
         let query = Query {
             range: mvcc::KeyRange::new(&query.range.key, &query.range.range_end),
             limit: query.limit,
             min_time_ms: query.min_time_ms,
         };
-        let changes = archive::read(&source, catalog, |reader| reader.history(&query))?;
-        for (first, last) in catalog.gaps() {
-            output::error_line(format!(
-                "warning: the archive has a gap; changes in revisions {first} to {last} may be missing"
-            ));
+        let scratch = std::env::temp_dir();
+        let changes = archive::read(&source, &location, &scratch, |reader| {
+            reader.history(head, &query)
+        })?;
+        let complete = format_time(head.complete_ms());
+        output::error_line(format!(
+            "the archive of cluster {} is complete up to {complete}",
+            head.id
+        ));
+        for ancestor in location.lineage(head) {
+            for (first, last) in location.gaps(&Coverage::of(ancestor.timeline)) {
+                output::error_line(format!(
+                    "warning: the archive has a gap; changes in revisions {first} to {last} may be missing"
+                ));
+            }
         }
         Ok(changes)
     }
@@ -69,6 +85,7 @@ fn live_pairs(file: &Path, range: &KeyRange) -> Result<BackupPairs, OpenError> {
     }
     Ok(BackupPairs {
         revision,
+        cluster_id: backup.source(revision)?.map(|source| source.cluster_id),
         pairs: Box::new(pairs.into_values().map(Ok)),
     })
 }

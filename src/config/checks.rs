@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pontoon_cli::commands::ClusterSelector;
 use pontoon_cli::terminal::time::Time;
 use pontoon_transport::dns::parse_servers;
 use pontoon_transport::tls::protocol::is_weak;
@@ -196,7 +197,12 @@ impl Values {
         let Some(location) = self.optional("restore-from") else {
             self.reject_without(
                 "restore-from",
-                &["restore-at", "restore-key-file", "restore-cluster"],
+                &[
+                    "restore-at",
+                    "restore-key-file",
+                    "restore-cluster",
+                    "restore-discard",
+                ],
             )?;
             return Ok(None);
         };
@@ -204,21 +210,24 @@ impl Values {
             .optional("restore-at")
             .map(|text: String| text.parse::<Time>());
         let at = at.transpose().map_err(anyhow::Error::msg);
-        let cluster = self
-            .optional("restore-cluster")
-            .map(|id: String| u64::from_str_radix(&id, 16));
+        let cluster = |name| {
+            let selector = self
+                .optional(name)
+                .map(|text: String| text.parse::<ClusterSelector>());
+            selector
+                .transpose()
+                .map_err(anyhow::Error::msg)
+                .with_context(|| self.label(name))
+        };
         Ok(Some(ArchiveSource {
             location,
             at_ms: at
                 .with_context(|| self.label("restore-at"))?
                 .map(|time| time.millis),
             key_file: self.optional("restore-key-file"),
-            cluster: cluster.transpose().with_context(|| {
-                format!(
-                    "{}: expected a hexadecimal cluster ID",
-                    self.label("restore-cluster")
-                )
-            })?,
+            at_text: self.optional("restore-at").unwrap_or_default(),
+            cluster: cluster("restore-cluster")?,
+            discard: cluster("restore-discard")?.map(|selector| selector.id),
             instance_credentials: self.boolean("restore-instance-credentials"),
         }))
     }

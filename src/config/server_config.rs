@@ -58,10 +58,14 @@ pub struct ArchiveSource {
     pub location: String,
     /// `--restore-at`, in milliseconds since the Unix epoch; `None` selects the newest revision.
     pub at_ms: Option<i64>,
+    /// `--restore-at` as it was given.
+    pub at_text: String,
     /// `--restore-key-file`.
     pub key_file: Option<PathBuf>,
     /// `--restore-cluster`.
-    pub cluster: Option<u64>,
+    pub cluster: Option<pontoon_cli::commands::ClusterSelector>,
+    /// `--restore-discard`.
+    pub discard: Option<u64>,
     /// `--restore-instance-credentials`.
     pub instance_credentials: bool,
 }

@@ -281,7 +281,14 @@ pub const SETTINGS: &[Setting] = &[
         "restore-cluster",
         Text,
         "",
-        "Cluster ID in hexadecimal; required if the archive holds several clusters",
+        "Cluster ID in hexadecimal; required if the archive holds unrelated clusters",
+    ),
+    served(
+        "restore-discard",
+        Text,
+        "",
+        "ID of the archive's newest cluster. Confirms a restore to an earlier point that was already restored, \
+         which discards that cluster's writes",
     ),
     served(
         "restore-instance-credentials",

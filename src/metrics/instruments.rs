@@ -19,11 +19,6 @@ impl Counter {
         self.0.fetch_add(more, Relaxed);
     }
 
-    /// Increases the counter to `value`, unless it is already higher.
-    pub fn raise_to(&self, value: u64) {
-        self.0.fetch_max(value, Relaxed);
-    }
-
     /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)

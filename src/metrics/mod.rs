@@ -9,10 +9,12 @@
 //! without `_total`, gauges with it).
 //!
 //! - [`instruments`]: the counter and histogram types
+//! - [`archives`]: the reports of archivers
 //! - [`health_checks`]: health check results
 //! - [`method_calls`]: client calls
 //! - [`peer_traffic`]: traffic between members
 
+mod archives;
 mod health_checks;
 pub mod instruments;
 pub mod method_calls;
@@ -24,6 +26,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use pontoon_proto::pb;
 
+use self::archives::Archives;
 pub use self::health_checks::HealthChecks;
 pub use self::instruments::{Counter, Histogram};
 pub use self::method_calls::{GRPC_CODES, MethodCalls};
@@ -98,8 +101,8 @@ pub struct Metrics {
     pub versions_reclaimed: Counter,
     /// Bytes that the scrubber has verified.
     pub scrubbed_bytes: Counter,
-    /// The highest revision that an archiver has acknowledged to this member.
-    pub archived_revision: Counter,
+    /// The reports of archivers.
+    pub archives: Archives,
     /// The damage that was repaired when this run started, and the source of the repair.
     pub repair: std::sync::OnceLock<String>,
     /// Events that were queued for clients.
@@ -173,7 +176,7 @@ impl Metrics {
             txns: Counter::default(),
             versions_reclaimed: Counter::default(),
             scrubbed_bytes: Counter::default(),
-            archived_revision: Counter::default(),
+            archives: Archives::default(),
             repair: std::sync::OnceLock::new(),
             watch_events: Counter::default(),
             leases_granted: Counter::default(),

@@ -4,8 +4,8 @@
 //! time order, so a time is found by binary search.
 //!
 //! **Clocks are not trusted to be monotonic.** Forcing times to increase would let one leader with a clock in
-//! the future freeze history. If a clock jumped back, several revisions match a time, and the search returns
-//! one of them: a revision whose time is not later, and whose successor's time is later.
+//! the future freeze history. If a clock went backwards, several revisions match a time. The caller supplies
+//! the revisions at which that happened, and the search returns the first match.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -26,6 +26,8 @@ pub struct RevisionAt {
     pub time_ms: Option<i64>,
     /// The time of the next revision, if there is one.
     pub next_time_ms: Option<i64>,
+    /// A later revision at which the clock went back to the requested time or earlier.
+    pub clock_set_back: Option<i64>,
 }
 
 impl View {
@@ -83,8 +85,9 @@ impl View {
     }
 
     /// Finds the revision that was current at a time, in milliseconds since the Unix epoch. A revision without
-    /// a stamp counts as older than any time.
-    pub fn revision_at(&self, time_ms: i64) -> Result<RevisionAt> {
+    /// a stamp counts as older than any time. `set_backs` are the ascending revisions whose time precedes that
+    /// of their predecessor.
+    pub fn revision_at(&self, time_ms: i64, set_backs: &[i64]) -> Result<RevisionAt> {
         // `low` is the oldest readable revision or is not later than the time. `high` is later or unwritten.
         let mut low = self.compacted.max(INITIAL_REVISION);
         let mut high = self.revision + 1;
@@ -92,8 +95,21 @@ impl View {
             revision: low,
             time_ms: self.time_of(low)?,
             next_time_ms: None,
+            clock_set_back: None,
         };
+        let readable = low + 1..=self.revision;
+        for &set_back in set_backs.iter().filter(|revision| readable.contains(revision)) {
+            let before = self.time_of(set_back - 1)?;
+            if before > Some(time_ms) && set_back <= high {
+                high = set_back - 1;
+                found.next_time_ms = before;
+            }
+            if high < set_back && self.time_of(set_back)? <= Some(time_ms) {
+                found.clock_set_back.get_or_insert(set_back);
+            }
+        }
         if found.time_ms > Some(time_ms) {
+            found.next_time_ms = None;
             return Ok(found);
         }
         while high - low > 1 {
@@ -112,7 +128,7 @@ impl View {
     }
 
     /// The time of a main revision that is not older than the compacted one.
-    fn time_of(&self, main: i64) -> Result<Option<i64>> {
+    pub fn time_of(&self, main: i64) -> Result<Option<i64>> {
         let versions = self
             .versions_after(Revision::end_of(main - 1), 1)?
             .unwrap_or_default();

@@ -92,6 +92,7 @@ impl ReportStatus for Replica {
             unavailable: health.unavailable.map(String::from),
             leader_priority: self.leader_priority(),
             repair: counters.repair.get().cloned(),
+            archives: counters.archives.all(),
             resources: self.resources(),
         }
     }

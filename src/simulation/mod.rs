@@ -15,9 +15,11 @@
 //! | [`ledger`] | checks that all members apply the same entries |
 //! | [`trace`] | the readable trace of a run |
 //! | [`runner`] | runs each seed in its own process, and shrinks failing runs |
+//! | [`archive`] | a separate model test of the archiver and the archive's readers |
 //!
 //! See `docs/internals/simulation.md` for usage.
 
+mod archive;
 mod clients;
 mod faults;
 mod files;

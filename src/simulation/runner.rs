@@ -43,7 +43,7 @@ const MAX_FAILURES: usize = 3;
 /// An in-memory file system for the members' small files and sockets.
 const MEMORY: &str = "/dev/shm";
 
-fn number(name: &str) -> Option<u64> {
+pub(super) fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
@@ -190,7 +190,7 @@ fn plain_outcome(seed: u64, entropy: &Path) -> Outcome {
 
 /// Calls `work` for the items in order, on all cores, until it has returned `limit` results. The calls in
 /// progress still finish, so the first `limit` results do not depend on timing.
-fn filter_map_in_parallel<T, R: Send>(
+pub(super) fn filter_map_in_parallel<T, R: Send>(
     items: impl Iterator<Item = T> + Send,
     limit: usize,
     work: impl Fn(T) -> Option<R> + Sync,

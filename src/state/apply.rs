@@ -93,7 +93,7 @@ pub(super) fn apply_op(
             if !write.budget().spend_unbounded() {
                 return Err(storage::Error::OverBudget.into());
             }
-            Arc::make_mut(auth).change(write, change)?;
+            Arc::make_mut(auth).change(write, change, header.time_ms)?;
             Ok(Response::Done(Done {}))
         }
         Some(Op::Authenticate(request)) => {

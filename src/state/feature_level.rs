@@ -15,7 +15,7 @@
 //! | 2 | `SetFeatureLevel` |
 //! | 3 | public keys of users ([`USER_KEYS_LEVEL`]) |
 //! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel`; read replicas ([`READ_REPLICA_LEVEL`]) |
-//! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]) |
+//! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]); dates for recovery ([`RECOVERY_LEVEL`]) |
 
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::command::SetFeatureLevel;
@@ -37,6 +37,8 @@ pub const HISTORY_LEVEL: u32 = 4;
 pub const READ_REPLICA_LEVEL: u32 = 4;
 /// The first level at which a command stays valid while other users and roles change.
 pub const USER_REVISION_LEVEL: u32 = 5;
+/// The first level that records when users and roles changed, and where the leader's clock went backwards.
+pub const RECOVERY_LEVEL: u32 = 5;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {
@@ -57,11 +59,16 @@ pub fn set(write: &mut Write<'_>, level: u32) -> storage::Result<()> {
              {FEATURE_LEVEL}: upgrade this member to match the others"
         )));
     }
-    if level > write.record(&keys::feature_level()).map_or(FIRST_LEVEL, decode) {
+    if level > of_write(write) {
         let (key, value) = record(level);
         write.set_record(key, Some(value));
     }
     Ok(())
+}
+
+/// The cluster's level, while a command is applied.
+pub fn of_write(write: &Write<'_>) -> u32 {
+    write.record(&keys::feature_level()).map_or(FIRST_LEVEL, decode)
 }
 
 /// The record that stores a level.

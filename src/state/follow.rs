@@ -9,11 +9,13 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::client::FollowResponse;
+use pontoon_proto::pb::pontoon::client::{FollowResponse, Parent, StreamStart};
+use prost::Message;
 
 use super::auth::Auth;
 use super::{ReadError, Reader, lease};
 use crate::mvcc::{Version, Versions, View};
+use crate::storage::keys;
 
 /// A response ends after the revision that makes it this large, or within a revision at twice this size.
 const RESPONSE_BYTES: usize = 256 << 10;
@@ -27,9 +29,11 @@ pub struct ChangeCursor {
     unsent: VecDeque<Version>,
     /// The users and roles that were returned last.
     sent_auth: Option<Arc<Auth>>,
-    /// Newer users and roles, and the revision at which they were observed. They are held back until the
-    /// cursor reaches that revision, so that an extract of an earlier revision does not contain them.
+    /// Newer users and roles, and the revision at which they changed or else were observed. They are held back
+    /// until the cursor reaches that revision.
     unsent_auth: Option<(i64, Arc<Auth>)>,
+    /// A time, and a revision that includes every write that was acknowledged before it.
+    unsent_mark: Option<(i64, i64)>,
 }
 
 impl ChangeCursor {
@@ -50,7 +54,29 @@ impl ChangeCursor {
             unsent: VecDeque::new(),
             sent_auth: None,
             unsent_auth: None,
+            unsent_mark: None,
         })
+    }
+
+    /// Returns the first response of a stream, without a header.
+    pub fn first_response(&self, time_ms: i64) -> FollowResponse {
+        let parent = self.reader.current.load().record(&keys::parent());
+        FollowResponse {
+            revision: self.position(),
+            start: Some(StreamStart {
+                time_ms,
+                compact_revision: self.pin.compacted().max(0),
+                auth: Some(self.reader.auth().summary()),
+                parent: parent.and_then(|record| Parent::decode(record).ok()),
+            }),
+            ..FollowResponse::default()
+        }
+    }
+
+    /// Sets `complete_ms` in the response that reaches the current revision. The caller must have passed the
+    /// read barrier after `time_ms`.
+    pub fn mark_complete(&mut self, time_ms: i64) {
+        self.unsent_mark.get_or_insert((time_ms, self.reader.revision()));
     }
 
     /// The last revision that has been returned completely.
@@ -80,17 +106,28 @@ impl ChangeCursor {
             response.auth = Some(auth.export());
             self.sent_auth = Some(auth);
         }
+        let is_reached = !response.partial && self.has_sent(&self.reader.auth());
+        let is_due = |(_, revision): &mut (i64, i64)| is_reached && *revision <= response.revision;
+        if let Some((time_ms, _)) = self.unsent_mark.take_if(is_due) {
+            response.complete_ms = time_ms;
+        }
         Ok(response)
+    }
+
+    fn has_sent(&self, auth: &Arc<Auth>) -> bool {
+        self.sent_auth
+            .as_ref()
+            .is_some_and(|sent| Arc::ptr_eq(sent, auth))
     }
 
     fn observe_auth(&mut self) {
         let auth = self.reader.auth();
-        let is_sent = self
-            .sent_auth
-            .as_ref()
-            .is_some_and(|sent| Arc::ptr_eq(sent, &auth));
-        if !is_sent && self.unsent_auth.is_none() {
-            self.unsent_auth = Some((self.reader.revision(), auth));
+        if !self.has_sent(&auth) && self.unsent_auth.is_none() {
+            let revision = match auth.summary().changed_revision {
+                0 => self.reader.revision(),
+                changed => changed,
+            };
+            self.unsent_auth = Some((revision, auth));
         }
     }
 

@@ -12,7 +12,7 @@ use pontoon_proto::pb::pontoon::command::Command;
 use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::outcome::header;
-use super::{ReadError, Reader};
+use super::{ReadError, Reader, clock};
 use crate::mvcc::{EncodedStamp, KeyRange, Revision, Version, Versions};
 use crate::storage;
 
@@ -99,7 +99,7 @@ impl Reader {
     pub fn revision_at(&self, time_ms: i64) -> Result<RevisionAtResponse, ReadError> {
         self.check_corrupt_alarm()?;
         let view = self.view();
-        let found = view.revision_at(time_ms)?;
+        let found = view.revision_at(time_ms, &clock::set_backs(&self.current.load()))?;
         let outcome = match found.time_ms {
             Some(recorded) if recorded > time_ms => Outcome::Compacted,
             // Revision 1 is the empty store, which is current until the first write.
@@ -112,6 +112,7 @@ impl Reader {
             revision: found.revision,
             time_ms: found.time_ms.unwrap_or(0),
             next_time_ms: found.next_time_ms.unwrap_or(0),
+            clock_set_back_revision: found.clock_set_back.unwrap_or(0),
         })
     }
 }

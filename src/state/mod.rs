@@ -22,6 +22,7 @@
 //! | `lease`, `alarm`, `cluster`, [`auth`] | leases, alarms, members, users and roles |
 //! | `feature_level` | the command types that all members support |
 //! | `history` | stamps, and queries about them |
+//! | `clock` | the revisions at which the leader's clock went backwards |
 //! | `follow` | a cursor over all changes, for the archiver |
 //! | `counts` | operation counts for metrics |
 //!
@@ -32,6 +33,7 @@ mod alarm;
 mod apply;
 pub mod auth;
 mod check;
+mod clock;
 mod cluster;
 mod counts;
 pub mod feature_level;
@@ -87,6 +89,8 @@ pub struct State {
     auth: Arc<Auth>,
     /// A copy of the record in the store, because every write needs it.
     feature_level: u32,
+    /// The time in the stamp of the newest revision.
+    newest_time_ms: Option<i64>,
     current: Arc<ArcSwap<Store>>,
     /// The published auth state, for readers.
     current_auth: Arc<ArcSwap<Auth>>,
@@ -125,6 +129,7 @@ impl State {
         cluster::check_records(&store)?;
         let auth = Arc::new(Auth::load(&store)?);
         Ok(State {
+            newest_time_ms: store.view().time_of(store.published_revision())?,
             current: Arc::new(ArcSwap::new(store.clone())),
             current_auth: Arc::new(ArcSwap::new(auth.clone())),
             feature_level: feature_level::current(&store),
@@ -167,9 +172,23 @@ impl State {
             is_answered,
             outputs,
         );
+        let header = command.header.as_ref();
+        let time_ms = header
+            .filter(|_| self.feature_level >= HISTORY_LEVEL)
+            .map(|header| header.time_ms);
+        if write.has_changes()
+            && self.feature_level >= feature_level::RECOVERY_LEVEL
+            && let Some((now, before)) = time_ms.zip(self.newest_time_ms)
+            && now < before
+        {
+            clock::record_set_back(&mut write, before.saturating_sub(now));
+        }
         if write.budget().is_exhausted() {
             write.roll_back();
             return Ok(None);
+        }
+        if write.has_changes() {
+            self.newest_time_ms = time_ms;
         }
         let response = match result {
             Ok(response) => Ok(response),

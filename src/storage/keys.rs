@@ -9,9 +9,11 @@
 //! | `R` | role name | `authpb.Role` | `R admin` |
 //! | `U` | user name | `authpb.User` | `U alice` |
 //! | `V` | user name, or empty for all | the first valid auth revision, u64, big-endian | `V alice` |
+//! | `c` | empty | where the clock went backwards (`state/clock.rs`) | `c` |
 //! | `f` | empty | the feature level, u32, big-endian | `f` |
 //! | `l` | lease id, big-endian | `pontoon.command.LeaseRecord` | `l 000000000000002a` |
 //! | `m` | member id, big-endian | `pontoon.command.MemberRecord` | `m 00000000000000a7` |
+//! | `p` | empty | the parent of a restored cluster, `pontoon.client.Parent` | `p` |
 //! | `r` | id of a removed member, big-endian | empty | `r 00000000000000a7` |
 //! | `s` | empty | the store's metadata: revision, compacted revision | `s` |
 //! | `z` | empty | Raft's metadata: applied log id and membership | `z` |
@@ -28,9 +30,11 @@ pub const MAX_NAME_BYTES: usize = 32_768;
 
 const ALARM: u8 = b'a';
 const BLOCK: u8 = b'b';
+const CLOCK: u8 = b'c';
 const FEATURE_LEVEL: u8 = b'f';
 const LEASE: u8 = b'l';
 const MEMBER: u8 = b'm';
+const PARENT: u8 = b'p';
 const AUTH_STATUS: u8 = b'A';
 const KEY_LOGIN: u8 = b'K';
 const ROLE: u8 = b'R';
@@ -84,6 +88,14 @@ pub fn members() -> Range<Bytes> {
 
 pub fn auth_status() -> Bytes {
     Bytes::from_static(&[AUTH_STATUS])
+}
+
+pub fn clock_set_backs() -> Bytes {
+    Bytes::from_static(&[CLOCK])
+}
+
+pub fn parent() -> Bytes {
+    Bytes::from_static(&[PARENT])
 }
 
 pub fn feature_level() -> Bytes {
@@ -175,12 +187,14 @@ pub fn alarms() -> Range<Bytes> {
 
 /// The key spaces of unversioned records, which are small and kept entirely in memory. A new key space must
 /// be added here, or it is not loaded when the store is opened.
-pub fn records() -> [Range<Bytes>; 10] {
+pub fn records() -> [Range<Bytes>; 12] {
     [
         alarms(),
+        prefix_range(CLOCK),
         prefix_range(FEATURE_LEVEL),
         leases(),
         members(),
+        prefix_range(PARENT),
         removed_members(),
         prefix_range(AUTH_STATUS),
         prefix_range(KEY_LOGIN),

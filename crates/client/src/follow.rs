@@ -3,8 +3,8 @@
 use pontoon_proto::pb::pontoon::client::history_client::HistoryClient;
 use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse};
 use tokio::sync::watch;
-use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
+use tokio_stream::{Stream, StreamExt};
 
 use super::{Client, ClientError};
 
@@ -17,13 +17,23 @@ impl Client {
         request: FollowRequest,
         archived: watch::Receiver<i64>,
     ) -> Result<tonic::Streaming<FollowResponse>, ClientError> {
+        let acknowledgements = move || {
+            WatchStream::new(archived.clone()).map(|archived_revision| FollowRequest {
+                archived_revision,
+                ..FollowRequest::default()
+            })
+        };
+        self.follow_with_reports(request, acknowledgements).await
+    }
+
+    /// Like [`follow`](Self::follow), but sends the requests of `reports` after the first one.
+    pub async fn follow_with_reports<S: Stream<Item = FollowRequest> + Send + 'static>(
+        &self,
+        request: FollowRequest,
+        reports: impl Fn() -> S,
+    ) -> Result<tonic::Streaming<FollowResponse>, ClientError> {
         let call = |channel, request: tonic::Request<FollowRequest>| {
-            let acknowledgements =
-                WatchStream::new(archived.clone()).map(|archived_revision| FollowRequest {
-                    archived_revision,
-                    ..FollowRequest::default()
-                });
-            let request = request.map(|first| tokio_stream::once(first).chain(acknowledgements));
+            let request = request.map(|first| tokio_stream::once(first).chain(reports()));
             let mut client = HistoryClient::new(channel).max_decoding_message_size(usize::MAX);
             async move { client.follow(request).await }
         };

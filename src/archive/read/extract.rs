@@ -4,33 +4,78 @@
 //! held in memory, not their values or their history. The result equals a backup that was taken right after a
 //! compaction at the target revision.
 
-use std::collections::HashMap;
-use std::path::Path;
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
 
-use anyhow::{Context, Result, bail, ensure};
-use bytes::Bytes;
-use pontoon_proto::pb::pontoon::client::{AuthState, Change};
-use pontoon_proto::pb::pontoon::command::{AuthStatus, LeaseRecord};
+use anyhow::{Context, Result, ensure};
+use pontoon_cli::commands::ClusterSelector;
+use pontoon_proto::pb::pontoon::client::{Change, Parent};
+use pontoon_proto::pb::pontoon::command::LeaseRecord;
 use prost::Message;
 
-use super::output::{Kept, Output};
-use super::{Reader, Target};
+use super::output::{Kept, write_database};
+use super::users::{self, Users};
+use super::{Reader, Target, TimelineReader};
+use crate::archive::files::Damage;
 use crate::archive::format_time;
-use crate::archive::names::{BaseName, SegmentName, auth_version};
-use crate::archive::segment::{Batch, revision_of};
+use crate::archive::names::{SegmentName, TimelineId};
+use crate::archive::segment::revision_of;
 use crate::backup::Backup;
 use crate::mvcc::{EncodedStamp, Revision, Version};
 use crate::storage::{Pair, keys};
 
-/// A summary of an extracted backup.
+pub struct Request<'a> {
+    pub target: Target,
+    pub cluster: Option<ClusterSelector>,
+    /// The option that sets `cluster`.
+    pub cluster_flag: &'a str,
+    /// The text of `--restore-at`, which the restored cluster records.
+    pub restore_at: &'a str,
+    /// The local time.
+    pub now_ms: i64,
+}
+
 pub struct Extracted {
+    /// The backup without its checksum, in an unlinked file.
+    pub database: File,
+    pub timeline: TimelineId,
     pub revision: i64,
     /// The time of that revision, if it has a stamp.
     pub time_ms: Option<i64>,
     pub keys: usize,
-    pub bytes: u64,
-    /// Whether users or roles were changed after the target.
-    pub has_outdated_auth: bool,
+    pub users: Users,
+    /// The damaged files that were not needed in the end.
+    pub damage: Vec<Damage>,
+    /// Whether a rollback that the archive could not detect may have discarded the revision.
+    pub is_unproven: bool,
+}
+
+impl Extracted {
+    pub fn warnings(&self) -> Vec<String> {
+        let users = match self.users {
+            Users::Newest => None,
+            Users::Outdated => Some(
+                "users or roles changed later; restoring this file brings back the old passwords and permissions",
+            ),
+            Users::PossiblyEarlier => Some(
+                "the users and roles may be older than this revision, because some of their changes were not \
+                 archived one by one; check them after a restore",
+            ),
+            Users::PossiblyLater => {
+                Some("the users and roles are from a base after this revision; check them after a restore")
+            }
+        };
+        let unproven = self.is_unproven.then_some(
+            "this revision precedes a gap, so the archive cannot prove that the cluster was not rolled back in it",
+        );
+        let damage = self
+            .damage
+            .iter()
+            .map(|damage| format!("{damage}; other files were used instead"));
+        damage
+            .chain(users.into_iter().chain(unproven).map(String::from))
+            .collect()
+    }
 }
 
 /// The state of the first pass.
@@ -38,13 +83,10 @@ struct Scan {
     target: i64,
     /// The position of each live key's last version.
     live: HashMap<Box<[u8]>, Revision>,
-    /// The last position that was applied. Overlapping segments repeat earlier ones.
+    /// The last position that was applied. The first segment can repeat versions of the base.
     position: Revision,
     /// The stamp of the target revision.
     stamp: Option<EncodedStamp>,
-    auth_version: u64,
-    /// The records of users and roles.
-    auth: Vec<Pair>,
 }
 
 impl Scan {
@@ -63,67 +105,105 @@ impl Scan {
         }
     }
 
-    fn apply_batch(&mut self, batch: Batch, until_ms: i64) {
-        let response = batch.response;
-        for change in response.changes {
-            let revision = revision_of(&change);
-            if revision > self.position && revision.main <= self.target {
-                // Encoding every stamp would double the time of this pass.
-                let stamp = change.stamp.filter(|_| revision.main == self.target);
-                self.apply(version_of(Change { stamp, ..change }));
-            }
-        }
-        if let Some(auth) = response
-            .auth
-            .filter(|_| response.revision <= self.target && batch.received_ms <= until_ms)
-        {
-            let version = auth_version(auth.revision, auth.enabled);
-            if version > self.auth_version {
-                self.auth_version = version;
-                self.auth = auth_records(&auth);
-            }
+    fn apply_change(&mut self, change: Change) {
+        let revision = revision_of(&change);
+        if revision > self.position && revision.main <= self.target {
+            // Encoding every stamp would double the time of this pass.
+            let stamp = change.stamp.filter(|_| revision.main == self.target);
+            self.apply(version_of(Change { stamp, ..change }));
         }
     }
 }
 
 impl Reader<'_> {
-    /// Writes the state at `target` to `file`. If this fails, `file` is unchanged.
-    pub fn extract(&self, target: Target, file: &Path) -> Result<Extracted> {
-        let revision = self.resolve(target)?;
-        let until_ms = match target {
-            Target::Time(time_ms) => time_ms,
-            _ => i64::MAX,
-        };
-        let output = Output::new(file)?;
-        let name = self.base_for(revision, until_ms)?;
-        let base = self.open_base(name, output.directory())?;
-        let base_path = name.manifest().path(self.catalog.cluster);
-        let damaged = || format!("{base_path} is damaged");
-        let (mut scan, lease_ttls) = scan_base(&base, revision).with_context(damaged)?;
-        scan.position = Revision::end_of(name.revision);
-        let segments = self.scan_segments(&mut scan, name, until_ms)?;
-
-        let time_ms = scan
-            .stamp
-            .map(|stamp| stamp.decode())
-            .transpose()?
-            .map(|stamp| stamp.time_ms);
-        if let Target::Time(requested) = target {
-            check_time(requested, revision, time_ms, name)?;
+    /// Builds a backup of the target. If a file turns out to be damaged, it starts over without that file.
+    ///
+    /// Files that the archiver has found to be damaged are tried too, as they may have been repaired since.
+    pub fn extract(self, request: &Request<'_>) -> Result<Extracted> {
+        let mut location = self.location.clone();
+        let family = location.select(request.cluster, request.cluster_flag)?.family;
+        let mut damage: Vec<Damage> = Vec::new();
+        loop {
+            let paths: BTreeSet<String> = damage.iter().map(|damage| damage.path().to_string()).collect();
+            location.set_damaged(family, &paths);
+            let reader = Reader {
+                location: &location,
+                ..self
+            };
+            let error = match reader.extract_once(request) {
+                Ok(extracted) => return Ok(Extracted { damage, ..extracted }),
+                Err(error) => error,
+            };
+            match error.downcast_ref::<Damage>() {
+                Some(found) if !paths.contains(found.path()) => damage.push(found.clone()),
+                _ => {
+                    let error = match damage.into_iter().next() {
+                        Some(first) if !format!("{error:#}").contains(&first.to_string()) => {
+                            error.context(first)
+                        }
+                        _ => error,
+                    };
+                    return Err(error.context(format!("cannot restore {}", request.target.describe())));
+                }
+            }
         }
+    }
+
+    fn extract_once(self, request: &Request<'_>) -> Result<Extracted> {
+        if let Target::Time(time_ms) = request.target {
+            let now = format_time(request.now_ms);
+            ensure!(
+                time_ms <= request.now_ms,
+                "that time is in the future: it is now {now}; check the date and the time zone"
+            );
+        }
+        let head = self.location.select(request.cluster, request.cluster_flag)?;
+        let timeline = self.timeline_for(head, request.cluster.is_some(), request.target)?;
+        let is_by_number = matches!(request.target, Target::Revision(_));
+        Ok(Extracted {
+            is_unproven: is_by_number && self.is_unproven_ancestor(head, timeline),
+            ..self.of(timeline)?.extract(request)?
+        })
+    }
+}
+
+impl TimelineReader<'_> {
+    fn extract(&self, request: &Request<'_>) -> Result<Extracted> {
+        let (revision, span) = self.resolve(request.target, request.now_ms)?;
+        let name = span.base;
+        let (base, _) = self.open_base(name)?;
+        let damaged = |error| self.damaged(name, error);
+        let mut scan = scan_base(&base, revision).map_err(damaged)?;
+        let records = base.unversioned_records().map_err(damaged)?;
+        let lease_ttls = lease_ttls(&records)?;
+        scan.position = Revision::end_of(name.revision);
+        let segments = self
+            .coverage
+            .segments_of(span)
+            .take_while(|it| it.first <= revision);
+        let segments: Vec<SegmentName> = segments
+            .filter(|it| it.has_revisions() && name.revision < revision)
+            .collect();
+        for segment in self.segments("scanning changes", segments.clone()) {
+            segment?.for_each_change(|change| scan.apply_change(change))?;
+        }
+
+        let stamp = scan.stamp.map(|stamp| stamp.decode()).transpose()?;
+        let time_ms = stamp.map(|stamp| stamp.time_ms);
+        let mut until_ms = i64::MAX;
+        if let Target::Time(requested) = request.target {
+            self.check_time(requested, revision, time_ms)?;
+            until_ms = requested;
+        }
+        let (auth, users) = self.users_at(span, users::from_records(&records)?, revision, until_ms)?;
         let mut live: Vec<Revision> = scan.live.into_values().collect();
         live.sort_unstable();
 
         // Deletions at the target revision are kept, as they are by a compaction.
         let mut remaining = live.iter().peekable();
-        let mut position = Revision::default();
-        let mut is_kept = move |at: Revision| {
-            let is_new = at > position && at.main <= revision;
-            position = position.max(at);
-            is_new && (remaining.next_if_eq(&&at).is_some() || at.main == revision)
-        };
+        let mut is_kept = move |at: Revision| remaining.next_if_eq(&&at).is_some() || at.main == revision;
         let from_base = base.versions()?.map(|version| {
-            let version = version.with_context(damaged)?;
+            let version = version.map_err(damaged)?;
             let lease_ttl = lease_ttls.get(&version.kv.lease).copied();
             Ok(Kept { version, lease_ttl })
         });
@@ -135,73 +215,30 @@ impl Reader<'_> {
         let versions = from_base.chain(from_segments);
         let versions =
             versions.filter(|kept| kept.as_ref().map_or(true, |kept| is_kept(kept.version.revision)));
-        let bytes = output.write(revision, &scan.auth, versions)?;
-
-        let newest_auth = self.catalog.segments.keys().map(|segment| segment.auth).max();
+        let id = self.timeline.id;
+        let source = Parent {
+            cluster_id: id.cluster.0,
+            timeline: id.number,
+            revision,
+            first_revision: 0,
+            restore_at: request.restore_at.to_string(),
+        };
         Ok(Extracted {
+            database: write_database(self.reader.scratch, source, &users::to_records(&auth), versions)?,
+            timeline: id,
             revision,
             time_ms,
             keys: live.len(),
-            bytes,
-            has_outdated_auth: newest_auth > Some(scan.auth_version),
+            users,
+            damage: Vec::new(),
+            is_unproven: false,
         })
-    }
-
-    /// Selects the newest base from which a covered revision can be reached.
-    fn base_for(&self, revision: i64, until_ms: i64) -> Result<BaseName> {
-        let periods = self.catalog.periods();
-        let period = periods.iter().rfind(|period| period.first <= revision);
-        let first = period.map_or(revision, |period| period.first);
-        let mut bases = self
-            .catalog
-            .bases
-            .iter()
-            .filter(|base| (first..=revision).contains(&base.revision));
-        // A base that was taken after the requested time may have later users and roles.
-        let base = bases
-            .clone()
-            .rfind(|base| base.time_ms <= until_ms)
-            .or_else(|| bases.next());
-        base.copied().context("no base precedes the revision")
-    }
-
-    /// Applies the segments after a base, and returns their names.
-    fn scan_segments(&self, scan: &mut Scan, base: BaseName, until_ms: i64) -> Result<Vec<SegmentName>> {
-        let target = scan.target;
-        let base_auth = scan.auth_version;
-        let adds_to_base = |segment: &SegmentName| {
-            segment.last > base.revision || (segment.last == base.revision && segment.auth > base_auth)
-        };
-        let mut names: Vec<SegmentName> = self.catalog.segments.keys().copied().collect();
-        names.retain(|segment| adds_to_base(segment) && segment.first.min(segment.last) <= target);
-        let mut covered = base.revision;
-        for segment in self.segments("scanning changes", names.clone()) {
-            let segment = segment?;
-            // This also finds a lost segment that held only users and roles.
-            if let Some(missing) = self.missing_predecessor(&segment).filter(adds_to_base) {
-                bail!("{} is missing", self.path(missing));
-            }
-            ensure!(
-                segment.name.first <= covered + 1,
-                "the changes after revision {covered} are missing"
-            );
-            covered = covered.max(segment.name.last);
-            self.for_each_batch(segment, |batch| {
-                scan.apply_batch(batch, until_ms);
-                Ok(())
-            })?;
-        }
-        ensure!(
-            covered >= target,
-            "the changes after revision {covered} are missing"
-        );
-        Ok(names)
     }
 
     /// Returns the versions in these segments that are newer than a revision.
     fn versions_of(&self, names: Vec<SegmentName>, after: i64) -> impl Iterator<Item = Result<Kept>> {
         let segments = self.segments("writing the backup", names);
-        let batches = segments.flat_map(|segment| flatten(segment.map(|segment| self.batches(segment))));
+        let batches = segments.flat_map(|segment| flatten(segment.map(|segment| segment.batches())));
         batches.flat_map(move |batch| {
             flatten(batch.map(|batch| {
                 let lease_ttls = batch.response.lease_ttls;
@@ -227,49 +264,31 @@ fn flatten<T>(items: Result<impl Iterator<Item = Result<T>>>) -> impl Iterator<I
     items.into_iter().flatten().chain(error)
 }
 
-/// Starts the first pass. Also returns the TTLs of the base's leases.
-fn scan_base(base: &Backup, target: i64) -> Result<(Scan, HashMap<i64, i64>)> {
+/// Starts the first pass.
+fn scan_base(base: &Backup, target: i64) -> std::io::Result<Scan> {
     let mut scan = Scan {
         target,
         live: HashMap::new(),
         position: Revision::default(),
         stamp: None,
-        // The version of a cluster that has never had a user.
-        auth_version: auth_version(1, false),
-        auth: Vec::new(),
     };
     for version in base.versions()? {
-        scan.apply(version?);
-    }
-    let mut lease_ttls = HashMap::new();
-    for (key, value) in base.unversioned_records()? {
-        if keys::leases().contains(&key) {
-            let id = keys::parse_lease(&key).context("a lease has an invalid key")?;
-            lease_ttls.insert(id, LeaseRecord::decode(value)?.ttl);
-            continue;
+        let version = version?;
+        if version.revision.main > target {
+            break;
         }
-        if key == keys::auth_status() {
-            let status = AuthStatus::decode(value.clone())?;
-            scan.auth_version = auth_version(status.revision, status.enabled);
-        }
-        scan.auth.push((key, value));
+        scan.apply(version);
     }
-    Ok((scan, lease_ttls))
+    Ok(scan)
 }
 
-/// Checks that the revision was already current at the requested time. That is in doubt if the time precedes
-/// a base and no segment leads up to that base.
-fn check_time(requested: i64, revision: i64, time_ms: Option<i64>, base: BaseName) -> Result<()> {
-    let since = time_ms.or((base.revision == revision).then_some(base.time_ms));
-    let since = since.with_context(|| format!("revision {revision} has no time: use --rev"))?;
-    ensure!(
-        since <= requested,
-        "cannot restore the state at {}: that time precedes the archive or is in a gap; the next \
-         restorable revision is {revision} ({})",
-        format_time(requested),
-        format_time(since)
-    );
-    Ok(())
+fn lease_ttls(records: &[Pair]) -> Result<HashMap<i64, i64>> {
+    let leases = records.iter().filter(|(key, _)| keys::leases().contains(key));
+    let ttl = |(key, value): &Pair| {
+        let id = keys::parse_lease(key).context("a lease has an invalid key")?;
+        Ok((id, LeaseRecord::decode(value.clone())?.ttl))
+    };
+    leases.map(ttl).collect()
 }
 
 fn version_of(change: Change) -> Version {
@@ -279,27 +298,4 @@ fn version_of(change: Change) -> Version {
         kv: change.kv.unwrap_or_default(),
         stamp: change.stamp.as_ref().map(EncodedStamp::new),
     }
-}
-
-/// Encodes users and roles as the state stores them.
-fn auth_records(auth: &AuthState) -> Vec<Pair> {
-    let status = AuthStatus {
-        enabled: auth.enabled,
-        revision: auth.revision,
-    };
-    let name = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
-    let users = auth
-        .users
-        .iter()
-        .map(|user| (keys::user(&name(&user.name)), user.encode_to_vec()));
-    let roles = auth
-        .roles
-        .iter()
-        .map(|role| (keys::role(&name(&role.name)), role.encode_to_vec()));
-    let records = users
-        .chain(roles)
-        .chain([(keys::auth_status(), status.encode_to_vec())]);
-    let mut records: Vec<Pair> = records.map(|(key, value)| (key, value.into())).collect();
-    records.sort();
-    records
 }

@@ -3,19 +3,20 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::Change;
 
-use super::Reader;
+use super::{Reader, TimelineReader};
 use crate::archive::names::SegmentName;
 use crate::archive::segment::revision_of;
+use crate::archive::timeline::Timeline;
 use crate::mvcc::{KeyRange, Revision};
 
 pub struct Query {
     pub range: KeyRange,
     pub limit: usize,
-    /// If set, selects only changes whose stamp is not earlier.
+    /// If set, selects only changes from the first revision on whose stamp is not earlier.
     pub min_time_ms: Option<i64>,
 }
 
@@ -23,14 +24,22 @@ pub struct Query {
 struct Found<'a> {
     query: &'a Query,
     changes: BTreeMap<Revision, Change>,
+    /// The last revision of the current timeline that belongs to the history.
+    until: i64,
+    /// A revision from which on all changes are recent enough, even if the clock went backwards.
+    recent_from: i64,
 }
 
 impl Found<'_> {
     fn add(&mut self, mut change: Change) {
         let time_ms = change.stamp.as_ref().map(|stamp| stamp.time_ms);
+        let revision = revision_of(&change).main;
+        if time_ms >= self.query.min_time_ms {
+            self.recent_from = self.recent_from.min(revision);
+        }
         if let Some(kv) = &mut change.kv
             && self.query.range.contains(&kv.key)
-            && time_ms >= self.query.min_time_ms
+            && (self.recent_from..=self.until).contains(&revision)
         {
             // A slice would keep its whole batch in memory.
             kv.key = Bytes::copy_from_slice(&kv.key);
@@ -49,59 +58,69 @@ impl Found<'_> {
             .keys()
             .next()
             .filter(|_| self.changes.len() >= self.query.limit);
-        oldest.is_none_or(|oldest| oldest.main <= revision) && Some(time_ms) >= self.query.min_time_ms
+        oldest.is_none_or(|oldest| oldest.main <= revision)
+            && (revision >= self.recent_from || Some(time_ms) >= self.query.min_time_ms)
     }
 }
 
-impl Reader<'_> {
-    /// Returns the newest changes that match, newest first.
-    pub fn history(&self, query: &Query) -> Result<Vec<Change>> {
+impl<'a> Reader<'a> {
+    /// Returns the newest changes of a timeline and its ancestors that match, newest first.
+    pub fn history(self, head: &'a Timeline, query: &Query) -> Result<Vec<Change>> {
         let mut found = Found {
             query,
             changes: BTreeMap::new(),
+            until: i64::MAX,
+            recent_from: i64::MAX,
         };
-        let periods = self.catalog.periods();
-        let oldest = periods.first().map_or(0, |period| period.first);
-        let mut names: Vec<SegmentName> = self.catalog.segments.keys().copied().collect();
-        names.retain(|name| name.has_revisions() && found.needs(name.last, name.time_ms));
-        names.sort_by_key(|name| std::cmp::Reverse(name.last));
+        for ancestor in self.location.lineage(head) {
+            found.until = ancestor.until;
+            self.of(ancestor.timeline)?.search(&mut found)?;
+        }
+        Ok(found.changes.into_values().rev().collect())
+    }
+}
+
+impl TimelineReader<'_> {
+    fn search(&self, found: &mut Found<'_>) -> Result<()> {
+        let mut names: Vec<SegmentName> = self.coverage.history();
+        names.retain(|name| name.has_revisions() && name.first <= found.until);
+        let first_recent = names
+            .iter()
+            .find(|name| Some(name.time_ms) >= found.query.min_time_ms);
+        found.recent_from = found
+            .recent_from
+            .min(first_recent.map_or(i64::MAX, |name| name.last));
+        names.retain(|name| found.needs(name.last, name.time_ms));
+        names.reverse();
         let mut segments = self.segments("searching changes", names.clone());
         for name in names {
-            if !found.needs(name.last, name.time_ms) {
-                break;
-            }
-            let Some(segment) = segments.next().transpose()? else {
+            let Some(segment) = found
+                .needs(name.last, name.time_ms)
+                .then(|| segments.next())
+                .flatten()
+            else {
                 break;
             };
-            let missing = self.missing_predecessor(&segment);
-            self.for_each_batch(segment, |batch| {
-                batch
-                    .response
-                    .changes
-                    .into_iter()
-                    .for_each(|change| found.add(change));
-                Ok(())
-            })?;
-            if let Some(missing) =
-                missing.filter(|name| name.last > oldest && found.needs(name.last, name.time_ms))
-            {
-                bail!("{} is missing", self.path(missing));
-            }
+            segment?.for_each_change(|change| found.add(change))?;
         }
         // The first base of a period has versions that are in no segment.
-        for period in periods.iter().rev() {
-            let base = self
-                .catalog
-                .bases
+        for period in self.coverage.periods().iter().rev() {
+            let mut bases = self
+                .coverage
+                .spans
                 .iter()
-                .find(|base| base.revision == period.first);
+                .filter(|span| span.first == period.first);
+            let base = bases.next().map(|span| span.base);
             if let Some(base) = base.filter(|base| found.needs(base.revision, base.time_ms)) {
-                let damaged = || format!("{} is damaged", base.manifest().path(self.catalog.cluster));
-                for version in self.open_base(*base, &std::env::temp_dir())?.versions()? {
-                    found.add(version.with_context(damaged)?.into_change()?);
+                for version in self.open_base(base)?.0.versions()? {
+                    found.add(
+                        version
+                            .map_err(|error| self.damaged(base, error))?
+                            .into_change()?,
+                    );
                 }
             }
         }
-        Ok(found.changes.into_values().rev().collect())
+        Ok(())
     }
 }

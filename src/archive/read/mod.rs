@@ -3,47 +3,80 @@
 //! Files are downloaded a few at a time ahead of their use, because an extraction may need thousands of small
 //! segments. Each file is verified completely before any of its contents are used.
 
+pub mod checkpoint;
 mod extract;
 mod history;
 mod output;
+mod replay;
 mod target;
-mod verify;
+mod users;
+pub mod verify;
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use anyhow::{Context, Result, ensure};
-use bytes::Bytes;
-use flate2::bufread::GzDecoder;
+use anyhow::{Context, Result};
 use tokio::runtime::Handle;
 
+pub use self::extract::Request;
 pub use self::history::Query;
-pub use self::target::{Target, revision_bump, select_cluster};
-use super::Archive;
-use super::base::{Manifest, TrailingChecksum};
-use super::catalog::Catalog;
+pub use self::output::Output;
+pub use self::replay::{Digests, digest_of, live_keys};
+pub use self::target::Target;
+#[cfg(test)]
+pub use self::users::Users;
+use super::base::BaseReader;
+use super::coverage::Coverage;
+use super::files::Damage;
+use super::fingerprint::Digest;
+use super::location::Location;
 use super::names::{BaseName, SegmentName};
-use super::segment::{Batch, Segment};
+use super::segment::{Segment, StoredSegment};
+use super::timeline::Timeline;
+use super::{Archive, envelope};
 use crate::backup::Backup;
 
 /// Limits on the files that are downloaded ahead of their use.
 const PREFETCH_FILES: usize = 16;
 const PREFETCH_BYTES: u64 = 32 << 20;
 
-/// Reads the files of one cluster.
+/// Reads a location.
+#[derive(Clone, Copy)]
 pub struct Reader<'a> {
     pub archive: &'a Archive,
-    pub catalog: &'a Catalog,
+    pub location: &'a Location,
     /// Receives the current step, and the number of its finished and total files.
     pub progress: &'a dyn Fn(&str, usize, usize),
+    /// The directory for temporary files.
+    pub scratch: &'a Path,
 }
 
-impl Reader<'_> {
-    /// Returns the contents of files, given their paths and sizes.
-    fn fetch(&self, step: &'static str, files: Vec<(String, u64)>) -> impl Iterator<Item = Result<Bytes>> {
+/// Reads the files of one timeline.
+struct TimelineReader<'a> {
+    reader: Reader<'a>,
+    timeline: &'a Timeline,
+    coverage: Coverage<'a>,
+}
+
+impl<'a> Reader<'a> {
+    fn of(self, timeline: &'a Timeline) -> Result<TimelineReader<'a>> {
+        timeline.key_mismatch.clone().map_or(Ok(()), Err)?;
+        Ok(TimelineReader {
+            reader: self,
+            timeline,
+            coverage: Coverage::of(timeline),
+        })
+    }
+
+    /// Returns files, given their paths and sizes.
+    fn fetch(
+        self,
+        step: &'static str,
+        files: Vec<(String, u64)>,
+    ) -> impl Iterator<Item = Result<envelope::File>> {
         let total = files.len();
         let mut files = files.into_iter();
         let mut downloads = VecDeque::new();
@@ -63,79 +96,63 @@ impl Reader<'_> {
             Handle::current().block_on(download)?
         })
     }
+}
 
-    fn segments(&self, step: &'static str, names: Vec<SegmentName>) -> impl Iterator<Item = Result<Segment>> {
-        let size = |name| self.catalog.segments.get(name).copied().unwrap_or(0);
-        let files = names.iter().map(|name| (self.path(*name), size(name))).collect();
-        self.fetch(step, files).zip(names).map(|(contents, name)| {
-            Segment::decode(name, contents?).with_context(|| format!("{} is damaged", self.path(name)))
+impl TimelineReader<'_> {
+    fn segments(
+        &self,
+        step: &'static str,
+        names: Vec<SegmentName>,
+    ) -> impl Iterator<Item = Result<StoredSegment>> {
+        let timeline = self.timeline;
+        let size = |name| timeline.segments.get(name).copied().unwrap_or(0);
+        let files = names
+            .iter()
+            .map(|name| (name.path(timeline.id), size(name)))
+            .collect();
+        self.reader.fetch(step, files).zip(names).map(|(file, name)| {
+            let segment = Segment::decode(timeline.id, name, file?)?;
+            timeline.check_predecessor(&segment)?;
+            Ok(segment)
         })
     }
 
-    /// Calls `visit` for each batch of a segment.
-    fn for_each_batch(&self, segment: Segment, mut visit: impl FnMut(Batch) -> Result<()>) -> Result<()> {
-        self.batches(segment).try_for_each(|batch| visit(batch?))
+    fn segment(&self, step: &'static str, name: SegmentName) -> Result<StoredSegment> {
+        self.segments(step, vec![name])
+            .next()
+            .expect("one result per name")
     }
 
-    fn batches(&self, segment: Segment) -> impl Iterator<Item = Result<Batch>> {
-        let path = self.path(segment.name);
-        segment
-            .batches()
-            .map(move |batch| batch.with_context(|| format!("{path} is damaged")))
-    }
-
-    fn path(&self, segment: SegmentName) -> String {
-        segment.path(self.catalog.cluster)
-    }
-
-    /// Returns the segment's predecessor if that file does not exist.
-    fn missing_predecessor(&self, segment: &Segment) -> Option<SegmentName> {
-        segment
-            .previous
-            .filter(|previous| !self.catalog.segments.contains_key(previous))
-    }
-
-    /// Writes the backup that a base contains, and verifies its checksum.
-    fn copy_base(&self, base: BaseName, out: &mut impl Write) -> Result<()> {
-        let cluster = self.catalog.cluster;
-        let manifest = Handle::current().block_on(Manifest::read(self.archive, cluster, base))?;
-        let files = (0..manifest.parts).map(|part| {
-            let path = base.part(part).path(cluster);
-            let bytes = self.catalog.base_files.get(&base.part(part));
-            Ok((
-                path.clone(),
-                *bytes.with_context(|| format!("{path} is missing"))?,
-            ))
-        });
-        let mut checksum = TrailingChecksum::default();
-        let mut buffer = vec![0; 1 << 20];
-        for (contents, part) in self
-            .fetch("reading a base", files.collect::<Result<_>>()?)
-            .zip(0..)
-        {
-            let contents = contents?;
-            let mut decoder = GzDecoder::new(&contents[..]);
-            let damaged = || format!("{} is damaged", base.part(part).path(cluster));
-            while let length @ 1.. = decoder.read(&mut buffer).with_context(damaged)? {
-                checksum.write_all(&buffer[..length])?;
-                out.write_all(&buffer[..length])
-                    .context("cannot write a temporary file")?;
+    /// Writes the backup that a base contains. Returns the checksums of its manifest and its parts.
+    fn copy_base(&self, base: BaseName, out: &mut impl Write) -> Result<Vec<Digest>> {
+        let timeline = self.timeline;
+        let size = |file| timeline.base_files.get(&file).copied().unwrap_or(0);
+        let files = [base.manifest()].into_iter().chain(timeline.parts(base));
+        let files: Vec<(String, u64)> = files.map(|file| (file.path(timeline.id), size(file))).collect();
+        let mut backup = BaseReader::new(timeline.id, base);
+        let mut checksums = Vec::new();
+        for (file, (path, _)) in self.reader.fetch("reading a base", files.clone()).zip(files) {
+            let file = file?;
+            if !checksums.is_empty() {
+                backup.add(&path, &file.contents, out)?;
             }
+            checksums.push(file.checksum);
         }
-        let manifest = base.manifest().path(cluster);
-        ensure!(
-            checksum.is_valid(),
-            "{manifest} is damaged: its parts do not form a backup"
-        );
-        Ok(())
+        backup.finish()?;
+        Ok(checksums)
     }
 
-    /// Downloads a base to a temporary file in `directory`.
-    fn open_base(&self, base: BaseName, directory: &Path) -> Result<Backup> {
-        let mut file = temporary_file(directory)?;
-        self.copy_base(base, &mut file)?;
-        let backup = Backup::from_file(file, true);
-        backup.with_context(|| format!("{} is damaged", base.manifest().path(self.catalog.cluster)))
+    /// Downloads a base to a temporary file. Also returns the checksums of its files.
+    fn open_base(&self, base: BaseName) -> Result<(Backup, Vec<Digest>)> {
+        let mut file = temporary_file(self.reader.scratch)?;
+        let checksums = self.copy_base(base, &mut file)?;
+        let backup = Backup::from_file(file, true).map_err(|error| self.damaged(base, error))?;
+        Ok((backup, checksums))
+    }
+
+    /// The error for a base whose backup is invalid.
+    fn damaged(&self, base: BaseName, cause: impl std::fmt::Display) -> Damage {
+        Damage::corrupt(&base.manifest().path(self.timeline.id), cause)
     }
 }
 

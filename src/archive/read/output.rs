@@ -11,12 +11,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::client::Parent;
 use pontoon_proto::pb::pontoon::command::LeaseRecord;
 use prost::Message;
 use ring::digest;
 
 use super::temporary_file;
-use crate::backup::{BackupWriter, CHECKSUM, Origin};
+use crate::backup::{Backup, BackupWriter, CHECKSUM, Origin, SECTOR};
 use crate::mvcc::{EncodedStamp, NEVER_COMPACTED, Version};
 use crate::storage::{Pair, keys};
 
@@ -35,14 +36,17 @@ pub struct Output {
 }
 
 impl Output {
-    /// Rejects anything but a regular file, so that a device or a pipe is never replaced.
+    /// Rejects an existing file unless it is empty or a backup, so that a mistyped path destroys nothing.
     pub fn new(path: &Path) -> Result<Output> {
-        let is_replaceable = std::fs::metadata(path).map_or(true, |found| found.is_file());
-        ensure!(
-            is_replaceable,
-            "{} exists and is not a regular file",
-            path.display()
-        );
+        if let Ok(found) = std::fs::metadata(path) {
+            let has_checksum = found.len() % SECTOR == CHECKSUM as u64;
+            let is_backup = || has_checksum && Backup::open(path, true).is_ok();
+            ensure!(
+                found.is_file() && (found.len() == 0 || is_backup()),
+                "{} exists and is not a snapshot: choose another name, or delete it first",
+                path.display()
+            );
+        }
         Ok(Output {
             path: std::fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf()),
         })
@@ -55,26 +59,15 @@ impl Output {
             .unwrap_or(Path::new("."))
     }
 
-    /// Writes a backup that is compacted at `revision`, and returns its size in bytes.
-    pub fn write(
-        &self,
-        revision: i64,
-        auth: &[Pair],
-        versions: impl Iterator<Item = Result<Kept>>,
-    ) -> Result<u64> {
-        let database = temporary_file(self.directory())?;
-        let stamps = temporary_file(self.directory())?;
-        let mut read_error = None;
-        let versions = versions.map_while(|kept| kept.map_err(|error| read_error = Some(error)).ok());
-        let written = write_database(&database, &stamps, revision, auth, versions);
-        if let Some(error) = read_error {
-            return Err(error);
-        }
-        let published = written.and_then(|bytes| self.publish(database).map(|()| bytes + CHECKSUM as u64));
-        published.with_context(|| format!("cannot write {}", self.path.display()))
+    /// Copies a database to the destination, and returns the size of the backup in bytes. If this fails, the
+    /// destination is unchanged.
+    pub fn publish(&self, database: &File) -> Result<u64> {
+        let copied = self.copy(database).and_then(|()| database.metadata());
+        let metadata = copied.with_context(|| format!("cannot write {}", self.path.display()))?;
+        Ok(metadata.len() + CHECKSUM as u64)
     }
 
-    fn publish(&self, mut database: File) -> io::Result<()> {
+    fn copy(&self, mut database: &File) -> io::Result<()> {
         let partial = self
             .directory()
             .join(format!(".pontoon-{:016x}.part", rand::random::<u64>()));
@@ -103,11 +96,28 @@ impl Output {
     }
 }
 
+/// Writes a database that is compacted at the revision of `source` to an unlinked file in `directory`.
+pub fn write_database(
+    directory: &Path,
+    source: Parent,
+    auth: &[Pair],
+    versions: impl Iterator<Item = Result<Kept>>,
+) -> Result<File> {
+    let database = temporary_file(directory)?;
+    let stamps = temporary_file(directory)?;
+    let mut read_error = None;
+    let versions = versions.map_while(|kept| kept.map_err(|error| read_error = Some(error)).ok());
+    let written = write_buckets(&database, &stamps, source, auth, versions);
+    read_error.map_or(Ok(()), Err)?;
+    written.with_context(|| format!("cannot write a temporary file in {}", directory.display()))?;
+    Ok(database)
+}
+
 /// The stamps follow the versions in a backup, so they are collected in the file `spool` meanwhile.
-fn write_database(
+fn write_buckets(
     database: &File,
     mut spool: &File,
-    revision: i64,
+    source: Parent,
     auth: &[Pair],
     versions: impl Iterator<Item = Kept>,
 ) -> io::Result<u64> {
@@ -144,8 +154,10 @@ fn write_database(
         (key, record.encode_to_vec().into())
     };
     let leases: Vec<Pair> = leases.into_iter().map(lease).collect();
+    let revision = source.revision;
     // Newer etcd releases reject a database without a term.
     let origin = Origin {
+        source: Some(source),
         term: 1,
         index: 1,
         members: Vec::new(),

@@ -2,83 +2,68 @@
 //!
 //! A segment is cut at most once per interval, and only if something changed. It is cut early if it is large,
 //! if a stream has caught up, or if a stream breaks: in those cases its changes are already old, or the
-//! cluster may be gone.
+//! cluster may be gone. While nothing changes, only the mark is renewed.
+//!
+//! Every stream starts with the last archived revision, to prove that the member continues the same history.
 
-use std::time::Duration;
+use std::sync::atomic::Ordering;
 
-use anyhow::{Context, Result, bail};
+use anyhow::Result;
 use pontoon_client::ClientError;
-use pontoon_proto::error::Error;
-use pontoon_proto::pb::pontoon::client::{FollowRequest, FollowResponse};
-use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tonic::{Code, Streaming};
+use pontoon_proto::pb::pontoon::client::FollowResponse;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Code;
 
-use super::uploader::Progress;
-use super::{Archiver, FailureLog, RETRY_DELAY, is_error, is_permanent};
-use crate::archive::names::{ClusterId, SegmentName};
-use crate::archive::segment::{Segment, SegmentBuilder};
+use super::cluster::Changes;
+use super::resume::{Discontinuity, Start, as_discontinuity, continue_chain};
+use super::session::Session;
+use super::uploader::Upload;
+use super::{RETRY_DELAY, is_permanent};
+use crate::archive::segment::SegmentBuilder;
 
 /// The uncompressed size at which a segment is cut.
 const SEGMENT_BYTES: usize = 8 << 20;
-/// A member sends a response every second, unless an election delays it.
-const MAX_SILENCE: Duration = Duration::from_secs(3);
 
 pub struct Follower<'a> {
-    archiver: &'a Archiver,
-    cluster: ClusterId,
-    /// `None` while there is no revision to continue from.
-    builder: Option<SegmentBuilder>,
+    session: &'a Session,
+    builder: SegmentBuilder,
     /// When it is full, the follower stops reading, and the member eventually closes the stream.
-    queue: mpsc::Sender<Segment>,
-    last_cut: Instant,
-    /// The last revision that has been received completely.
-    received: watch::Sender<i64>,
-    /// The revision to acknowledge.
-    restorable: watch::Receiver<i64>,
+    queue: mpsc::Sender<Upload>,
+    /// The time up to which all changes have been received.
+    complete_ms: i64,
+    /// Whether a response has arrived since the last upload was queued.
+    has_news: bool,
+    last_segment: Instant,
+    last_mark: Instant,
 }
 
 impl<'a> Follower<'a> {
-    pub fn new(
-        archiver: &'a Archiver,
-        cluster: ClusterId,
-        tip: Option<SegmentName>,
-        queue: mpsc::Sender<Segment>,
-        progress: &watch::Sender<Progress>,
-    ) -> Follower<'a> {
+    pub fn new(session: &'a Session, start: &Start, queue: mpsc::Sender<Upload>) -> Follower<'a> {
         Follower {
-            archiver,
-            cluster,
-            builder: tip.map(|tip| SegmentBuilder::new(tip.last, Some(tip))),
+            session,
+            builder: SegmentBuilder::new(start.revision, start.end),
             queue,
-            last_cut: Instant::now(),
-            received: watch::Sender::new(0),
-            restorable: progress.borrow().restorable(),
+            complete_ms: start.mark.complete_ms,
+            has_news: false,
+            last_segment: Instant::now(),
+            last_mark: Instant::now(),
         }
     }
 
-    pub fn received(&self) -> watch::Receiver<i64> {
-        self.received.subscribe()
-    }
-
-    /// Follows one member after another. Returns only a permanent error. Cancelling it loses no changes.
+    /// Follows one member after another, until none continues the chain. Returns only a permanent error.
+    /// Cancelling it loses no changes.
     pub async fn run(&mut self) -> Result<()> {
-        let mut failures = FailureLog::default();
-        let members = self.archiver.client.endpoints().len();
-        let mut attempt = 0;
+        let archiver = &self.session.archiver;
+        let mut failures = archiver.failure_log();
         loop {
-            let Err(error) = self.follow(attempt).await;
-            self.cut().await?;
-            if is_error(&error, Error::Compacted) {
-                let revision = self.builder.take().map(|builder| builder.revision());
-                tracing::warn!(
-                    after = revision,
-                    "skipped compacted revisions; the archive has a gap"
-                );
+            let Err(error) = self.follow(false).await else {
                 continue;
-            }
-            if is_error(&error, Error::FutureRevision) {
-                bail!("the archive has newer revisions than the cluster: archive to another location");
+            };
+            if let Some(cause) = error.downcast_ref::<Discontinuity>() {
+                tracing::warn!(revision = self.builder.revision(), "ended the timeline: {cause}");
+                self.session.end_at_fork().await;
+                return Ok(());
             }
             if is_permanent(&error) {
                 return Err(error.context("the archiver needs a user with the root role"));
@@ -88,10 +73,21 @@ impl<'a> Follower<'a> {
                 _ => "lost the stream of changes",
             };
             failures.report(event, &error);
-            attempt += 1;
-            if attempt % members == 0 {
+            self.cut().await?;
+            let attempt = self.session.member.fetch_add(1, Ordering::Relaxed) + 1;
+            if attempt.is_multiple_of(archiver.cluster.member_count()) {
                 sleep(RETRY_DELAY).await;
             }
+        }
+    }
+
+    /// Receives all changes that were acknowledged before this call, if a member is available.
+    pub async fn catch_up(&mut self) {
+        for _ in 0..self.session.archiver.cluster.member_count() {
+            if self.follow(true).await.is_ok() {
+                return;
+            }
+            self.session.member.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -100,59 +96,91 @@ impl<'a> Follower<'a> {
         self.cut().await
     }
 
-    async fn follow(&mut self, attempt: usize) -> Result<std::convert::Infallible> {
-        let request = FollowRequest {
-            from_revision: self.builder.as_ref().map_or(0, |builder| builder.revision() + 1),
-            cluster_id: self.cluster.0,
-            archived_revision: 0,
-        };
-        let member = self.archiver.member(attempt)?;
-        let opened = timeout(MAX_SILENCE, member.follow(request, self.restorable.clone())).await;
-        let mut stream = opened.context("the member did not respond")??;
-        let mut response = receive(&mut stream, Instant::now()).await?;
-        let mut backlog_end = response.header.map(|header| header.revision);
-        let start = response.revision;
-        self.builder
-            .get_or_insert_with(|| SegmentBuilder::new(start, None))
-            .discard_partial();
+    async fn open(&mut self) -> Result<(Changes, FollowResponse)> {
+        // The proof needs the end of a segment.
+        self.cut().await?;
+        self.builder.discard_partial();
+        let session = self.session;
+        let member = session
+            .archiver
+            .cluster
+            .member(session.member.load(Ordering::Relaxed))?;
+        let end = self.builder.end();
+        let from = self.builder.revision() + i64::from(end.is_none());
+        let opened = Changes::open(&*member, session.timeline.cluster, from, Some(session.reports())).await;
+        if let Some(end) = end {
+            return continue_chain(opened, end).await;
+        }
+        let mut changes = opened.map_err(as_discontinuity)?;
+        anyhow::ensure!(from <= changes.revision, Discontinuity::RolledBack);
+        let first = changes.receive(Instant::now()).await?;
+        Ok((changes, first))
+    }
+
+    /// Reads one stream until it fails or, if requested, until it has caught up.
+    async fn follow(&mut self, until_caught_up: bool) -> Result<()> {
+        let archiver = &self.session.archiver;
+        let (mut changes, mut response) = self.open().await?;
+        let mut member_ms = changes.time_ms();
+        let mut is_behind = true;
         loop {
-            let builder = self.builder.as_mut().expect("the builder was just created");
-            builder.add(response)?;
-            self.received.send_replace(builder.revision());
-            let has_caught_up =
-                !builder.is_empty() && backlog_end.take_if(|end| builder.revision() >= *end).is_some();
-            if has_caught_up || builder.uncompressed_bytes() >= SEGMENT_BYTES {
+            let complete_ms = Some(response.complete_ms).filter(|time| *time > 0);
+            member_ms = complete_ms.or(member_ms);
+            let now_ms = archiver.cluster.now_ms();
+            self.builder.add(response, member_ms.unwrap_or(now_ms))?;
+            // One clock that is ahead must not make the archive claim the future.
+            self.complete_ms = complete_ms.map_or(self.complete_ms, |time| time.min(now_ms));
+            self.has_news = true;
+            let is_current = match changes.start {
+                Some(_) => complete_ms.is_some(),
+                None => self.builder.revision() >= changes.revision,
+            };
+            if is_current && until_caught_up {
+                return Ok(());
+            }
+            let is_large = !self.builder.is_empty() && self.builder.uncompressed_bytes() >= SEGMENT_BYTES;
+            if (is_current && std::mem::take(&mut is_behind)) || is_large {
                 self.cut().await?;
             }
             let mut waiting_since = Instant::now();
             response = loop {
-                let has_changes = self.builder.as_ref().is_some_and(|builder| !builder.is_empty());
+                let last = if self.builder.is_empty() {
+                    self.last_mark
+                } else {
+                    self.last_segment
+                };
                 tokio::select! {
                     biased;
-                    () = sleep_until(self.last_cut + self.archiver.settings.interval), if has_changes => {
+                    () = sleep_until(last + archiver.settings.interval), if self.has_news => {
                         self.cut().await?;
                         waiting_since = Instant::now();
                     }
-                    response = receive(&mut stream, waiting_since) => break response?,
+                    response = changes.receive(waiting_since) => break response?,
                 }
             };
         }
     }
 
-    /// Queues the complete revisions as a segment, if there are any.
+    /// Queues the complete revisions as a segment, if there are any, and the mark that follows it.
     async fn cut(&mut self) -> Result<()> {
-        if let Some(builder) = self.builder.as_mut().filter(|builder| !builder.is_empty()) {
-            self.queue.reserve().await?.send(builder.cut()?);
-            self.last_cut = Instant::now();
+        if !self.has_news {
+            return Ok(());
         }
+        let slot = self.queue.reserve().await?;
+        let mut segment = None;
+        if !self.builder.is_empty() {
+            segment = Some(self.builder.cut(self.session.archiver.cluster.random() as u32)?);
+            self.last_segment = Instant::now();
+        }
+        if let Some(end) = self.builder.end() {
+            slot.send(Upload {
+                segment,
+                end,
+                complete_ms: self.complete_ms,
+            });
+        }
+        self.has_news = false;
+        self.last_mark = Instant::now();
         Ok(())
     }
-}
-
-async fn receive(stream: &mut Streaming<FollowResponse>, waiting_since: Instant) -> Result<FollowResponse> {
-    let response = tokio::time::timeout_at(waiting_since + MAX_SILENCE, stream.message()).await;
-    let response = response
-        .context("the member stopped responding")?
-        .map_err(ClientError::from)?;
-    response.context("the member closed the stream")
 }

@@ -18,6 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::cluster::Cluster;
 use super::is_error;
 
 /// The lease's TTL, which is about how long a failover takes.
@@ -26,45 +27,14 @@ const RENEW_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub struct Lock {
-    client: Arc<Client>,
-    id: i64,
     lost: CancellationToken,
     /// Aborts the renewals when it is dropped.
     _renewal: JoinSet<()>,
 }
 
 impl Lock {
-    /// Returns `None` if another archiver holds the lock.
-    pub async fn try_acquire(client: &Arc<Client>, id: i64) -> Result<Option<Lock>> {
-        // A rejected grant would still be written to the Raft log, so check with a read first.
-        let request = LeaseTimeToLiveRequest { id, keys: false };
-        if client.lease_time_to_live(request).await?.granted_ttl > 0 {
-            return Ok(None);
-        }
-        let sent = Instant::now();
-        let granted = client
-            .lease_grant(LeaseGrantRequest { id, ttl: TTL_SECONDS })
-            .await;
-        match granted.map_err(anyhow::Error::from) {
-            Ok(granted) => {
-                let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
-                Ok(Some(Lock::held_during(
-                    client,
-                    id,
-                    renew(client.clone(), id, sent, ttl),
-                )))
-            }
-            Err(error) if is_error(&error, Error::LeaseExists) => Ok(None),
-            // The NOSPACE alarm forbids grants. An operator is then about to delete keys and compact, which
-            // is the worst time to stop archiving, so continue without a lease.
-            Err(error) if is_error(&error, Error::NoSpace) => {
-                Ok(Some(Lock::held_during(client, id, alarm_raised(client.clone()))))
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    fn held_during(client: &Arc<Client>, id: i64, held: impl Future<Output = ()> + Send + 'static) -> Lock {
+    /// A lock that is held until `held` returns.
+    pub fn held_during(held: impl Future<Output = ()> + Send + 'static) -> Lock {
         let lost = CancellationToken::new();
         let guard = lost.clone().drop_guard();
         let mut renewal = JoinSet::new();
@@ -73,8 +43,6 @@ impl Lock {
             drop(guard);
         });
         Lock {
-            client: client.clone(),
-            id,
             lost,
             _renewal: renewal,
         }
@@ -86,16 +54,42 @@ impl Lock {
     }
 
     /// Lets a standby take over without waiting for the TTL.
-    pub async fn release(self) {
+    pub async fn release(self, cluster: &dyn Cluster, id: i64) {
         // After a loss, the lease may belong to another archiver.
         if !self.lost.is_cancelled() {
-            revoke(&self.client, self.id).await;
+            cluster.revoke_lock(id).await;
         }
     }
 }
 
+/// Returns `None` if another archiver holds the lock.
+pub(super) async fn try_acquire(client: &Arc<Client>, id: i64) -> Result<Option<Lock>> {
+    // A rejected grant would still be written to the Raft log, so check with a read first.
+    let request = LeaseTimeToLiveRequest { id, keys: false };
+    if client.lease_time_to_live(request).await?.granted_ttl > 0 {
+        return Ok(None);
+    }
+    let sent = Instant::now();
+    let granted = client
+        .lease_grant(LeaseGrantRequest { id, ttl: TTL_SECONDS })
+        .await;
+    match granted.map_err(anyhow::Error::from) {
+        Ok(granted) => {
+            let ttl = Duration::from_secs(granted.ttl.unsigned_abs());
+            Ok(Some(Lock::held_during(renew(client.clone(), id, sent, ttl))))
+        }
+        Err(error) if is_error(&error, Error::LeaseExists) => Ok(None),
+        // The NOSPACE alarm forbids grants. An operator is then about to delete keys and compact, which is
+        // the worst time to stop archiving, so continue without a lease.
+        Err(error) if is_error(&error, Error::NoSpace) => {
+            Ok(Some(Lock::held_during(alarm_raised(client.clone()))))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Revokes the lease. A failure is ignored, as an unused lease expires.
-pub async fn revoke(client: &Client, id: i64) {
+pub(super) async fn revoke(client: &Client, id: i64) {
     let _ = timeout(REQUEST_TIMEOUT, client.lease_revoke(LeaseRevokeRequest { id })).await;
 }
 

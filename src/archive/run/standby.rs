@@ -1,14 +1,18 @@
-//! Waits for the lock, and finds the place where archiving continues.
+//! Waits for the lock, and finds the newest segment of the cluster.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
-use super::lock::{self, Lock};
-use super::{Archiver, current_header};
+use super::Archiver;
+use super::lock::Lock;
+use super::resume::{self, Start};
 use crate::archive::Archive;
-use crate::archive::names::{BaseFile, ClusterId, SegmentName, revision_prefix};
+use crate::archive::envelope::Privacy;
+use crate::archive::files::if_intact;
+use crate::archive::location::timeline_ids;
+use crate::archive::names::{BaseFile, ClusterId, SegmentName, TimelineId, revision_prefix};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the lock holder may store nothing while there are changes, in addition to two intervals.
@@ -17,114 +21,154 @@ const MAX_HOLDER_STALL: Duration = Duration::from_secs(30);
 /// The result of becoming the active archiver.
 pub struct Takeover {
     pub lock: Lock,
-    pub cluster: ClusterId,
     /// The archive's ID.
     pub id: i64,
-    /// The newest segment.
-    pub tip: Option<SegmentName>,
+    pub start: Start,
+}
+
+/// The newest files of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Newest {
+    pub timeline: TimelineId,
+    pub segment: Option<SegmentName>,
+    /// The revision of the newest finished base, or 0.
+    pub base_revision: i64,
 }
 
 pub struct Standby<'a> {
     archiver: &'a Archiver,
-    /// The newest segment seen so far. Listings start there, so a takeover is quick even in a large archive.
-    tip: Option<(ClusterId, SegmentName)>,
+    /// Listings start at the last result, so a takeover is quick even in a large archive.
+    newest: Option<Newest>,
+    /// Selects the member that is compared with the archive.
+    attempt: usize,
 }
 
 impl<'a> Standby<'a> {
     pub fn new(archiver: &'a Archiver) -> Standby<'a> {
-        Standby { archiver, tip: None }
+        Standby {
+            archiver,
+            newest: None,
+            attempt: 0,
+        }
     }
 
     pub async fn take_over(&mut self) -> Result<Takeover> {
         let Archiver {
-            archive,
-            client,
-            settings,
-            ..
+            cluster, settings, ..
         } = self.archiver;
-        let mut header = current_header(client).await?;
-        let cluster = ClusterId(header.cluster_id);
-        let id = archive_id(archive, cluster).await?;
-        let mut tip = self.find_tip(cluster).await?;
+        let mut header = cluster.header().await?;
+        let cluster_id = ClusterId(header.cluster_id);
+        let id = archive_id(self.archiver, cluster_id).await?;
+        let mut newest = self.find_newest(cluster_id).await?;
         let mut checked = Instant::now();
         let mut is_waiting = false;
         loop {
-            if let Some(lock) = Lock::try_acquire(client, id).await? {
-                let tip = self.find_tip(cluster).await?;
-                return Ok(Takeover {
-                    lock,
-                    cluster,
-                    id,
-                    tip,
-                });
+            if let Some(lock) = cluster.try_lock(id).await? {
+                return match self.find_start(cluster_id).await {
+                    Ok(start) => Ok(Takeover { lock, id, start }),
+                    Err(error) => {
+                        self.attempt += 1;
+                        lock.release(&**cluster, id).await;
+                        Err(error)
+                    }
+                };
             }
             if !std::mem::replace(&mut is_waiting, true) {
-                tracing::info!(%cluster, "became a standby because another archiver holds the lock");
+                tracing::info!(cluster = %cluster_id, "became a standby because another archiver holds the lock");
             }
             sleep(POLL_INTERVAL).await;
             // Any user can hold a lease, so the lock alone does not prove that an archiver is working.
             if checked.elapsed() > MAX_HOLDER_STALL + 2 * settings.interval {
-                let earlier = std::mem::replace(&mut tip, self.find_tip(cluster).await?);
-                if tip == earlier && tip.is_none_or(|tip| tip.last < header.revision) {
+                let earlier = std::mem::replace(&mut newest, self.find_newest(cluster_id).await?);
+                if newest == earlier && newest.segment.is_none_or(|tip| tip.last != header.revision) {
                     tracing::warn!("revoked the archiver lock because its holder stored nothing");
-                    lock::revoke(client, id).await;
+                    cluster.revoke_lock(id).await;
                 }
-                header = current_header(client).await?;
+                header = cluster.header().await?;
                 checked = Instant::now();
             }
         }
     }
 
-    /// Returns the newest segment, without listing all of them if possible.
-    async fn find_tip(&mut self, cluster: ClusterId) -> Result<Option<SegmentName>> {
+    async fn find_start(&mut self, cluster: ClusterId) -> Result<Start> {
+        let newest = self.find_newest(cluster).await?;
+        resume::find_start(self.archiver, newest, self.attempt).await
+    }
+
+    /// Avoids listing all segments, if possible.
+    async fn find_newest(&mut self, cluster: ClusterId) -> Result<Newest> {
         let archive = &self.archiver.archive;
-        let known = self
-            .tip
-            .filter(|(of, _)| *of == cluster)
-            .map(|(_, tip)| tip.first);
-        let mut starts = vec![0];
-        if known.is_none() {
-            let files = archive
-                .list(&cluster.bases(), "", |name, _| BaseFile::parse(name))
-                .await?;
-            starts.extend(files.iter().map(|file| file.base.revision));
-            starts.dedup();
-        }
-        for start in starts.into_iter().chain(known).rev() {
+        let timelines = timeline_ids(archive).await?;
+        let timeline = timelines
+            .into_iter()
+            .rfind(|timeline| timeline.cluster == cluster);
+        let timeline = timeline.unwrap_or(TimelineId { cluster, number: 1 });
+        let manifest = |name: &str, _| BaseFile::parse(name).filter(|file| file.part.is_none());
+        let manifests = archive.list(&timeline.bases(), "", manifest).await?;
+        let bases: Vec<i64> = manifests.iter().map(|file| file.base.revision).collect();
+        let known = self.newest.filter(|newest| newest.timeline == timeline);
+        let known = known
+            .and_then(|newest| newest.segment)
+            .map(|segment| segment.first);
+        let mut segment = None;
+        for start in known
+            .into_iter()
+            .chain(bases.iter().copied().rev().take(2))
+            .chain([0])
+        {
             let parse = |name: &str, _| SegmentName::parse(name);
             let segments = archive
-                .list(&cluster.changes(), &revision_prefix(start), parse)
+                .list(&timeline.changes(), &revision_prefix(start), parse)
                 .await?;
-            if let Some(tip) = segments
-                .into_iter()
-                .max_by_key(|segment| (segment.last, segment.auth))
-            {
-                self.tip = Some((cluster, tip));
-                return Ok(Some(tip));
+            segment = segments.into_iter().max_by_key(|segment| segment.position());
+            if segment.is_some() {
+                break;
             }
         }
-        Ok(None)
+        Ok(*self.newest.insert(Newest {
+            timeline,
+            segment,
+            base_revision: bases.last().copied().unwrap_or(0),
+        }))
     }
 }
 
-/// Returns the archive's ID, and creates it on first use. Reading its file also checks the key.
+/// Returns the archive's ID, and creates it on first use.
 ///
 /// Archivers share a lock exactly if they share an ID. The location would not do: two machines can have
 /// different directories at one path, or one directory at different paths. If two archivers create IDs, the
 /// lowest wins.
-pub async fn archive_id(archive: &Archive, cluster: ClusterId) -> Result<i64> {
-    let path = |id: i64| format!("{}/{id:016x}", cluster.ids());
-    let parse = |name: &str, _| i64::from_str_radix(name, 16).ok().filter(|id| *id > 0);
-    if let Some(id) = archive.list(&cluster.ids(), "", parse).await?.first() {
-        archive.read(&path(*id)).await?;
-        return Ok(*id);
+async fn archive_id(archiver: &Archiver, cluster: ClusterId) -> Result<i64> {
+    let archive = &archiver.archive;
+    if let Some(id) = read_id(archive, cluster).await? {
+        return Ok(id);
     }
-    let own = rand::random_range(1..i64::MAX);
-    archive.put(&path(own), archive.seal(&path(own), &[])).await?;
-    Ok(archive
-        .list(&cluster.ids(), "", parse)
-        .await?
-        .first()
-        .copied()
-        .unwrap_or(own))
+    // A location has one key, so the other clusters' files must fit it too.
+    for timeline in timeline_ids(archive).await? {
+        read_id(archive, timeline.cluster).await?;
+    }
+    let own = (archiver.cluster.random() >> 1).max(1) as i64;
+    let path = id_path(cluster, own);
+    archive
+        .put(&path, archive.seal(&path, &[], Privacy::Encrypted))
+        .await?;
+    Ok(list_ids(archive, cluster).await?.first().copied().unwrap_or(own))
+}
+
+/// Returns a cluster's lowest ID. Fails if its file is intact but does not fit the key.
+async fn read_id(archive: &Archive, cluster: ClusterId) -> Result<Option<i64>> {
+    let id = list_ids(archive, cluster).await?.first().copied();
+    if let Some(id) = id {
+        if_intact(archive.read(&id_path(cluster, id)).await)?;
+    }
+    Ok(id)
+}
+
+pub async fn list_ids(archive: &Archive, cluster: ClusterId) -> Result<Vec<i64>> {
+    let parse = |name: &str, _| i64::from_str_radix(name, 16).ok().filter(|id| *id > 0);
+    archive.list(&cluster.ids(), "", parse).await
+}
+
+pub fn id_path(cluster: ClusterId, id: i64) -> String {
+    format!("{}/{id:016x}", cluster.ids())
 }

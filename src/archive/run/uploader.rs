@@ -1,103 +1,109 @@
-//! Stores segments in order, and tracks which revisions are restorable.
+//! Stores segments in order, each followed by the mark.
 
 use std::time::Duration;
 
-use tokio::sync::{Notify, mpsc, watch};
+use bytes::Bytes;
+use prost::Message;
+use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::{FailureLog, RETRY_DELAY};
-use crate::archive::Archive;
-use crate::archive::names::{ClusterId, SegmentName};
-use crate::archive::segment::Segment;
+use super::session::Session;
+use super::{RETRY_DELAY, millis};
+use crate::archive::envelope::Privacy;
+use crate::archive::records::Mark;
+use crate::archive::segment::{ChainEnd, Segment};
 use crate::tasks::threads;
 
-/// If an upload has been failing for this long, the lock is released, as a standby may be able to reach the
-/// storage.
-const MAX_FAILING: Duration = Duration::from_secs(3);
-/// The same for an upload that hangs, which cannot be distinguished from a slow one.
-const MAX_UPLOAD: Duration = Duration::from_secs(20);
+/// An upload should take no longer than this, plus a second per MiB.
+const EXPECTED_LATENCY: Duration = Duration::from_secs(2);
+const MAX_DAMAGED_IN_MARK: usize = 1000;
 
-/// The progress of the active archiver.
-#[derive(Clone)]
-pub struct Progress {
-    /// The last revision of the newest segment, or 0.
-    pub stored: i64,
-    /// The size of the segments that were stored since the takeover.
-    pub bytes: u64,
-    /// The number of times that a segment did not continue its predecessor.
-    pub gaps: u64,
-    /// Whether a base and the segments after it lead to `stored`.
-    is_covered: bool,
-    restorable: watch::Sender<i64>,
+pub struct Upload {
+    pub segment: Option<Segment>,
+    pub end: ChainEnd,
+    pub complete_ms: i64,
 }
 
-impl Progress {
-    pub fn new(tip: Option<SegmentName>) -> Progress {
-        Progress {
-            stored: tip.map_or(0, |tip| tip.last),
-            bytes: 0,
-            gaps: 0,
-            is_covered: false,
-            // Revision 1 is the empty store. Acknowledging it enables the alert before the first base exists.
-            restorable: watch::Sender::new(1),
+/// Uploads until the queue is closed. It never skips a segment.
+pub async fn run(session: &Session, mut queue: mpsc::Receiver<Upload>) {
+    let archiver = &session.archiver;
+    while let Some(Upload {
+        segment,
+        end,
+        complete_ms,
+    }) = queue.recv().await
+    {
+        if let Some(segment) = segment {
+            let path = segment.name.path(session.timeline);
+            let seal = move || {
+                (
+                    archiver
+                        .archive
+                        .seal(&path, &segment.encode(), Privacy::Encrypted),
+                    path,
+                )
+            };
+            let (sealed, path) = threads::block_in_place(seal);
+            store(session, "failed to store a segment", &path, sealed).await;
+            tracing::debug!(first = end.tip.first, last = end.tip.last, "stored a segment");
+            session.update(|progress| progress.end = Some(end));
         }
-    }
-
-    /// The newest revision that can be restored.
-    pub fn restorable(&self) -> watch::Receiver<i64> {
-        self.restorable.subscribe()
-    }
-
-    pub fn set_covered(&mut self, is_covered: bool) {
-        self.is_covered = is_covered;
-        if is_covered {
-            self.restorable.send_replace(self.stored);
-        }
-    }
-}
-
-/// Uploads segments until the queue is closed. It never skips one, and notifies `failed` while it cannot
-/// store one.
-pub async fn run(
-    archive: &Archive,
-    cluster: ClusterId,
-    mut queue: mpsc::Receiver<Segment>,
-    progress: &watch::Sender<Progress>,
-    failed: &Notify,
-) {
-    while let Some(segment) = queue.recv().await {
-        let name = segment.name;
-        let follows_gap = segment.previous.is_none();
-        let path = name.path(cluster);
-        let sealed = threads::block_in_place(|| archive.seal(&path, &segment.encode()));
-        drop(segment);
-        let upload = async {
-            let started = tokio::time::Instant::now();
-            let mut failures = FailureLog::default();
-            while let Err(error) = archive.put(&path, sealed.clone()).await {
-                failures.report("failed to store a segment", &error);
-                if started.elapsed() > MAX_FAILING {
-                    failed.notify_one();
-                }
-                sleep(RETRY_DELAY).await;
-            }
+        let damaged = session
+            .progress()
+            .borrow()
+            .damaged
+            .iter()
+            .take(MAX_DAMAGED_IN_MARK)
+            .cloned()
+            .collect();
+        let mark = Mark {
+            tip: end.tip.to_string(),
+            complete_ms,
+            written_ms: archiver.cluster.now_ms(),
+            auth_changed_ms: end.auth_changed_ms,
+            interval_ms: millis(archiver.settings.interval),
+            keep_ms: millis(archiver.settings.keep),
+            damaged,
         };
-        let mut upload = std::pin::pin!(upload);
-        if tokio::time::timeout(MAX_UPLOAD, &mut upload).await.is_err() {
-            failed.notify_one();
-            upload.await;
+        let path = session.timeline.mark(session.number);
+        let sealed = archiver
+            .archive
+            .seal(&path, &mark.encode_to_vec(), Privacy::Readable);
+        store(session, "failed to store the mark", &path, sealed).await;
+        session.update(|progress| progress.complete_ms = complete_ms);
+    }
+}
+
+/// Repeats an upload until it succeeds.
+///
+/// A hung upload cannot be distinguished from a slow one. So if it takes longer than expected, it continues
+/// alongside a second attempt. After twice that time the session ends, as a standby may be able to reach the
+/// storage.
+async fn store(session: &Session, event: &str, path: &str, sealed: Bytes) {
+    let archiver = &session.archiver;
+    let expected = EXPECTED_LATENCY + Duration::from_secs_f64(sealed.len() as f64 / f64::from(1 << 20));
+    let upload = async |delay| {
+        let mut failures = archiver.failure_log();
+        if let Some(delay) = delay {
+            sleep(delay).await;
         }
-        tracing::debug!(
-            first = name.first,
-            last = name.last,
-            bytes = sealed.len(),
-            "stored a segment"
-        );
-        progress.send_modify(|progress| {
-            progress.stored = name.last;
-            progress.bytes += sealed.len() as u64;
-            progress.gaps += u64::from(follows_gap);
-            progress.set_covered(progress.is_covered && !follows_gap);
-        });
+        while let Err(error) = archiver.archive.put(path, sealed.clone()).await {
+            failures.report(event, &error);
+            sleep(RETRY_DELAY).await;
+        }
+    };
+    let give_up = async {
+        sleep(2 * expected).await;
+        if !session.give_up.is_cancelled() {
+            tracing::warn!("released the archiver lock because uploads are failing");
+            session.give_up.cancel();
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        biased;
+        () = upload(None) => {}
+        () = upload(Some(expected)) => {}
+        () = give_up => {}
     }
 }

@@ -4,9 +4,11 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bytes::Bytes;
 
 use super::{ListedFile, Storage};
@@ -19,11 +21,16 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 pub struct Directory {
     root: PathBuf,
+    /// A root that has vanished is probably a lost mount. Creating it again would write to the wrong disk.
+    has_existed: Arc<AtomicBool>,
 }
 
 impl Directory {
     pub fn new(root: PathBuf) -> Directory {
-        Directory { root }
+        Directory {
+            root,
+            has_existed: Arc::default(),
+        }
     }
 
     async fn with_path<T: Send + 'static>(
@@ -31,8 +38,19 @@ impl Directory {
         path: &str,
         work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
     ) -> Result<T> {
-        let path = self.root.join(path);
-        Ok(threads::spawn_blocking(move || work(&path)).await??)
+        let root = self.root.clone();
+        let path = root.join(path);
+        let has_existed = self.has_existed.clone();
+        let checked = move || {
+            let exists = root.try_exists()?;
+            ensure!(
+                !has_existed.fetch_or(exists, Ordering::Relaxed) || exists,
+                "{} has vanished: mount or create it again",
+                root.display()
+            );
+            Ok(work(&path)?)
+        };
+        threads::spawn_blocking(checked).await?
     }
 }
 
@@ -62,6 +80,19 @@ impl Storage for Directory {
     async fn delete(&self, path: &str) -> Result<()> {
         self.with_path(path, |path| if_found(fs::remove_file(path)).map(drop))
             .await
+    }
+
+    async fn remove_if_empty(&self, directory: &str) -> Result<()> {
+        let remove = |path: &Path| {
+            remove_abandoned(&path.join(TEMPORARY));
+            let children = fs::read_dir(path).into_iter().flatten().flatten();
+            for directory in children.map(|child| child.path()).chain([path.to_path_buf()]) {
+                // This fails for a directory that has files.
+                let _ = fs::remove_dir(directory);
+            }
+            Ok(())
+        };
+        self.with_path(directory, remove).await
     }
 }
 

@@ -9,6 +9,11 @@ use std::sync::Arc;
 use anyhow::{Result, bail};
 use bytes::Bytes;
 
+/// An error that may pass, such as a timeout or an overloaded server.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Transient(pub String);
+
 pub struct ListedFile {
     /// The name within its directory.
     pub name: String,
@@ -31,6 +36,11 @@ pub trait Storage: Send + Sync {
 
     /// Succeeds if the file does not exist.
     async fn delete(&self, path: &str) -> Result<()>;
+
+    /// Removes a timeline's directory if it holds no files. A bucket has no empty directories.
+    async fn remove_if_empty(&self, _directory: &str) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// Opens a directory or `s3://BUCKET/PREFIX`. With `instance_credentials`, a bucket may get its credentials
@@ -39,6 +49,7 @@ pub trait Storage: Send + Sync {
 pub fn open(location: &str, instance_credentials: bool) -> Result<Arc<dyn Storage>> {
     match location.split_once("://") {
         None if location.is_empty() => bail!("the location is empty: use a directory or s3://BUCKET/PREFIX"),
+        None if location.starts_with("s3:") => bail!("the location is invalid: expected s3://BUCKET/PREFIX"),
         None => Ok(Arc::new(directory::Directory::new(location.into()))),
         #[cfg(feature = "s3")]
         Some(("s3", address)) => Ok(Arc::new(s3::Bucket::open(address, instance_credentials)?)),

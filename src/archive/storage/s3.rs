@@ -13,7 +13,7 @@ use object_store::path::Path;
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 use pontoon_transport::tls::system_certificates;
 
-use super::{ListedFile, Storage};
+use super::{ListedFile, Storage, Transient};
 
 pub struct Bucket {
     store: AmazonS3,
@@ -29,7 +29,7 @@ impl Bucket {
             !bucket.is_empty() && bucket.chars().all(is_valid),
             "the bucket name is invalid: expected s3://BUCKET/PREFIX"
         );
-        let mut builder = builder_from_env().with_bucket_name(bucket);
+        let mut builder = builder_from_env()?.with_bucket_name(bucket);
         let setting = |key| builder.get_config_value(&key).filter(|value| !value.is_empty());
         let has = |keys: [Setting; 2]| keys.into_iter().all(|key| setting(key).is_some());
         ensure!(
@@ -44,7 +44,7 @@ impl Bucket {
         if endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")) {
             builder = builder.with_config(Setting::Client(ClientConfigKey::AllowHttp), "true");
         }
-        // The default of three minutes would hide an outage from the archiver, which has its own retries.
+        // The default of three minutes would hide an outage from the callers, which have their own retries.
         let retry = RetryConfig {
             max_retries: 3,
             retry_timeout: Duration::from_secs(10),
@@ -121,20 +121,52 @@ impl Storage for Bucket {
 
 /// Like `AmazonS3Builder::from_env`, but trusts the same CAs as the other commands. Its default would fail in
 /// the container image, which has no CA files.
-fn builder_from_env() -> AmazonS3Builder {
+fn builder_from_env() -> Result<AmazonS3Builder> {
     let certificates = system_certificates();
     let roots = certificates
         .iter()
         .filter(|der| rustls::RootCertStore::empty().add((*der).clone()).is_ok());
     let roots = roots.filter_map(|der| Certificate::from_der(der).ok());
     let options = ClientOptions::new().with_no_system_certificates(true);
-    let builder =
+    let mut builder =
         AmazonS3Builder::new().with_client_options(roots.fold(options, ClientOptions::with_root_certificate));
-    let settings = std::env::vars_os().filter_map(|(name, value)| {
-        let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
-        Some((name.to_ascii_lowercase().parse().ok()?, value.into_string().ok()?))
-    });
-    settings.fold(builder, |builder, (key, value)| builder.with_config(key, value))
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        let value = value.to_string_lossy();
+        // Secret stores and editors often add a final newline.
+        let value = value.trim();
+        if let Ok(key) = name.to_ascii_lowercase().parse()
+            && name.starts_with("AWS_")
+            && !value.is_empty()
+        {
+            check_setting(&name, value)
+                .map_err(|expected| anyhow!("{name} is invalid: expected {expected}"))?;
+            builder = builder.with_config(key, value);
+        }
+    }
+    Ok(builder)
+}
+
+/// Returns what was expected. `object_store` panics on a value that is not valid in a URL or a header.
+fn check_setting(name: &str, value: &str) -> Result<(), &'static str> {
+    let is_url = || {
+        let has_scheme = value.starts_with("http://") || value.starts_with("https://");
+        let is_plain = value.is_ascii() && !value.contains(['?', '#']);
+        has_scheme && is_plain && value.parse::<http::Uri>().is_ok() && reqwest::Url::parse(value).is_ok()
+    };
+    let is_word = || {
+        value
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    let needs_url = name.contains("ENDPOINT") || name.ends_with("_URL") || name.ends_with("FULL_URI");
+    match name {
+        _ if name.ends_with("_FILE") || name.ends_with("CERTIFICATE") => Ok(()),
+        _ if needs_url && !is_url() => Err("a URL such as https://s3.example.com:9000"),
+        _ if name.ends_with("REGION") && !is_word() => Err("a region such as us-east-1"),
+        _ if !value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) => Err("one line of ASCII characters"),
+        _ => Ok(()),
+    }
 }
 
 /// Converts an error to one line without secrets. An error response can repeat the request with its session
@@ -156,5 +188,39 @@ fn describe(error: object_store::Error) -> anyhow::Error {
     if let Some(detail) = code.map(str::to_string).or(io_error.map(ToString::to_string)) {
         text = format!("{}: {detail}", text.trim_end_matches(':'));
     }
-    anyhow!(text.replace(|c: char| !c.is_ascii() || c.is_control(), "?"))
+    let text = text
+        .replace('µ', "u")
+        .replace(|c: char| !c.is_ascii() || c.is_control(), "?");
+    // `object_store` does not expose the status of a failed listing.
+    let status = summary
+        .split_once("status code: ")
+        .and_then(|(_, rest)| rest.get(..3)?.parse().ok());
+    let is_refusal = status.is_some_and(|status: u16| status < 500 && ![408, 429].contains(&status));
+    if matches!(error, object_store::Error::Generic { .. }) && !is_refusal && !summary.contains("redirect") {
+        Transient(text).into()
+    } else {
+        anyhow!(text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_would_panic_are_rejected() {
+        for url in [
+            "127.0.0.1:9000",
+            "http://",
+            "http://a b",
+            "http://a:99999",
+            "http://a?b",
+            "htp://a",
+        ] {
+            assert!(check_setting("AWS_ENDPOINT_URL", url).is_err(), "{url}");
+        }
+        assert!(check_setting("AWS_REGION", "eu west").is_err());
+        assert!(check_setting("AWS_ACCESS_KEY_ID", "a\nb").is_err());
+        assert_eq!(check_setting("AWS_ENDPOINT_URL", "http://[::1]:9000/s3"), Ok(()));
+    }
 }

@@ -1,22 +1,27 @@
 //! `archive`: run, status, verify, extract.
 
+mod compare;
+mod extract;
 mod status;
+mod verify;
 
 use std::cell::Cell;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pontoon_cli::commands::ArchiveOptions;
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::error::CommandError;
-use pontoon_cli::terminal::time::{Time, format_time};
-use pontoon_cli::terminal::{format, output};
+use pontoon_cli::terminal::format::OutputFormat;
+use pontoon_cli::terminal::output;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use crate::archive::Archive;
-use crate::archive::catalog::Catalog;
-use crate::archive::read::{Reader, Target, revision_bump, select_cluster};
+use crate::archive::location::Location;
+use crate::archive::read::Reader;
+use crate::archive::run::cluster::Endpoints;
 use crate::archive::run::{Archiver, Settings};
 use crate::tasks::threads;
 
@@ -27,12 +32,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub enum Command {
     /// Copy every change to a directory or a bucket until stopped; further archivers act as standbys
     Run(RunArgs),
-    /// Show the periods that can be restored, the gaps, and how far the archive is behind the cluster
+    /// Show what can be restored; exits with 1 if the archive is not current
     Status(ReadArgs),
-    /// Read every file; exits with 1 if one is damaged or missing, or if there is a gap
-    Verify(ReadArgs),
+    /// Read and replay every file; exits with 1 if there is damage or a gap, and with 6 if a read failed
+    Verify(verify::Args),
     /// Write the state at a time or revision to a backup file
-    Extract(ExtractArgs),
+    Extract(extract::Args),
 }
 
 #[derive(clap::Args)]
@@ -65,20 +70,6 @@ pub struct ReadArgs {
     options: ArchiveOptions,
 }
 
-#[derive(clap::Args)]
-pub struct ExtractArgs {
-    #[command(flatten)]
-    source: ReadArgs,
-    /// The time to extract: 15m (ago), 09:14, "2026-12-19 09:14" or RFC 3339 [default: the newest revision]
-    #[arg(long, value_name = "TIME", conflicts_with = "rev")]
-    at: Option<Time>,
-    /// The revision to extract
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
-    rev: Option<i64>,
-    /// The backup file to write
-    file: PathBuf,
-}
-
 fn positive_duration(text: &str) -> Result<Duration, String> {
     const CENTURY: Duration = Duration::from_secs(36_525 * 86_400);
     match humantime::parse_duration(text) {
@@ -90,9 +81,9 @@ fn positive_duration(text: &str) -> Result<Duration, String> {
 pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
     match command {
         Command::Run(args) => run_archiver(context, args).await.map_err(failure),
-        Command::Status(args) => status::run(context, &args.open().await?.1).await,
-        Command::Verify(args) => verify(args).await,
-        Command::Extract(args) => extract(args).await,
+        Command::Status(args) => status::run(context, args).await,
+        Command::Verify(args) => verify::run(context, args).await,
+        Command::Extract(args) => extract::run(context, args).await,
     }
 }
 
@@ -100,32 +91,39 @@ pub fn failure(error: anyhow::Error) -> CommandError {
     CommandError::other(format!("{error:#}"))
 }
 
-/// Opens an archive and lists its clusters.
-pub async fn open(location: &str, options: &ArchiveOptions) -> Result<(Archive, Vec<Catalog>), CommandError> {
+/// Whether `-w json` is set. Rejects the other formats before the command has done anything.
+fn is_json(context: &Context) -> Result<bool, CommandError> {
+    match context.format {
+        OutputFormat::Simple => Ok(false),
+        OutputFormat::Json => Ok(true),
+        _ => Err(context.unsupported_format()),
+    }
+}
+
+/// Opens an archive for reading. `patience` is how long an outage of the bucket may last.
+pub fn open(location: &str, options: &ArchiveOptions, patience: Duration) -> Result<Archive, CommandError> {
     let archive = Archive::open(
         location,
         options.key_file.as_deref(),
         options.instance_credentials,
-    )
-    .map_err(failure)?;
-    let catalogs = archive.catalogs(options.cluster).await;
-    Ok((
-        archive,
-        catalogs.map_err(|error| failure(error.context(location.to_string())))?,
-    ))
+    );
+    let report = |error: &anyhow::Error| output::error_line(format!("warning: {error:#}; retrying"));
+    Ok(archive.map_err(failure)?.with_retries(patience, report))
 }
 
-impl ReadArgs {
-    async fn open(&self) -> Result<(Archive, Vec<Catalog>), CommandError> {
-        open(&self.location, &self.options).await
-    }
+/// Lists an archive.
+pub async fn load(archive: &Archive, name: &str) -> Result<Location, CommandError> {
+    Location::load(archive)
+        .await
+        .map_err(|error| failure(error.context(name.to_string())))
 }
 
 /// Runs blocking work on a reader that reports its progress on stderr.
 pub fn read<T>(
     archive: &Archive,
-    catalog: &Catalog,
-    work: impl FnOnce(&Reader<'_>) -> anyhow::Result<T>,
+    location: &Location,
+    scratch: &Path,
+    work: impl FnOnce(Reader<'_>) -> anyhow::Result<T>,
 ) -> Result<T, CommandError> {
     let reported = Cell::new(Instant::now());
     let progress = |step: &str, done: usize, total: usize| {
@@ -137,14 +135,13 @@ pub fn read<T>(
             ));
         }
     };
-    threads::block_in_place(|| {
-        work(&Reader {
-            archive,
-            catalog,
-            progress: &progress,
-        })
-    })
-    .map_err(failure)
+    let reader = Reader {
+        archive,
+        location,
+        progress: &progress,
+        scratch,
+    };
+    threads::block_in_place(|| work(reader)).map_err(failure)
 }
 
 async fn run_archiver(context: &Context, args: RunArgs) -> anyhow::Result<()> {
@@ -159,7 +156,12 @@ async fn run_archiver(context: &Context, args: RunArgs) -> anyhow::Result<()> {
             args.key_file.as_deref(),
             args.instance_credentials,
         )?,
-        client: context.client.clone(),
+        location: match std::path::absolute(&args.location) {
+            Ok(path) if !args.location.contains("://") => path.display().to_string(),
+            _ => args.location.clone(),
+        },
+        cluster: Arc::new(Endpoints(context.client.clone())),
+        failures: Arc::default(),
         settings: Settings {
             interval: args.interval,
             base_interval: args.base_interval,
@@ -177,65 +179,4 @@ async fn run_archiver(context: &Context, args: RunArgs) -> anyhow::Result<()> {
             _ = terminate.recv() => archiver.stop.cancel(),
         }
     }
-}
-
-async fn verify(args: ReadArgs) -> Result<(), CommandError> {
-    let (archive, catalogs) = args.open().await?;
-    let mut count = 0;
-    for catalog in &catalogs {
-        let problems = read(&archive, catalog, |reader| reader.verify())?;
-        count += problems.len();
-        problems.iter().for_each(output::error_line);
-        if problems.is_empty() {
-            let files = catalog.base_files.len() + catalog.segments.len();
-            let size = format::size(catalog.bytes() as i64);
-            output::line(format!(
-                "cluster {}: {files} files ({size}) are intact, with no gaps",
-                catalog.cluster
-            ))?;
-        }
-    }
-    match count {
-        0 => Ok(()),
-        1 => Err(CommandError::other("the archive has 1 problem")),
-        _ => Err(CommandError::other(format!("the archive has {count} problems"))),
-    }
-}
-
-async fn extract(args: ExtractArgs) -> Result<(), CommandError> {
-    let started = Instant::now();
-    let at = args.at.map(|time| Target::Time(time.millis));
-    let target = at.or(args.rev.map(Target::Revision)).unwrap_or(Target::Latest);
-    let (archive, catalogs) = args.source.open().await?;
-    let catalog = select_cluster(&catalogs, target, "--cluster").map_err(failure)?;
-    let extracted = read(&archive, catalog, |reader| reader.extract(target, &args.file))?;
-
-    let revision = extracted.revision;
-    let time = extracted
-        .time_ms
-        .map(|time| format!(" ({})", format_time(time)))
-        .unwrap_or_default();
-    let size = format::size(extracted.bytes as i64);
-    output::error_line(format!(
-        "revision {revision}{time}, {} keys, {size} in {:.1?}",
-        extracted.keys,
-        started.elapsed()
-    ));
-    if args.at.is_some() && revision == catalog.newest_revision() {
-        output::error_line(
-            "note: this is the newest revision in the archive; the cluster may have had later ones",
-        );
-    }
-    if extracted.has_outdated_auth {
-        output::error_line(
-            "warning: users or roles changed later; restoring this file brings back the old passwords \
-             and permissions",
-        );
-    }
-    let bump = revision_bump(&catalogs, revision);
-    let file = args.file.display();
-    output::line(format!(
-        "Snapshot saved at {file}\nrestore it with: pontoon snapshot restore {file} --bump-revision {bump} \
-         --mark-compacted …"
-    ))
 }

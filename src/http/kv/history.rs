@@ -56,9 +56,15 @@ impl KvEndpoint {
     /// Reads a key or prefix at the revision that was current at `time`.
     pub(super) async fn read_at(&self, request: &KvRequest, time: &str) -> KvResult {
         let time_ms = parse_time(time)?;
+        let now_ms = Timestamp::now().as_millisecond();
+        if time_ms > now_ms + MAX_CLOCK_SKEW_MS {
+            return Err(Status::invalid_argument(
+                "at= is in the future: check the date and the offset",
+            ));
+        }
         let query = request.message(RevisionAtRequest { time_ms });
         let found = self.history_client().revision_at(query).await?.into_inner();
-        check_resolved(&found, Timestamp::now().as_millisecond())?;
+        check_resolved(&found, now_ms)?;
         let mut response = self.read(request, found.revision).await?;
         let headers = response.headers_mut();
         headers.insert("pontoon-at-revision", found.revision.into());
@@ -111,6 +117,10 @@ fn check_resolved(found: &RevisionAtResponse, now_ms: i64) -> Result<(), Status>
     let revision = found.revision;
     let time = |time_ms| format_time(time_ms).unwrap_or_else(|| "an unknown time".to_string());
     let message = match found.outcome() {
+        Outcome::Found if found.clock_set_back_revision != 0 => format!(
+            "the leader's clock went backwards at revision {}, so that time occurred twice; use rev= instead",
+            found.clock_set_back_revision
+        ),
         Outcome::Found if found.next_time_ms <= now_ms + MAX_CLOCK_SKEW_MS => return Ok(()),
         Outcome::Found => format!(
             "revision {} is dated {}, which is in the future, so a clock is or was wrong; use rev= instead",

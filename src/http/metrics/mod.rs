@@ -7,11 +7,13 @@
 //! - [`text`] covers the text format
 //! - [`raft`] covers consensus
 //! - [`store`] covers the applied state
+//! - [`archive`] covers the reports of archivers
 //! - [`disk`] covers disk latencies
 //! - [`network`] covers peer traffic
 //! - [`requests`] covers client requests
 //! - [`process`] covers the process
 
+mod archive;
 mod disk;
 mod network;
 mod process;
@@ -38,6 +40,7 @@ pub fn respond(server: &Server, options: &HttpOptions, compress: bool) -> Respon
     let mut page = MetricsText(String::with_capacity(128 << 10));
     raft::write(&mut page, server);
     store::write(&mut page, server);
+    archive::write(&mut page, &metrics.archives.all(), metrics.journal.now() as i64);
     disk::write(&mut page, metrics);
     let is_probed = |id| server.replica().health().link(id, |_| ()).is_some();
     network::write(&mut page, server.member_id(), metrics, is_probed);

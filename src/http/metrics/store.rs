@@ -33,11 +33,6 @@ fn sizes(page: &mut MetricsText, server: &Server) {
         reader.compacted(),
     );
     page.gauge(
-        "pontoon_archived_revision",
-        "Highest revision that an archiver has reported to this member as restorable, or 0.",
-        server.metrics().archived_revision.get(),
-    );
-    page.gauge(
         "etcd_debugging_mvcc_keys_total",
         "Number of keys.",
         reader.key_count(),

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use pontoon_proto::pb::pontoon::client::Parent;
+use prost::Message;
 
 use super::durable_fs::{DirLock, create_dir_durably, sync_dir};
 use super::etcd_fence::EtcdFence;
@@ -19,6 +21,7 @@ use crate::backup::etcd_wal::{self, EtcdWal};
 use crate::raft::bootstrap_from_backup;
 use crate::state::{FIRST_LEVEL, HISTORY_LEVEL, feature_level, snapshot_records};
 use crate::storage::fs::RealFs;
+use crate::storage::keys;
 
 /// Entries that a file system or `--auto-tls` may leave in a data directory that has no member.
 const LEFTOVERS: [&str; 3] = ["lost+found", "fixtures", "tls"];
@@ -58,6 +61,8 @@ pub struct RestoreSummary {
     pub compacted: i64,
     /// The number of key versions, including deletions.
     pub versions: u64,
+    /// The newest revision before the bump.
+    backup_revision: i64,
 }
 
 impl Restore {
@@ -151,6 +156,7 @@ impl RestoreSummary {
             revision,
             compacted: backup.compacted()?,
             versions,
+            backup_revision: revision,
         })
     }
 }
@@ -181,6 +187,13 @@ fn feature_level_of(backup: &Backup) -> u32 {
 
 fn records(backup: &Backup, summary: RestoreSummary) -> io::Result<impl Iterator<Item = io::Result<Bytes>>> {
     let mut unversioned = backup.unversioned_records()?;
+    if let Some(source) = backup.source(summary.backup_revision)? {
+        let parent = Parent {
+            first_revision: summary.revision,
+            ..source
+        };
+        unversioned.push((keys::parent(), parent.encode_to_vec().into()));
+    }
     let level = feature_level_of(backup);
     if level > FIRST_LEVEL {
         unversioned.push(feature_level::record(level));

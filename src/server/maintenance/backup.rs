@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_proto::error::Error;
+use pontoon_proto::pb::pontoon::client::Parent;
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -82,6 +83,11 @@ impl Backups {
         let started = Instant::now();
         let (source, applied) = self.replica.backup().await.map_err(|_| Error::Stopped)?;
         let origin = Origin {
+            source: Some(Parent {
+                cluster_id: self.replica.identity().cluster_id(),
+                revision: source.revision(),
+                ..Parent::default()
+            }),
             term: applied.map_or(0, |log_id| log_id.leader_id.term),
             index: applied.map_or(0, |log_id| log_id.index),
             members: members::list(&self.replica),

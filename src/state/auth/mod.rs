@@ -35,9 +35,10 @@ use pontoon_proto::pb::pontoon::command::auth_change::Change;
 use pontoon_proto::pb::pontoon::command::{AuthChange, AuthStatus};
 use prost::Message;
 
+use super::feature_level::{self, RECOVERY_LEVEL};
 use super::intervals::{Intervals, interval};
 use super::outcome::ApplyError;
-use crate::mvcc::{Store, Write};
+use crate::mvcc::{Store, Versions, Write};
 pub use crate::storage::keys::MAX_NAME_BYTES;
 use crate::storage::{self, keys};
 
@@ -55,6 +56,9 @@ type ByName<T> = rpds::RedBlackTreeMapSync<String, T>;
 pub struct Auth {
     enabled: bool,
     revision: u64,
+    /// The key revision and the time of the last change, or 0 if they were not recorded.
+    changed_revision: i64,
+    changed_ms: i64,
     users: ByName<User>,
     roles: ByName<Role>,
     /// The merged permissions of each user's roles.
@@ -78,6 +82,7 @@ impl fmt::Debug for Auth {
         f.debug_struct("Auth")
             .field("enabled", &self.enabled)
             .field("revision", &self.revision)
+            .field("changed", &(self.changed_revision, self.changed_ms))
             .field("users", &Vec::from_iter(&self.users))
             .field("roles", &Vec::from_iter(&self.roles))
             .field("merged", &Vec::from_iter(&self.merged))
@@ -91,6 +96,8 @@ impl Default for Auth {
         Auth {
             enabled: false,
             revision: INITIAL_REVISION,
+            changed_revision: 0,
+            changed_ms: 0,
             users: ByName::default(),
             roles: ByName::default(),
             merged: ByName::default(),
@@ -108,6 +115,8 @@ impl Auth {
                 .map_err(|error| storage::Error::Corrupt(format!("the auth status: {error}")))?;
             auth.enabled = status.enabled;
             auth.revision = status.revision;
+            auth.changed_revision = status.changed_revision;
+            auth.changed_ms = status.changed_ms;
         }
         auth.users = decode_all(store.records(keys::users()), |user: &User| &user.name);
         auth.roles = decode_all(store.records(keys::roles()), |role: &Role| &role.name);
@@ -130,10 +139,20 @@ impl Auth {
     /// Returns all users and roles, including the password hashes.
     pub(super) fn export(&self) -> AuthState {
         AuthState {
-            enabled: self.enabled,
-            revision: self.revision,
             users: self.users.values().cloned().collect(),
             roles: self.roles.values().cloned().collect(),
+            ..self.summary()
+        }
+    }
+
+    /// Like [`export`](Self::export), without the users and roles.
+    pub(super) fn summary(&self) -> AuthState {
+        AuthState {
+            enabled: self.enabled,
+            revision: self.revision,
+            changed_revision: self.changed_revision,
+            changed_ms: self.changed_ms,
+            ..AuthState::default()
         }
     }
 
@@ -199,7 +218,13 @@ impl Auth {
     }
 
     /// Changes users or roles, or enables or disables authentication. A rejected change has no effect.
-    pub(super) fn change(&mut self, write: &mut Write<'_>, change: &AuthChange) -> Result<(), ApplyError> {
+    pub(super) fn change(
+        &mut self,
+        write: &mut Write<'_>,
+        change: &AuthChange,
+        time_ms: i64,
+    ) -> Result<(), ApplyError> {
+        let before = (self.revision, self.enabled);
         match change.change.as_ref() {
             Some(Change::Enable(_)) => self.enable(write)?,
             Some(Change::Disable(_)) => self.disable(write),
@@ -216,6 +241,11 @@ impl Auth {
             Some(Change::UserRevokeKey(request)) => self.revoke_key(write, request)?,
             // A change from a newer version. Apply stops the member before reaching this point.
             None => {}
+        }
+        if (self.revision, self.enabled) != before && feature_level::of_write(write) >= RECOVERY_LEVEL {
+            self.changed_revision = write.revision();
+            self.changed_ms = time_ms;
+            self.put_status(write);
         }
         Ok(())
     }
@@ -440,6 +470,8 @@ impl Auth {
         let status = AuthStatus {
             enabled: self.enabled,
             revision: self.revision,
+            changed_revision: self.changed_revision,
+            changed_ms: self.changed_ms,
         };
         write.set_record(keys::auth_status(), Some(status.encode_to_vec().into()));
     }

@@ -53,8 +53,12 @@ impl Runner {
             "history" => Ok(history(&reader, &parse_range(args))),
             "revision_at" => {
                 let found = reader.revision_at(args.word().parse().unwrap()).unwrap();
+                let set_back = match found.clock_set_back_revision {
+                    0 => String::new(),
+                    revision => format!(" clock_set_back={revision}"),
+                };
                 Ok(format!(
-                    "revision_at: {:?} revision={}",
+                    "revision_at: {:?} revision={}{set_back}",
                     found.outcome(),
                     found.revision
                 ))

@@ -27,7 +27,7 @@ async fn three_segments() -> (Cluster, Archive) {
 #[tokio::test]
 async fn damaged_file_is_reported_by_name() {
     let (_cluster, archive) = three_segments().await;
-    for file in archive.files("base").iter().chain(&archive.files("changes")[2..]) {
+    for file in archive.files("base").iter().chain(&archive.files("changes")[1..]) {
         let intact = std::fs::read(file).unwrap();
         let expected = format!("{} is damaged", name(file));
         flip_bit(file, intact.len() as u64 / 2);
@@ -44,7 +44,7 @@ async fn missing_file_is_reported_by_name() {
     let (_cluster, archive) = three_segments().await;
     let aside = archive.dir.join("aside");
     let segments = archive.files("changes");
-    for file in archive.files("base").iter().chain(&segments[1..3]) {
+    for file in archive.files("base").iter().chain(&segments[1..]) {
         std::fs::rename(file, &aside).unwrap();
         assert_reported(&archive, &format!("{} is missing", name(file))).await;
         std::fs::rename(&aside, file).unwrap();
@@ -57,15 +57,58 @@ async fn missing_file_is_reported_by_name() {
 }
 
 #[tokio::test]
+async fn extract_falls_back_to_an_earlier_base() {
+    let (cluster, archive, archiver) = archived_member(&["--base-interval", "1h"]).await;
+    cluster.client(0).put("k", "v").await.unwrap();
+    archiver.terminate().await;
+    let archiver = archive.start(&["--base-interval", "1ms"]);
+    archiver.await_logged("stored a base").await;
+    archiver.terminate().await;
+    let newest_part = &archive.files("base")[2];
+    flip_bit(newest_part, 100);
+    let file = archive.dir.join("then.db");
+    let output = succeeds(archive.command("extract", &[text(&file)])).await;
+    assert!(
+        output.contains(&format!("{} is damaged", name(newest_part))),
+        "{output}"
+    );
+    assert_eq!(pairs_in(&file)[0].value, "v");
+}
+
+#[tokio::test]
+async fn unreadable_file_is_not_reported_as_damage() {
+    let (_cluster, archive) = three_segments().await;
+    let segment = &archive.files("changes")[1];
+    std::fs::remove_file(segment).unwrap();
+    std::fs::create_dir(segment).unwrap();
+    let output = run(archive.command("verify", &["-w", "json"])).await;
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(output.status.code(), Some(6));
+    assert_eq!(report["problems"][0]["kind"], "unreadable");
+}
+
+#[tokio::test]
+async fn extract_replaces_only_a_snapshot() {
+    let (_cluster, archive) = three_segments().await;
+    let file = archive.extract(&[]).await;
+    archive.extract(&["--rev", "2"]).await;
+    std::fs::write(&file, "a key of thirty-two bytes, or so").unwrap();
+    let error = fails(archive.command("extract", &[text(&file)])).await;
+    assert!(error.contains("is not a snapshot"), "{error}");
+    assert_eq!(std::fs::read(&file).unwrap().len(), 32);
+}
+
+#[tokio::test]
 async fn compaction_during_downtime_leaves_a_gap_and_a_new_base() {
     let (cluster, archive) = three_segments().await;
     let mut client = cluster.client(0);
     for value in ["4", "5", "6"] {
         client.put("k", value).await.unwrap();
     }
+    client.put("k", "7").await.unwrap();
     client.compact(7).await.unwrap();
     let _archiver = archive.start(&[]);
-    archive.await_revision(7).await;
+    archive.await_revision(8).await;
     let status = succeeds(archive.command("status", &[])).await;
     assert!(status.contains("gap         revisions 5 to 6"), "{status}");
     for error in [
@@ -75,7 +118,9 @@ async fn compaction_during_downtime_leaves_a_gap_and_a_new_base() {
         assert!(error.contains("gap between revision 4"), "{error}");
     }
     assert_eq!(pairs_in(&archive.extract(&["--rev", "4"]).await)[0].value, "3");
-    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "6");
+    // The new base also serves the revisions before it that were not compacted.
+    assert_eq!(pairs_in(&archive.extract(&["--rev", "7"]).await)[0].value, "6");
+    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "7");
 }
 
 #[tokio::test]

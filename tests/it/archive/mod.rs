@@ -3,8 +3,11 @@
 mod damage;
 mod faults;
 mod follow;
+mod health;
+mod proof;
 mod recovery;
 mod s3;
+mod timelines;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
@@ -114,7 +117,7 @@ impl Archive {
         error
     }
 
-    /// The files in `base` or `changes` of the only cluster in a directory, sorted.
+    /// The files in `base` or `changes` of the only timeline in a directory, sorted.
     fn files(&self, kind: &str) -> Vec<PathBuf> {
         let cluster = std::fs::read_dir(&self.location)
             .unwrap()

@@ -81,10 +81,22 @@ async fn time_resolves_to_the_revision_that_was_current() {
         pairs_in(&archive.extract(&["--at", &time]).await)[0].value,
         "before"
     );
+    // The archiver has stopped, so later times are unknown.
+    let complete = archive.status().await["complete_until"]
+        .as_str()
+        .unwrap()
+        .to_string();
     assert_eq!(
-        pairs_in(&archive.extract(&["--at", "now"]).await)[0].value,
+        pairs_in(&archive.extract(&["--at", &complete]).await)[0].value,
         "after"
     );
+    let error = archive.extract_fails(&["--at", "now"]).await;
+    assert!(
+        error.contains(&format!("complete only up to {complete}")),
+        "{error}"
+    );
+    let error = archive.extract_fails(&["--at", "2099-01-01"]).await;
+    assert!(error.contains("in the future"), "{error}");
     let error = archive.extract_fails(&["--at", "1h"]).await;
     assert!(error.contains("precedes the archive"), "{error}");
 }
@@ -130,7 +142,7 @@ async fn standby_takes_over_after_a_shutdown_that_flushes() {
 }
 
 #[tokio::test]
-async fn old_files_expire_only_when_a_later_base_exists() {
+async fn old_files_expire_only_when_two_later_bases_exist() {
     let (cluster, archive, archiver) = archived_member(&["--keep", "50ms"]).await;
     let mut last = 0;
     for value in ["1", "2", "3"] {
@@ -140,14 +152,22 @@ async fn old_files_expire_only_when_a_later_base_exists() {
     archiver.terminate().await;
     assert_eq!(archive.status().await["periods"][0]["first_revision"], 1);
     let archiver = archive.start(&["--keep", "50ms", "--base-interval", "50ms"]);
+    archiver.await_logged("stored a base").await;
+    cluster.client(0).put("k", "4").await.unwrap();
     archiver.await_logged("deleted expired files").await;
-    assert_eq!(archive.status().await["periods"][0]["first_revision"], last);
-    assert_eq!(
-        (archive.files("base").len(), archive.files("changes").len()),
-        (2, 1)
+    archiver.terminate().await;
+    let manifests = Vec::from_iter(
+        archive
+            .files("base")
+            .into_iter()
+            .filter(|file| name(file).ends_with(".done")),
     );
+    assert_eq!(manifests.len(), 2);
+    for oldest in [&manifests[0], &archive.files("changes")[0]] {
+        assert!(name(oldest).starts_with(&format!("{last:019}")), "{oldest:?}");
+    }
     succeeds(archive.command("verify", &[])).await;
-    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "3");
+    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "4");
 }
 
 #[tokio::test]
@@ -163,7 +183,7 @@ async fn users_are_restored_and_outdated_ones_cause_a_warning() {
     archiver.terminate().await;
     let old = archive.dir.join("old.db");
     let output = succeeds(archive.command("extract", &["--rev", "1", text(&old)])).await;
-    assert!(output.contains("users or roles changed later"), "{output}");
+    assert!(output.contains("users and roles may be older"), "{output}");
 
     destroy(&mut cluster);
     restore(&mut cluster, &archive.extract(&[]).await).await;
@@ -176,22 +196,38 @@ async fn users_are_restored_and_outdated_ones_cause_a_warning() {
 }
 
 #[tokio::test]
-async fn restored_cluster_gets_its_own_directory() {
-    let (mut cluster, archive, archiver) = archived_member(&[]).await;
-    cluster.client(0).put("k", "old").await.unwrap();
+async fn user_deleted_during_an_outage_is_dated_by_its_change() {
+    let (cluster, archive, archiver) = archived_member(&[]).await;
+    wait_for(PATIENCE, "feature level 5", || async {
+        let metrics = http::get(&cluster.members[0].client_url, "/metrics").await.text();
+        metrics.contains("\npontoon_feature_level 5\n").then_some(())
+    })
+    .await;
+    succeeds(archive.pontoon(&["user", "add", "former", "--no-password"])).await;
     archiver.terminate().await;
-    let old = archive.status().await["cluster_id"].as_str().unwrap().to_string();
-    destroy(&mut cluster);
-    restore(&mut cluster, &archive.extract(&["--rev", "1"]).await).await;
-    cluster.await_ready().await;
-    cluster.client(0).put("k", "new").await.unwrap();
-    archive.start(&[]).await_logged("stored a base").await;
-    let error = archive.extract_fails(&["--rev", "2"]).await;
-    assert!(error.contains("--cluster") && error.contains(&old), "{error}");
-    assert_eq!(
-        pairs_in(&archive.extract(&["--rev", "2", "--cluster", &old]).await)[0].value,
-        "old"
-    );
+    let before = cluster.client(0).put("k", "1").await.unwrap();
+    cluster.client(0).put("k", "2").await.unwrap();
+    succeeds(archive.pontoon(&["user", "delete", "former"])).await;
+    let after = cluster.client(0).put("k", "3").await.unwrap();
+    let _archiver = archive.start(&[]);
+    archive
+        .await_revision(cluster.client(0).put("k", "4").await.unwrap())
+        .await;
+    for (revision, has_user) in [(before, true), (after, false)] {
+        let file = archive.dir.join("then.db");
+        let output =
+            succeeds(archive.command("extract", &["--rev", &revision.to_string(), text(&file)])).await;
+        let records = pontoon::internals::Backup::open(&file, false)
+            .unwrap()
+            .unversioned_records()
+            .unwrap();
+        assert_eq!(records.iter().any(|(key, _)| key == "Uformer"), has_user);
+        assert_eq!(
+            output.contains("users or roles changed later"),
+            has_user,
+            "{output}"
+        );
+    }
 }
 
 #[tokio::test]
@@ -240,6 +276,47 @@ async fn format_1_archive_stays_readable() {
         let pairs = pairs_in(&archive.extract(&["--rev", revision]).await);
         let format = |kv: &KeyValue| format!("{}={}", kv.key.escape_ascii(), kv.value.escape_ascii());
         assert_eq!(Vec::from_iter(pairs.iter().map(format)).join(" "), expected);
+    }
+}
+
+/// The fixture is encrypted. Its first cluster wrote `k` = 1, 2 and `discarded`, was rolled back to revision 3,
+/// and wrote 3. The second cluster was restored from that, and wrote 4.
+#[tokio::test]
+async fn format_2_archive_stays_readable() {
+    let cluster = Cluster::prepare(1, &[]).await;
+    let archive = Archive::of(&cluster).with_key('a');
+    crate::storage::fixtures::unpack("archive-2.tar.gz", Path::new(&archive.location));
+    succeeds(archive.command("verify", &[])).await;
+    for (args, expected) in [(&["--rev", "2"][..], "1"), (&["--rev", "4"], "3"), (&[], "4")] {
+        assert_eq!(pairs_in(&archive.extract(args).await)[0].value, expected);
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the previous release"]
+async fn archive_of_the_previous_release_continues() {
+    let cluster = Cluster::start(1).await;
+    let archive = Archive::of(&cluster).with_key('a');
+    let mut command = Command::new(std::env::var("PONTOON_PREVIOUS").expect("PONTOON_PREVIOUS is not set"));
+    command.args(archive.command("run", &["--interval", "50ms"]).get_args());
+    let log = archive.dir.join("previous.log");
+    let previous = Archiver {
+        child: spawn_logged(command.env_clear().envs(archive.env.clone()), &log),
+        log,
+    };
+    previous.await_logged("stored a base").await;
+    let standby = archive.start(&["--base-interval", "100ms"]);
+    standby.await_logged("became a standby").await;
+    write_history(&cluster, &archive).await;
+    previous.terminate().await;
+    let last = cluster.client(0).put("k", "new").await.unwrap();
+    standby.await_logged("stored a base").await;
+    standby.terminate().await;
+    assert_eq!(std::fs::read_dir(&archive.location).unwrap().count(), 1);
+    succeeds(archive.command("verify", &["--compare-cluster"])).await;
+    for revision in 1..=last {
+        let file = archive.extract(&["--rev", &revision.to_string()]).await;
+        assert_eq!(pairs_in(&file), read_at(&cluster, revision).await);
     }
 }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::support::memory::memory_dir;
 use crate::support::process::{Process, free_port};
 use crate::support::programs::require;
-use crate::support::proxy::Proxy;
+use crate::support::proxy::{Link, Proxy};
 
 pub struct Bucket {
     pub proxy: Proxy,
@@ -78,6 +78,19 @@ async fn missing_credentials_fail_without_any_request() {
 }
 
 #[tokio::test]
+#[cfg(feature = "s3")]
+async fn invalid_setting_is_named() {
+    let listener = crate::support::process::free_listener();
+    let mut command = Command::new(BINARY);
+    command
+        .args(["archive", "status", "s3://backups/prod"])
+        .env_clear();
+    command.env("AWS_ENDPOINT_URL", listener.local_addr().unwrap().to_string());
+    let error = fails(command).await;
+    assert!(error.contains("AWS_ENDPOINT_URL is invalid"), "{error}");
+}
+
+#[tokio::test]
 #[ignore = "needs rclone"]
 async fn files_expire_in_a_bucket_and_errors_have_no_secrets() {
     let cluster = Cluster::start(1).await;
@@ -85,11 +98,23 @@ async fn files_expire_in_a_bucket_and_errors_have_no_secrets() {
     let mut archive = bucket.archive(&cluster);
     let archiver = archive.start(&["--keep", "100ms", "--base-interval", "100ms"]);
     archiver.await_logged("stored a base").await;
-    cluster.client(0).put("k", "v").await.unwrap();
-    archiver.await_logged("deleted expired files").await;
+    wait_for(PATIENCE, "files to expire", || async {
+        cluster.client(0).put("k", "v").await.unwrap();
+        archiver.has_logged("deleted expired files").then_some(())
+    })
+    .await;
     archiver.terminate().await;
-    assert_eq!(archive.status().await["bases"], 1);
-    succeeds(archive.command("verify", &[])).await;
+
+    // A reader outlasts an outage.
+    bucket.proxy.set(Link::Cut);
+    let log = archive.dir.join("verify.log");
+    let mut verify = Archiver {
+        child: spawn_logged(&mut archive.command("verify", &[]), &log),
+        log,
+    };
+    verify.await_logged("retrying").await;
+    bucket.proxy.set(Link::Up);
+    assert!(await_exit(&mut verify.child).await.success());
 
     archive
         .env

@@ -248,6 +248,25 @@ async fn times_resolve_to_a_revision_in_the_local_time_zone() {
 }
 
 #[tokio::test]
+async fn mistyped_time_reverts_nothing() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    cli.ok("put k v");
+    assert_has(&cli.fails("revert k --at 15M --yes"), "the unit M is ambiguous");
+    assert_has(
+        &cli.fails("revert k --at 15months --yes"),
+        "before the first write",
+    );
+    let mut command = cli.command("revert k --at 00:00 --yes");
+    let output = command.env("TZ", "Europe/Berlinn").output().unwrap();
+    assert_has(
+        &String::from_utf8_lossy(&output.stderr),
+        "is not a known time zone",
+    );
+    assert_eq!(cli.ok("get k").out, "k\nv\n");
+}
+
+#[tokio::test]
 async fn compacted_time_points_to_the_archive() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);

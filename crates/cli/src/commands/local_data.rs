@@ -4,6 +4,7 @@
 //! implements [`LocalData`] and passes it to [`Command::run`](super::Command::run).
 
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
@@ -45,6 +46,8 @@ impl KeyRange {
 pub struct BackupPairs {
     /// The revision of the backup.
     pub revision: i64,
+    /// The cluster that the backup was taken from, if it records that.
+    pub cluster_id: Option<u64>,
     /// The pairs in key order, with their values and leases.
     pub pairs: Box<dyn Iterator<Item = Result<KeyValue, CommandError>>>,
 }
@@ -68,14 +71,33 @@ pub struct ArchiveOptions {
     // The global option `--key` has the ID `key_file`.
     #[arg(id = "archive_key_file", long = "key-file", value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Cluster ID in hexadecimal; required if the archive holds several clusters
-    #[arg(id = "archive_cluster", long = "cluster", value_name = "ID", value_parser = parse_cluster_id)]
-    pub cluster: Option<u64>,
+    /// Cluster ID in hexadecimal, or ID.N for one of its timelines [default: the newest timeline]
+    #[arg(id = "archive_cluster", long = "cluster", value_name = "ID")]
+    pub cluster: Option<ClusterSelector>,
     /// S3: get credentials from the metadata service of this instance or container
     #[arg(long)]
     pub instance_credentials: bool,
 }
 
-fn parse_cluster_id(text: &str) -> Result<u64, String> {
-    u64::from_str_radix(text, 16).map_err(|error| format!("{error}; expected a hexadecimal cluster ID"))
+/// A cluster in an archive, and optionally one of its timelines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterSelector {
+    pub id: u64,
+    pub timeline: Option<u32>,
+}
+
+impl FromStr for ClusterSelector {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ClusterSelector, &'static str> {
+        const EXPECTED: &str =
+            "expected a hexadecimal cluster ID, optionally followed by a timeline such as .2";
+        let (id, timeline) = text
+            .split_once('.')
+            .map_or((text, None), |(id, number)| (id, Some(number)));
+        Ok(ClusterSelector {
+            id: u64::from_str_radix(id, 16).map_err(|_| EXPECTED)?,
+            timeline: timeline.map(str::parse).transpose().map_err(|_| EXPECTED)?,
+        })
+    }
 }

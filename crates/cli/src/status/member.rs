@@ -60,9 +60,36 @@ pub struct MemberStatus {
     /// The damage that was repaired when this run started.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repair: Option<String>,
+    /// The archives whose archivers have reported to this member.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub archives: Vec<ArchiveStatus>,
     /// Machine resources and settings.
     #[serde(flatten)]
     pub resources: Resources,
+}
+
+/// The latest report of an archiver. Times are milliseconds since the Unix epoch, or 0.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ArchiveStatus {
+    /// A directory, or `s3://BUCKET/PREFIX`. Empty for an archiver of 0.2.0.
+    pub location: String,
+    /// The time since the report.
+    pub age_ms: u64,
+    /// The newest restorable revision.
+    pub revision: i64,
+    /// The time up to which the archive is complete and restorable.
+    pub complete_ms: i64,
+    /// The time of the newest intact base.
+    pub base_ms: i64,
+    /// Operations that have failed since the archiver started.
+    pub failures: u64,
+    /// Ranges of revisions that cannot be restored.
+    pub gaps: u64,
+    /// Files that are known to be damaged.
+    pub damaged_files: u64,
+    /// The archiver's `--interval`.
+    pub interval_ms: i64,
 }
 
 /// A problem of a member, with its description.

@@ -86,13 +86,10 @@ async fn read_cluster(
     };
     // If `--since` precedes the compacted revision, only the stamps show which retained versions are newer.
     let min_time = args.since.filter(|_| min_revision == 0);
-    let is_recent = |change: &Change| {
-        min_time.is_none_or(|time| {
-            change
-                .stamp
-                .as_ref()
-                .is_some_and(|stamp| stamp.time_ms >= time.millis)
-        })
+    let is_recent = |change: &Change, compacted: i64| {
+        let stamped = change.stamp.as_ref().map(|stamp| stamp.time_ms);
+        let is_after_compaction = change.kv.as_ref().is_some_and(|kv| kv.mod_revision > compacted);
+        is_after_compaction || min_time.is_none_or(|time| stamped >= Some(time.millis))
     };
     let mut history = ListHistoryResponse::default();
     loop {
@@ -103,6 +100,7 @@ async fn read_cluster(
             .map_err(service_error)?;
         history.header = history.header.or(page.header);
         history.compact_revision = page.compact_revision;
+        let is_recent = |change: &Change| is_recent(change, history.compact_revision);
         let has_next_page = page.more && page.changes.iter().all(is_recent);
         request.limit -= page.changes.len() as i64;
         history.changes.extend(page.changes.into_iter().filter(is_recent));

@@ -19,6 +19,8 @@ const PAGE_BYTES: usize = 8 << 20;
 /// A cursor over the pairs of a range at one revision.
 pub struct Pairs<'a> {
     revision: i64,
+    /// The cluster that the pairs are from, if that is known.
+    cluster_id: Option<u64>,
     page: VecDeque<KeyValue>,
     source: Source<'a>,
 }
@@ -42,6 +44,7 @@ impl<'a> Pairs<'a> {
         };
         let mut pairs = Pairs {
             revision,
+            cluster_id: None,
             page: VecDeque::new(),
             source: Source::Cluster(client, request),
         };
@@ -52,6 +55,7 @@ impl<'a> Pairs<'a> {
     pub fn of_backup(backup: BackupPairs) -> Pairs<'a> {
         Pairs {
             revision: backup.revision,
+            cluster_id: backup.cluster_id,
             page: VecDeque::new(),
             source: Source::Backup(backup),
         }
@@ -59,6 +63,10 @@ impl<'a> Pairs<'a> {
 
     pub fn revision(&self) -> i64 {
         self.revision
+    }
+
+    pub fn cluster_id(&self) -> Option<u64> {
+        self.cluster_id
     }
 
     /// Returns the next pair without consuming it.
@@ -89,6 +97,7 @@ impl<'a> Pairs<'a> {
             Source::Cluster(client, request) => {
                 let response = client.range(request.clone()).await;
                 let response = response.map_err(|error| read_error(error, request.revision))?;
+                self.cluster_id = response.header.map(|header| header.cluster_id);
                 if self.revision == 0 {
                     self.revision = response.header.map_or(0, |header| header.revision);
                 }

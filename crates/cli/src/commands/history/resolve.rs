@@ -17,16 +17,33 @@ const CLOCK_SKEW_MS: i64 = 5_000;
 
 /// Returns the revision that was current at `time`.
 pub async fn revision_at(context: &Context, time: Time) -> Result<i64, CommandError> {
+    report(time, &look_up(context, time).await?)
+}
+
+/// Like [`revision_at`], but rejects a time that is probably a mistake or that has two meanings.
+pub(super) async fn revision_to_restore(context: &Context, time: Time) -> Result<i64, CommandError> {
     let found = look_up(context, time).await?;
+    match report(time, &found)? {
+        1 => Err(CommandError::bad_arguments(format!(
+            "{time} is before the first write, so every key would be deleted; use --rev 1 if you intend that"
+        ))),
+        _ if found.clock_set_back_revision != 0 => Err(CommandError::other(format!(
+            "{time} is ambiguous; find the revision with `pontoon history KEY`, and use --rev"
+        ))),
+        revision => Ok(revision),
+    }
+}
+
+fn report(time: Time, found: &RevisionAtResponse) -> Result<i64, CommandError> {
     let revision = found.revision;
     match found.outcome() {
         Outcome::Found => {
-            output::error_line(format!("{time} is {}", describe(&found)));
+            output::error_line(format!("{time} is {}", describe(found)));
             Ok(revision)
         }
         Outcome::Compacted => Err(CommandError::other(format!(
             "{time} is before the retained history, which is compacted up to {}; {USE_THE_ARCHIVE}",
-            describe(&found)
+            describe(found)
         ))),
         Outcome::NotRecorded => Err(CommandError::other(format!(
             "no time is recorded for revision {revision} or earlier, so {time} cannot be resolved; use \
@@ -68,6 +85,12 @@ async fn look_up(context: &Context, time: Time) -> Result<RevisionAtResponse, Co
     let request = RevisionAtRequest { time_ms: time.millis };
     let found = context.client.revision_at(request).await.map_err(service_error)?;
     check_successor(&found, Time::now())?;
+    if let revision @ 1.. = found.clock_set_back_revision {
+        output::error_line(format!(
+            "warning: the leader's clock went backwards at revision {revision}, so that time occurred more \
+             than once; this is its first occurrence"
+        ));
+    }
     Ok(found)
 }
 

@@ -8,8 +8,8 @@ use pontoon_proto::pb::etcdserverpb::StatusResponse;
 
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
-use super::health;
 use super::machine::SYNC_FAILS_ABOVE;
+use super::{archives, health};
 use crate::status::cluster::MemberSnapshot;
 
 /// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
@@ -32,6 +32,7 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     findings.extend(availability.iter().filter_map(|check| check(cluster)));
     findings.extend(health::problems(cluster));
     findings.extend(others.iter().filter_map(|check| check(cluster)));
+    findings.extend(archives::check(cluster));
     findings
 }
 

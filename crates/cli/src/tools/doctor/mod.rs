@@ -5,7 +5,8 @@
 //! temporary file in `--data-dir`. Each check gives a [`finding`]: ok, warn (degraded) or fail (not working).
 //! A check without data is left out rather than guessed.
 
-pub mod checks;
+pub mod archives;
+mod checks;
 pub mod cluster_view;
 pub mod finding;
 pub mod health;

@@ -73,13 +73,18 @@ pub async fn run(
 ) -> Result<ExitCode, CommandError> {
     Record::check_format(context)?;
     let target = match (args.at, &args.from) {
-        (Some(time), _) => Target::Revision(resolve::revision_at(context, time).await?),
+        (Some(time), _) => Target::Revision(resolve::revision_to_restore(context, time).await?),
         (_, Some(file)) => Target::Backup(file.clone()),
         _ => Target::Revision(args.rev.expect("clap requires --at, --rev or --from")),
     };
     let range = args.keys.range();
     let plan_at = |now| Plan::new(&context.client, local_data, &range, &target, now, args.keep_after);
     let mut plan = plan_at(0).await?;
+    if let Some((then, now)) = plan.differing_clusters() {
+        output::error_line(format!(
+            "warning: the backup is from cluster {then:016x}, but the endpoints belong to cluster {now:016x}"
+        ));
+    }
     let revisions = plan.revisions();
     let commands = CommandLines::new(global, &args.keys, &target, revisions.keep_after);
 

@@ -100,6 +100,14 @@ impl<'a> Plan<'a> {
         })
     }
 
+    /// The IDs of the target's cluster and of the live one, if they differ.
+    pub fn differing_clusters(&self) -> Option<(u64, u64)> {
+        let Differences { then, now } = &self.differences;
+        then.cluster_id()
+            .zip(now.cluster_id())
+            .filter(|(then, now)| then != now)
+    }
+
     pub fn revisions(&self) -> Revisions {
         let now = self.differences.now.revision();
         Revisions {

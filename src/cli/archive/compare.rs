@@ -1,0 +1,129 @@
+//! `archive verify --compare-cluster`: extracts the newest restorable revision, and reads the same revision
+//! from each endpoint.
+
+use anyhow::{Context as _, Result};
+use pontoon_cli::commands::ClusterSelector;
+use pontoon_cli::terminal::context::Context;
+use pontoon_cli::terminal::time::Time;
+use pontoon_client::Client;
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
+
+use super::read;
+use crate::archive::Archive;
+use crate::archive::coverage::Coverage;
+use crate::archive::location::Location;
+use crate::archive::read::verify::{Kind, Problem};
+use crate::archive::read::{Digests, Request, Target, digest_of, live_keys};
+use crate::archive::run::cluster::{Cluster, Endpoints};
+use crate::archive::run::is_error;
+use crate::backup::Backup;
+
+/// A range request limits keys, not bytes. So pages start small, and grow while their values are small.
+const FIRST_PAGE_KEYS: i64 = 16;
+const MAX_PAGE_KEYS: i64 = 10_000;
+const PAGE_BYTES: usize = 4 << 20;
+
+/// Returns a note or a problem for each endpoint.
+pub async fn run(
+    context: &Context,
+    archive: &Archive,
+    location: &Location,
+    selector: Option<ClusterSelector>,
+) -> Vec<Result<String, Problem>> {
+    let problem = |kind, text| Problem {
+        kind,
+        text,
+        revision: i64::MAX,
+    };
+    let id = match Endpoints(context.client.clone()).header().await {
+        Ok(header) => header.cluster_id,
+        Err(error) => {
+            return vec![Err(problem(
+                Kind::Unreadable,
+                format!("cannot reach the cluster: {error:#}"),
+            ))];
+        }
+    };
+    let selector = selector.unwrap_or(ClusterSelector { id, timeline: None });
+    let (revision, keys) = match newest_keys(archive, location, selector) {
+        Ok(newest) => newest,
+        Err(error) => {
+            let text = format!("cannot compare cluster {id:016x} with the archive: {error:#}");
+            return vec![Err(problem(Kind::Inconsistent, text))];
+        }
+    };
+    let mut results = Vec::new();
+    for endpoint in context.client.endpoints() {
+        let compared = async { differing_keys(&context.client.of(endpoint)?, revision, &keys).await };
+        results.push(match compared.await {
+            Ok((0, _)) => Ok(format!("{endpoint} has the same {} keys at revision {revision}", keys.len())),
+            Ok((count, example)) => Err(problem(
+                Kind::Inconsistent,
+                format!("{endpoint} differs from the archive in {count} keys at revision {revision}, such as {example}"),
+            )),
+            Err(error) if is_error(&error, Error::FutureRevision) => Err(problem(
+                Kind::Inconsistent,
+                format!("{endpoint} has not reached the archive's revision {revision}, so it was rolled back"),
+            )),
+            Err(error) => Err(problem(Kind::Unreadable, format!("cannot read revision {revision} from {endpoint}: {error:#}"))),
+        });
+    }
+    results
+}
+
+fn newest_keys(archive: &Archive, location: &Location, selector: ClusterSelector) -> Result<(i64, Digests)> {
+    let timeline = location.select(Some(selector), "--cluster")?;
+    let newest = Coverage::of(timeline)
+        .periods()
+        .pop()
+        .context("nothing is restorable")?;
+    let request = Request {
+        target: Target::Revision(newest.last),
+        cluster: Some(selector),
+        cluster_flag: "--cluster",
+        restore_at: "",
+        now_ms: Time::now().millis,
+    };
+    let keys = read(archive, location, &std::env::temp_dir(), |reader| {
+        live_keys(&Backup::from_file(reader.extract(&request)?.database, true)?)
+    });
+    Ok((newest.last, keys.map_err(|error| anyhow::anyhow!(error.message))?))
+}
+
+/// Returns the number of keys that differ or that only one side has, and one of them.
+async fn differing_keys(member: &Client, revision: i64, archived: &Digests) -> Result<(usize, String)> {
+    let mut request = RangeRequest {
+        key: "\0".into(),
+        range_end: "\0".into(),
+        revision,
+        limit: FIRST_PAGE_KEYS,
+        ..RangeRequest::default()
+    };
+    let mut unseen = archived.clone();
+    let mut count = 0;
+    let mut example = None;
+    loop {
+        let page = member.range(request.clone()).await?;
+        for kv in page
+            .kvs
+            .iter()
+            .filter(|kv| unseen.remove(&kv.key[..]) != Some(digest_of(kv)))
+        {
+            count += 1;
+            example.get_or_insert_with(|| kv.key.to_vec());
+        }
+        let Some(last) = page.kvs.last().filter(|_| page.more) else {
+            break;
+        };
+        let largest = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).max();
+        let fitting = (PAGE_BYTES / largest.unwrap_or(0).max(1)) as i64;
+        request.limit = fitting.min(4 * request.limit).clamp(1, MAX_PAGE_KEYS);
+        request.key = [&last.key[..], b"\0"].concat().into();
+    }
+    let example = example.or(unseen.keys().min().map(|key| key.to_vec()));
+    Ok((
+        count + unseen.len(),
+        format!("\"{}\"", example.unwrap_or_default().escape_ascii()),
+    ))
+}

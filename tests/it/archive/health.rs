@@ -1,0 +1,87 @@
+//! The archiver notices lost and damaged files, and `status`, the metrics and `doctor` report its state.
+
+use super::*;
+use crate::support::files::flip_bit;
+use crate::support::http;
+
+async fn await_metric(cluster: &Cluster, line: &str) {
+    wait_for(PATIENCE, line, || async {
+        let metrics = http::get(&cluster.members[0].client_url, "/metrics").await.text();
+        metrics.contains(&format!("\n{line}\n")).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn damaged_base_is_found_and_replaced() {
+    let (cluster, archive, archiver) = archived_member(&[]).await;
+    let revision = cluster.client(0).put("k", "v").await.unwrap();
+    archive.await_revision(revision).await;
+    flip_bit(&archive.files("base")[0], 100);
+    let location = &archive.location;
+    await_metric(
+        &cluster,
+        &format!("pontoon_archive_damaged_files{{location=\"{location}\"}} 1"),
+    )
+    .await;
+    wait_for(PATIENCE, "a new base", || async {
+        let status = archive.status().await;
+        (status["damaged"].as_array()?.len() == 1 && status["bases"] == 1).then_some(())
+    })
+    .await;
+    assert!(archiver.has_logged("found a damaged file"));
+    succeeds(archive.command("status", &[])).await;
+    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "v");
+    let doctor = String::from_utf8(run(archive.pontoon(&["doctor"])).await.stdout).unwrap();
+    assert!(
+        doctor.contains(&format!("warn  archive   {location}")),
+        "{doctor}"
+    );
+}
+
+#[tokio::test]
+async fn vanished_directory_is_reported_and_not_created_again() {
+    let (cluster, archive, archiver) = archived_member(&[]).await;
+    let revision = cluster.client(0).put("k", "v").await.unwrap();
+    let current = format!("pontoon_archived_revision {revision}");
+    await_metric(&cluster, &current).await;
+    std::fs::rename(&archive.location, archive.dir.join("unmounted")).unwrap();
+    await_metric(&cluster, "pontoon_archived_revision 1").await;
+    archiver.await_logged("has vanished").await;
+
+    // An empty directory is a new archive.
+    std::fs::create_dir(&archive.location).unwrap();
+    await_metric(&cluster, &current).await;
+    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "v");
+}
+
+#[tokio::test]
+async fn idle_archive_stays_complete_while_its_archiver_runs() {
+    let (cluster, archive, _archiver) = archived_member(&[]).await;
+    archive
+        .await_revision(cluster.client(0).put("k", "v").await.unwrap())
+        .await;
+    let time = jiff::Timestamp::now();
+    wait_for(PATIENCE, "the mark to pass the time", || async {
+        let complete: jiff::Timestamp = archive.status().await["complete_until"].as_str()?.parse().ok()?;
+        (complete > time).then_some(())
+    })
+    .await;
+    assert_eq!(
+        pairs_in(&archive.extract(&["--at", &time.to_string()]).await)[0].value,
+        "v"
+    );
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn status_fails_once_the_archiver_has_stopped() {
+    let (_cluster, archive, archiver) = archived_member(&[]).await;
+    succeeds(archive.command("status", &[])).await;
+    drop(archiver);
+    let error = wait_for(PATIENCE, "the status to fail", || async {
+        let output = run(archive.command("status", &[])).await;
+        (output.status.code() == Some(1)).then_some(output.stderr)
+    });
+    assert!(String::from_utf8_lossy(&error.await).contains("is complete only up to"));
+}
