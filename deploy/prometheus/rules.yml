@@ -174,6 +174,46 @@ groups:
           summary: "The archive is more than a minute behind the cluster"
           description: "Newer writes cannot be restored, and a compaction will leave a gap. Check the archiver's log and `pontoon archive status`."
 
+      # A restarted member forgets the location, so the maximum covers a week.
+      - alert: PontoonArchiveIncomplete
+        expr: >-
+          time() - max by (job, location) (max_over_time(pontoon_archive_complete_timestamp_seconds{job=~"pontoon.*"}[7d])) > 120
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive {{ $labels.location }} is not current"
+          description: "Its archiver has stopped, cannot upload, or has no intact base. Check the archiver's log and `pontoon archive status`."
+
+      - alert: PontoonArchiveBaseOld
+        expr: >-
+          min by (job, location) (pontoon_archive_base_age_seconds{job=~"pontoon.*"}) > 2 * 86400
+          and on (job) max by (job) (changes(etcd_debugging_mvcc_current_revision{job=~"pontoon.*"}[1d])) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest base of the archive {{ $labels.location }} is more than two days old"
+          description: "A restore gets slower, and no files expire. Check the archiver's log for failed bases."
+
+      - alert: PontoonArchiveFailing
+        expr: max by (job, location) (increase(pontoon_archive_failures_total{job=~"pontoon.*"}[10m])) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Operations on the archive {{ $labels.location }} keep failing"
+          description: "The archiver's log names the operation and the cause."
+
+      # A gap stays until it expires, so only a new one alerts.
+      - alert: PontoonArchiveDamaged
+        expr: >-
+          max by (job, location) (pontoon_archive_damaged_files{job=~"pontoon.*"}) > 0
+          or max by (job, location) (pontoon_archive_gaps{job=~"pontoon.*"})
+          > min by (job, location) (min_over_time(pontoon_archive_gaps{job=~"pontoon.*"}[1d]))
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive {{ $labels.location }} has a damaged file or a new gap"
+          description: "Some revisions may not be restorable. `pontoon archive verify` lists them."
+
       - alert: PontoonWatchersBehind
         expr: etcd_debugging_mvcc_slow_watcher_total{job=~"pontoon.*"} > 0
         for: 15m

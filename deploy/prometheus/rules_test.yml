@@ -167,6 +167,28 @@ tests:
       - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 11m, exp_samples: [{labels: '{}', value: 1}]}
       - {expr: 'count(ALERTS{alertname="PontoonArchiveLag", alertstate="firing"})', eval_time: 19m, exp_samples: [{labels: '{}', value: 1}]}
 
+  - name: a current archive does not hide one that has stopped, is failing, or has a new gap
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_mvcc_current_revision{job="pontoon", instance="n1"}', values: '100+10x80'}
+      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="good"}', values: '0+60x80'}
+      - {series: 'pontoon_archive_base_age_seconds{job="pontoon", instance="n1", location="good"}', values: '0+60x80'}
+      - {series: 'pontoon_archive_failures_total{job="pontoon", instance="n1", location="good"}', values: '0x50 3x29'}
+      - {series: 'pontoon_archive_gaps{job="pontoon", instance="n1", location="good"}', values: '1x80'}
+      - {series: 'pontoon_archive_damaged_files{job="pontoon", instance="n1", location="good"}', values: '0x80'}
+      - {series: 'pontoon_archive_complete_timestamp_seconds{job="pontoon", instance="n1", location="bad"}', values: '0+60x10'}
+      - {series: 'pontoon_archive_base_age_seconds{job="pontoon", instance="n1", location="bad"}', values: '180000+60x80'}
+      - {series: 'pontoon_archive_failures_total{job="pontoon", instance="n1", location="bad"}', values: '0+1x80'}
+      - {series: 'pontoon_archive_gaps{job="pontoon", instance="n1", location="bad"}', values: '0x20 1x59'}
+    promql_expr_test:
+      - expr: count by (alertname, location) (ALERTS{alertstate="firing", alertname=~"PontoonArchive.*"})
+        eval_time: 75m
+        exp_samples:
+          - {labels: '{alertname="PontoonArchiveIncomplete", location="bad"}', value: 1}
+          - {labels: '{alertname="PontoonArchiveBaseOld", location="bad"}', value: 1}
+          - {labels: '{alertname="PontoonArchiveFailing", location="bad"}', value: 1}
+          - {labels: '{alertname="PontoonArchiveDamaged", location="bad"}', value: 1}
+
   - name: everything that can go wrong inside a member does
     interval: 15s
     input_series:

@@ -71,6 +71,7 @@ restore:
   location: s3://backups/old
   at: "2026-12-20T09:14:00Z"
   cluster: cdf818194e3a8c32
+  discard: 8e9e05c52164694d
   s3: {region: eu-west-2, endpoint: "http://127.0.0.1:9001", credentialsSecret: restore-s3, instanceCredentials: true}
   keySecret: {name: restore-key, key: previous}
 recover: orders-1/cdf818194e3a8c32

@@ -137,8 +137,10 @@ restore:
   location: ""
   # An RFC 3339 time. The default is the newest archived revision.
   at: ""
-  # The cluster's ID in hexadecimal, if the archive holds several clusters.
+  # The cluster's ID in hexadecimal, if the archive holds unrelated clusters.
   cluster: ""
+  # Confirms `at` or `cluster` if the store was already restored: the ID of the cluster whose writes are discarded.
+  discard: ""
   s3:
     region: ""
     endpoint: ""

@@ -93,6 +93,9 @@ containers:
       {{- with $restore.cluster }}
       - --restore-cluster={{ . }}
       {{- end }}
+      {{- with $restore.discard }}
+      - --restore-discard={{ . }}
+      {{- end }}
       {{- if $restore.keySecret.name }}
       - --restore-key-file=/etc/pontoon/restore-key/key
       {{- end }}

@@ -37,7 +37,7 @@
 {{- end }}
 
 {{- with .Values.restore }}
-{{- if and (or .at .cluster .keySecret.name .s3.credentialsSecret) (not .location) }}
+{{- if and (or .at .cluster .discard .keySecret.name .s3.credentialsSecret) (not .location) }}
 {{- fail "the restore has no location, so the store would start empty: set restore.location" }}
 {{- end }}
 {{- end }}
