@@ -177,11 +177,12 @@ def entry(name: str, kind: bytes, mode: int, owner: int = 0, link: str = "") -> 
 
 
 def image_layer(binary: Path) -> bytes:
-    """Returns the image layer: the binary, its etcd and etcdctl links, and the data directory."""
+    """Returns the image layer: the binary, its etcd and etcdctl links, /tmp and the data directory."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
         for directory in ["etc", "usr", "usr/local", "usr/local/bin", "var", "var/lib"]:
             tar.addfile(entry(directory, tarfile.DIRTYPE, 0o755))
+        tar.addfile(entry("tmp", tarfile.DIRTYPE, 0o1777))
         tar.addfile(entry("var/lib/pontoon", tarfile.DIRTYPE, 0o700, NOBODY))
         users = f"nobody:x:{NOBODY}:{NOBODY}:nobody:/:/sbin/nologin\n".encode()
         passwd = entry("etc/passwd", tarfile.REGTYPE, 0o644)
