@@ -12,8 +12,8 @@ use jiff::fmt::temporal::Pieces;
 use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 
 const EXPECTED: &str = "expected a duration ago such as 15m, a time such as 09:14, \"yesterday 23:50\" or \
-                        \"2026-12-19 09:14\" with an optional Z, UTC or +01:00, or Unix seconds such as \
-                        @1798243260";
+                        \"2026-12-19 09:14\" with an optional Z, UTC or +01:00, RFC 3339, or Unix seconds \
+                        such as @1798243260";
 
 /// A point in time, as the value of an option such as `--at`. It is displayed by [`format_time`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
