@@ -165,12 +165,12 @@ async fn kv_endpoint_reads_and_writes_without_json() {
     assert_eq!(summary(&get(url, "/kv/col?prefix").await), (200, lines));
     assert_eq!(
         summary(&get(url, "/kv/?prefix&keys").await).1,
-        "/a b\0\ncolour\ncolours\n"
+        "/a b\\x00\ncolour\ncolours\n"
     );
     let cut = get(url, "/kv/?prefix&keys&limit=1").await;
     assert_eq!(
         (cut.text().as_str(), cut.header("pontoon-more")),
-        ("/a b\0\n", Some("true"))
+        ("/a b\\x00\n", Some("true"))
     );
 
     assert_eq!(
