@@ -3,6 +3,7 @@
 //! Its manifest is written only once the base is known to be good: the member that sent it has the same history
 //! as the segments, and all parts have been read back. A failed attempt deletes its parts.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -183,7 +184,9 @@ async fn find_anchor(
     let mut progress = session.progress();
     let has_arrived = progress.wait_for(|progress| {
         let tip = progress.end.map(|end| end.tip);
-        tip.is_some_and(|tip| tip.last >= witness.0 && tip.auth >= witness.1)
+        let has_arrived = tip.is_some_and(|tip| tip.last >= witness.0 && tip.auth >= witness.1);
+        session.is_cut_wanted.store(!has_arrived, Ordering::Relaxed);
+        has_arrived
     });
     let end = has_arrived.await?.end.context("no segment is stored")?;
     let mut recent = Timeline::empty(session.timeline);

@@ -139,7 +139,8 @@ impl<'a> Follower<'a> {
                 return Ok(());
             }
             let is_large = !self.builder.is_empty() && self.builder.uncompressed_bytes() >= SEGMENT_BYTES;
-            if (is_current && std::mem::take(&mut is_behind)) || is_large {
+            let is_wanted = || self.session.is_cut_wanted.swap(false, Ordering::Relaxed);
+            if (is_current && (std::mem::take(&mut is_behind) || is_wanted())) || is_large {
                 self.cut().await?;
             }
             let mut waiting_since = Instant::now();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
@@ -32,6 +32,8 @@ pub struct Session {
     pub number: u64,
     /// Selects the member that is followed.
     pub member: AtomicUsize,
+    /// Set by a base that waits for the segments to reach it, which ends the interval early.
+    pub is_cut_wanted: AtomicBool,
     /// Ends the session, so that this archiver or another takes over again.
     pub give_up: CancellationToken,
     progress: watch::Sender<Progress>,
@@ -131,6 +133,7 @@ pub async fn run(archiver: &Archiver, takeover: Takeover) -> Result<()> {
         timeline: start.timeline,
         number: start.session,
         member: AtomicUsize::new(0),
+        is_cut_wanted: AtomicBool::new(false),
         give_up: CancellationToken::new(),
         progress: watch::Sender::new(Progress {
             end: start.end,

@@ -320,6 +320,15 @@ async fn archive_of_the_previous_release_continues() {
     }
 }
 
+#[tokio::test]
+async fn base_does_not_wait_for_the_interval() {
+    let (cluster, archive, _archiver) =
+        archived_member(&["--interval", "1h", "--base-interval", "1ms"]).await;
+    archive
+        .await_revision(cluster.client(0).put("k", "v").await.unwrap())
+        .await;
+}
+
 /// The alarm forbids lease grants, so the archiver cannot take its lock.
 #[tokio::test]
 async fn archiver_starts_during_a_nospace_alarm() {
