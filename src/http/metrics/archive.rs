@@ -24,14 +24,14 @@ pub fn write(page: &mut MetricsText, archives: &[ArchiveStatus], now_ms: i64) {
     family(
         "gauge",
         "pontoon_archive_complete_timestamp_seconds",
-        "Unix time up to which the archive is complete and restorable, or 0.",
+        "Unix time up to which the archive is complete and restorable, or 0, by location.",
         &|archive| Some(archive.complete_ms as f64 / 1000.0),
     );
     let if_recent = |archive: &ArchiveStatus, value: f64| (archive.age_ms < MAX_AGE_MS).then_some(value);
     family(
         "gauge",
         "pontoon_archive_base_age_seconds",
-        "Age of the archive's newest intact base.",
+        "Age of the archive's newest intact base, by location.",
         &|archive| {
             let age_ms = now_ms.saturating_sub(archive.base_ms).max(0);
             if_recent(archive, age_ms as f64 / 1000.0).filter(|_| archive.base_ms != 0)
@@ -40,19 +40,19 @@ pub fn write(page: &mut MetricsText, archives: &[ArchiveStatus], now_ms: i64) {
     family(
         "counter",
         "pontoon_archive_failures_total",
-        "Operations of the active archiver that failed.",
+        "Operations of the active archiver that failed, by location.",
         &|archive| if_recent(archive, archive.failures as f64),
     );
     family(
         "gauge",
         "pontoon_archive_gaps",
-        "Ranges of revisions that cannot be restored from the archive.",
+        "Ranges of revisions that cannot be restored from the archive, by location.",
         &|archive| if_recent(archive, archive.gaps as f64),
     );
     family(
         "gauge",
         "pontoon_archive_damaged_files",
-        "Files of the archive that are known to be damaged.",
+        "Files of the archive that are known to be damaged, by location.",
         &|archive| if_recent(archive, archive.damaged_files as f64),
     );
 }
