@@ -37,6 +37,11 @@ impl Damage {
     }
 }
 
+/// The context of an error from reading this file.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read {0}")]
+pub struct Unreadable(pub String);
+
 /// An archive's storage and key. Cheap to clone.
 #[derive(Clone)]
 pub struct Archive {
@@ -140,7 +145,7 @@ impl Archive {
     /// Returns a file whose checksum is correct, without decrypting or authenticating it.
     pub(super) async fn download(&self, path: &str) -> Result<envelope::Checked> {
         let file = self.retry(|| self.storage.get(path)).await;
-        let file = file.with_context(|| format!("cannot read {path}"))?;
+        let file = file.with_context(|| Unreadable(path.to_string()))?;
         let file = file.ok_or_else(|| Damage::Missing(path.to_string()))?;
         threads::block_in_place(|| envelope::check(path, file))
     }

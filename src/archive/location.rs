@@ -12,10 +12,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Result, bail, ensure};
-use pontoon_cli::commands::ClusterSelector;
 
 use super::coverage::Coverage;
-use super::names::{ClusterId, TimelineId};
+use super::names::{ClusterId, Selector, TimelineId};
 use super::records::{Cause, Origin};
 use super::timeline::Timeline;
 use super::{Archive, format_time};
@@ -103,13 +102,9 @@ impl Location {
     }
 
     /// The timelines that `--cluster` selects, or all of them. Fails if there are none.
-    pub fn matching(&self, selector: Option<ClusterSelector>) -> Result<Vec<&Timeline>> {
+    pub fn matching(&self, selector: Option<Selector>) -> Result<Vec<&Timeline>> {
         ensure!(!self.timelines.is_empty(), "no archive found: check the location");
-        let matches = |timeline: &&Timeline| {
-            selector.is_none_or(|ClusterSelector { id, timeline: number }| {
-                timeline.id.cluster.0 == id && number.is_none_or(|number| timeline.id.number == number)
-            })
-        };
+        let matches = |timeline: &&Timeline| selector.is_none_or(|selector| selector.matches(timeline.id));
         let matching: Vec<&Timeline> = self.timelines.iter().filter(matches).collect();
         let all = || describe(self.timelines.iter());
         ensure!(
@@ -121,7 +116,7 @@ impl Location {
     }
 
     /// The newest timeline of the selected cluster, or of the only store. `flag` is the option that selects.
-    pub fn select(&self, selector: Option<ClusterSelector>, flag: &str) -> Result<&Timeline> {
+    pub fn select(&self, selector: Option<Selector>, flag: &str) -> Result<&Timeline> {
         let matching = self.matching(selector)?;
         let newest = *matching.last().expect("a timeline matches");
         let is_in_use = |other: &&Timeline| {

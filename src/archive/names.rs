@@ -36,6 +36,24 @@ pub struct TimelineId {
     pub number: u32,
 }
 
+/// A cluster, or one of its timelines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Selector {
+    pub cluster: ClusterId,
+    pub number: Option<u32>,
+}
+
+impl Selector {
+    pub fn new(cluster: u64, number: Option<u32>) -> Selector {
+        let cluster = ClusterId(cluster);
+        Selector { cluster, number }
+    }
+
+    pub fn matches(self, id: TimelineId) -> bool {
+        id.cluster == self.cluster && self.number.is_none_or(|number| id.number == number)
+    }
+}
+
 impl TimelineId {
     pub(super) fn parse(name: &str) -> Option<TimelineId> {
         let (cluster, number) = name.split_once('.').unwrap_or((name, "1"));

@@ -29,7 +29,7 @@ impl LocalData for Files {
         let source = archive::open(query.location, query.options, READ_PATIENCE)?;
         let location = archive::load(&source, query.location).await?;
         let head = location
-            .select(query.options.cluster, "--cluster")
+            .select(archive::selector(query.options), "--cluster")
             .map_err(archive::failure)?;
         let query = Query {
             range: mvcc::KeyRange::new(&query.range.key, &query.range.range_end),

@@ -8,7 +8,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 
 use anyhow::{Context, Result, ensure};
-use pontoon_cli::commands::ClusterSelector;
 use pontoon_proto::pb::pontoon::client::{Change, Parent};
 use pontoon_proto::pb::pontoon::command::LeaseRecord;
 use prost::Message;
@@ -16,17 +15,18 @@ use prost::Message;
 use super::output::{Kept, write_database};
 use super::users::{self, Users};
 use super::{Reader, Target, TimelineReader};
-use crate::archive::files::Damage;
+use crate::archive::files::{Damage, Unreadable};
 use crate::archive::format_time;
-use crate::archive::names::{SegmentName, TimelineId};
+use crate::archive::names::{SegmentName, Selector, TimelineId};
 use crate::archive::segment::revision_of;
+use crate::archive::storage::Transient;
 use crate::backup::Backup;
 use crate::mvcc::{EncodedStamp, Revision, Version};
 use crate::storage::{Pair, keys};
 
 pub struct Request<'a> {
     pub target: Target,
-    pub cluster: Option<ClusterSelector>,
+    pub cluster: Option<Selector>,
     /// The option that sets `cluster`.
     pub cluster_flag: &'a str,
     /// The text of `--restore-at`, which the restored cluster records.
@@ -44,8 +44,8 @@ pub struct Extracted {
     pub time_ms: Option<i64>,
     pub keys: usize,
     pub users: Users,
-    /// The damaged files that were not needed in the end.
-    pub damage: Vec<Damage>,
+    /// The errors of the files that were not needed in the end.
+    pub damage: Vec<String>,
     /// Whether a rollback that the archive could not detect may have discarded the revision.
     pub is_unproven: bool,
 }
@@ -116,36 +116,36 @@ impl Scan {
 }
 
 impl Reader<'_> {
-    /// Builds a backup of the target. If a file turns out to be damaged, it starts over without that file.
+    /// Builds a backup of the target. If a file turns out to be unusable, it starts over without that file.
     ///
     /// Files that the archiver has found to be damaged are tried too, as they may have been repaired since.
     pub fn extract(self, request: &Request<'_>) -> Result<Extracted> {
         let mut location = self.location.clone();
         let family = location.select(request.cluster, request.cluster_flag)?.family;
-        let mut damage: Vec<Damage> = Vec::new();
+        let mut avoided = BTreeSet::new();
+        let mut damage: Vec<String> = Vec::new();
         loop {
-            let paths: BTreeSet<String> = damage.iter().map(|damage| damage.path().to_string()).collect();
-            location.set_damaged(family, &paths);
+            location.set_damaged(family, &avoided);
             let reader = Reader {
                 location: &location,
                 ..self
             };
-            let error = match reader.extract_once(request) {
+            let mut error = match reader.extract_once(request) {
                 Ok(extracted) => return Ok(Extracted { damage, ..extracted }),
                 Err(error) => error,
             };
-            match error.downcast_ref::<Damage>() {
-                Some(found) if !paths.contains(found.path()) => damage.push(found.clone()),
-                _ => {
-                    let error = match damage.into_iter().next() {
-                        Some(first) if !format!("{error:#}").contains(&first.to_string()) => {
-                            error.context(first)
-                        }
-                        _ => error,
-                    };
-                    return Err(error.context(format!("cannot restore {}", request.target.describe())));
-                }
+            if unusable_file(&error).is_some_and(|path| avoided.insert(path)) {
+                damage.push(format!("{error:#}"));
+                continue;
             }
+            if let Some(first) = damage
+                .into_iter()
+                .next()
+                .filter(|first| !format!("{error:#}").contains(first))
+            {
+                error = error.context(first);
+            }
+            return Err(error.context(format!("cannot restore {}", request.target.describe())));
         }
     }
 
@@ -165,6 +165,17 @@ impl Reader<'_> {
             ..self.of(timeline)?.extract(request)?
         })
     }
+}
+
+/// The path of the file that caused an error, unless the whole bucket is unavailable.
+fn unusable_file(error: &anyhow::Error) -> Option<String> {
+    let unreadable = error
+        .downcast_ref::<Unreadable>()
+        .filter(|_| !error.is::<Transient>());
+    let damaged = error
+        .downcast_ref::<Damage>()
+        .map(|damage| damage.path().to_string());
+    damaged.or(unreadable.map(|file| file.0.clone()))
 }
 
 impl TimelineReader<'_> {

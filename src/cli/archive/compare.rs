@@ -2,7 +2,6 @@
 //! from each endpoint.
 
 use anyhow::{Context as _, Result};
-use pontoon_cli::commands::ClusterSelector;
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::time::Time;
 use pontoon_client::Client;
@@ -13,6 +12,7 @@ use super::read;
 use crate::archive::Archive;
 use crate::archive::coverage::Coverage;
 use crate::archive::location::Location;
+use crate::archive::names::Selector;
 use crate::archive::read::verify::{Kind, Problem};
 use crate::archive::read::{Digests, Request, Target, digest_of, live_keys};
 use crate::archive::run::cluster::{Cluster, Endpoints};
@@ -29,7 +29,7 @@ pub async fn run(
     context: &Context,
     archive: &Archive,
     location: &Location,
-    selector: Option<ClusterSelector>,
+    selector: Option<Selector>,
 ) -> Vec<Result<String, Problem>> {
     let problem = |kind, text| Problem {
         kind,
@@ -45,7 +45,7 @@ pub async fn run(
             ))];
         }
     };
-    let selector = selector.unwrap_or(ClusterSelector { id, timeline: None });
+    let selector = selector.unwrap_or(Selector::new(id, None));
     let (revision, keys) = match newest_keys(archive, location, selector) {
         Ok(newest) => newest,
         Err(error) => {
@@ -72,7 +72,7 @@ pub async fn run(
     results
 }
 
-fn newest_keys(archive: &Archive, location: &Location, selector: ClusterSelector) -> Result<(i64, Digests)> {
+fn newest_keys(archive: &Archive, location: &Location, selector: Selector) -> Result<(i64, Digests)> {
     let timeline = location.select(Some(selector), "--cluster")?;
     let newest = Coverage::of(timeline)
         .periods()

@@ -9,7 +9,7 @@ use pontoon_cli::terminal::time::{Time, format_time};
 use pontoon_cli::terminal::{format, output};
 use serde_json::json;
 
-use super::{ReadArgs, failure, is_json, load, open, read};
+use super::{ReadArgs, failure, is_json, load, open, read, selector};
 use crate::archive::files::READ_PATIENCE;
 use crate::archive::read::{Output, Request, Target};
 
@@ -34,7 +34,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let at = args.at.map(|time| Target::Time(time.millis));
     let request = Request {
         target: at.or(args.rev.map(Target::Revision)).unwrap_or(Target::Latest),
-        cluster: args.source.options.cluster,
+        cluster: selector(&args.source.options),
         cluster_flag: "--cluster",
         restore_at: "",
         now_ms: Time::now().millis,

@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::archive::Archive;
 use crate::archive::location::Location;
+use crate::archive::names::Selector;
 use crate::archive::read::Reader;
 use crate::archive::run::cluster::Endpoints;
 use crate::archive::run::{Archiver, Settings};
@@ -109,6 +110,11 @@ pub fn open(location: &str, options: &ArchiveOptions, patience: Duration) -> Res
     );
     let report = |error: &anyhow::Error| output::error_line(format!("warning: {error:#}; retrying"));
     Ok(archive.map_err(failure)?.with_retries(patience, report))
+}
+
+/// The value of `--cluster`.
+pub fn selector(options: &ArchiveOptions) -> Option<Selector> {
+    options.cluster.map(|it| Selector::new(it.id, it.timeline))
 }
 
 /// Lists an archive.

@@ -10,7 +10,7 @@ use pontoon_cli::terminal::{format, output};
 use pontoon_proto::pb::etcdserverpb::ResponseHeader;
 use serde_json::{Value, json};
 
-use super::{ReadArgs, failure, is_json, load, open};
+use super::{ReadArgs, failure, is_json, load, open, selector};
 use crate::archive::coverage::{Coverage, Period};
 use crate::archive::location::Location;
 use crate::archive::records::{Cause, Origin};
@@ -38,7 +38,7 @@ pub async fn run(context: &Context, args: ReadArgs) -> Result<(), CommandError> 
     let archive = open(&args.location, &args.options, PATIENCE)?;
     let now_ms = Time::now().millis;
     let location = load(&archive, &args.location).await?;
-    let timelines = location.matching(args.options.cluster).map_err(failure)?;
+    let timelines = location.matching(selector(&args.options)).map_err(failure)?;
     if let Some(mismatch) = timelines
         .iter()
         .find_map(|it| it.key_mismatch.clone())

@@ -8,7 +8,7 @@ use pontoon_cli::terminal::time::Time;
 use pontoon_cli::terminal::{format, output};
 use serde_json::{Value, json};
 
-use super::{ReadArgs, compare, failure, is_json, load, open, read};
+use super::{ReadArgs, compare, failure, is_json, load, open, read, selector};
 use crate::archive::files::READ_PATIENCE;
 use crate::archive::read::checkpoint::Checkpoint;
 use crate::archive::read::verify::{Kind, Problem, Verified};
@@ -35,7 +35,9 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
     let unreadable = |error: CommandError| CommandError::new(exit::IO, error.message);
     let listed_ms = Time::now().millis;
     let location = load(&archive, name).await.map_err(unreadable)?;
-    let timelines = location.matching(args.source.options.cluster).map_err(failure)?;
+    let timelines = location
+        .matching(selector(&args.source.options))
+        .map_err(failure)?;
     let scratch = std::env::temp_dir();
     let mut verified: Vec<Verified<'_>> = Vec::new();
     for timeline in timelines {
@@ -55,7 +57,7 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
         .map(describe)
         .collect();
     if args.compare_cluster {
-        let compared = compare::run(context, &archive, &now, args.source.options.cluster).await;
+        let compared = compare::run(context, &archive, &now, selector(&args.source.options)).await;
         compared
             .into_iter()
             .for_each(|result| result.map_or_else(|it| problems.push(it), |it| notes.push(it)));

@@ -12,7 +12,7 @@ use anyhow::ensure;
 
 use crate::archive::files::READ_PATIENCE;
 use crate::archive::location::Location;
-use crate::archive::names::TimelineId;
+use crate::archive::names::{Selector, TimelineId};
 use crate::archive::read::{Output, Reader, Request, Target};
 use crate::archive::timeline::Timeline;
 use crate::archive::{Archive, now_ms};
@@ -45,7 +45,7 @@ pub(super) async fn extract(source: &ArchiveSource, data_dir: &DataDir) -> anyho
         };
         let extracted = reader.extract(&Request {
             target: source.at_ms.map_or(Target::Latest, Target::Time),
-            cluster: source.cluster,
+            cluster: source.cluster.map(|it| Selector::new(it.id, it.timeline)),
             cluster_flag: "--restore-cluster",
             restore_at: &source.at_text,
             now_ms: now_ms(),

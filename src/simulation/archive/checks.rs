@@ -5,7 +5,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use pontoon_cli::commands::ClusterSelector;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -15,6 +14,7 @@ use super::store::Held;
 use crate::archive::Archive;
 use crate::archive::coverage::Coverage;
 use crate::archive::location::Location;
+use crate::archive::names::Selector;
 use crate::archive::names::TimelineId;
 use crate::archive::read::checkpoint::Checkpoint;
 use crate::archive::read::verify::Kind;
@@ -50,11 +50,8 @@ impl Restored {
     }
 }
 
-pub fn pin(timeline: TimelineId) -> Option<ClusterSelector> {
-    Some(ClusterSelector {
-        id: timeline.cluster.0,
-        timeline: Some(timeline.number),
-    })
+pub fn pin(timeline: TimelineId) -> Option<Selector> {
+    Some(Selector::new(timeline.cluster.0, Some(timeline.number)))
 }
 
 impl Frozen {
@@ -85,7 +82,7 @@ impl Frozen {
     }
 
     /// Panics if the extraction succeeds with anything but a state that the cluster held at the target.
-    pub fn extract(&self, cluster: Option<ClusterSelector>, target: Target) -> Result<Restored> {
+    pub fn extract(&self, cluster: Option<Selector>, target: Target) -> Result<Restored> {
         let request = Request {
             target,
             cluster,
@@ -159,10 +156,7 @@ impl Frozen {
 
     /// Checks an archive that has had time to catch up. With `has_tree`, no origin is lost.
     pub fn check_current(&self, rng: &mut StdRng, cluster: u64, has_tree: bool) {
-        let selector = ClusterSelector {
-            id: cluster,
-            timeline: None,
-        };
+        let selector = Selector::new(cluster, None);
         let selector = (!has_tree || self.has_jumped).then_some(selector);
         let newest = self.extract(selector, Target::Latest).unwrap();
         assert!(newest.roles.is_some() && newest.equals(self.live().last().unwrap(), true));

@@ -73,6 +73,10 @@ async fn extract_falls_back_to_an_earlier_base() {
         "{output}"
     );
     assert_eq!(pairs_in(&file)[0].value, "v");
+
+    std::fs::remove_file(newest_part).unwrap();
+    std::fs::create_dir(newest_part).unwrap();
+    assert_eq!(pairs_in(&archive.extract(&[]).await)[0].value, "v");
 }
 
 #[tokio::test]
