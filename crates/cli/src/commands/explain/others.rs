@@ -102,6 +102,7 @@ pub(super) const OTHERS: &[Other] = &[
             "before= must be a revision",
             "before= requires the parameter history",
             "at= must be an RFC 3339 time",
+            "at= is in the future",
             "cannot be combined; remove one of them",
             "= must be a hexadecimal lease ID",
             "writes support only If-None-Match",
