@@ -203,11 +203,31 @@ async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
     };
     auth(&cluster, 1).role_add(with(&token, role)).await.unwrap();
     for member in 0..3 {
-        // A write is authorized at its position in the log, even if this member is lagging.
+        // A linearizable read makes the member apply the change.
+        let fresh = log_in(&cluster, 1, "root").await.unwrap();
+        let mut client = KvClient::new(channel(&cluster.members[member].client_url));
+        let range = RangeRequest {
+            key: "k".into(),
+            ..Default::default()
+        };
+        client.range(with(&fresh, range)).await.unwrap();
         assert_rejected(put(&cluster, member, &token).await, OLD);
     }
     let again = log_in(&cluster, 2, "root").await.unwrap();
     put(&cluster, 0, &again).await.unwrap();
+    let change = AuthUserChangePasswordRequest {
+        name: "root".to_string(),
+        password: "changed".to_string(),
+        ..Default::default()
+    };
+    auth(&cluster, 1)
+        .user_change_password(with(&again, change))
+        .await
+        .unwrap();
+    for member in 0..3 {
+        // The user's own change is checked at the write's position in the log, even if this member is lagging.
+        assert_rejected(put(&cluster, member, &again).await, OLD);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
