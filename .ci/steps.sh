@@ -71,7 +71,7 @@ summary() {
     while read -r name; do
         if grep -qs '^FAILED ' "$steps/$name.result"; then
             printf '\n=== end of %s\n' "$name"
-            tail -n 12 "$steps/$name.log" | cut -c -300
+            tail -n 3 "$steps/$name.log" | cut -c -500
         fi
     done <"$steps/order"
     # shellcheck disable=SC2059

@@ -22,16 +22,17 @@ from release import create_namespace, save_diagnostics
 CONCURRENT_TESTS = 2
 
 
-def passes(name: str, test: Callable[[], None], seed: int) -> bool:
+def failure_of(name: str, test: Callable[[], None], seed: int) -> str | None:
+    """Runs a test. If it fails, returns its name and the cause in one line."""
     started = time.monotonic()
     try:
         test()
     except Failure as failure:
         print(f"\n{name} FAILED: {failure}\nSee the logs in {LOGS}. To repeat: just test-kubernetes {seed} {name}")
         save_diagnostics()
-        return False
+        return f"{name}: {' '.join(str(failure).split())}"
     print(f"{name} passed in {time.monotonic() - started:.0f} s", flush=True)
-    return True
+    return None
 
 
 def main() -> int:
@@ -65,11 +66,14 @@ def main() -> int:
     create_namespace()
     # The random steps run last and alone, because they expect every read to succeed at the first attempt.
     alone = [name for name in selected if name == random_steps_lose_no_write.__name__]
-    results: list[bool] = []
+    results: list[str | None] = []
     for names in [[name for name in selected if name not in alone], alone]:
         with ThreadPoolExecutor(CONCURRENT_TESTS) as pool:
-            results += pool.map(lambda name: passes(name, tests[name], options.seed), names)
-    return 0 if all(results) else 1
+            results += pool.map(lambda name: failure_of(name, tests[name], options.seed), names)
+    failures = [result for result in results if result]
+    for failure in failures:
+        print(f"failed: {failure}")
+    return 1 if failures else 0
 
 
 if __name__ == "__main__":
