@@ -379,3 +379,8 @@ fn archive_restores_what_it_claims() {
     );
     println!("{count} seeds passed");
 }
+
+#[test]
+fn superseded_archiver_abandons_its_base() {
+    run_seed(509);
+}
