@@ -80,11 +80,8 @@ impl Location {
     pub fn set_damaged(&mut self, family: ClusterId, paths: &BTreeSet<String>) {
         for timeline in self.timelines.iter_mut().filter(|it| it.family == family) {
             let prefix = format!("{}/", timeline.id);
-            timeline.damaged = paths
-                .iter()
-                .filter(|path| path.starts_with(&prefix))
-                .cloned()
-                .collect();
+            let reported = paths.iter().filter(|path| path.starts_with(&prefix)).cloned();
+            timeline.damaged = reported.chain(timeline.empty_files()).collect();
         }
     }
 

@@ -131,6 +131,17 @@ impl Timeline {
         self.base_files.values().chain(self.segments.values()).sum()
     }
 
+    /// The paths of parts and segments whose size alone shows that they are damaged.
+    pub(super) fn empty_files(&self) -> impl Iterator<Item = String> {
+        let parts = self
+            .base_files
+            .iter()
+            .filter(|(file, bytes)| file.part.is_some() && **bytes == 0);
+        let segments = self.segments.iter().filter(|(_, bytes)| **bytes == 0);
+        let segments = segments.map(|(segment, _)| segment.path(self.id));
+        parts.map(|(file, _)| file.path(self.id)).chain(segments)
+    }
+
     /// The newest revision that any file mentions, even if it cannot be restored.
     pub(super) fn newest_revision(&self) -> i64 {
         let bases = self.base_files.keys().map(|file| file.base.revision);

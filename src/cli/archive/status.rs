@@ -62,7 +62,17 @@ pub async fn run(context: &Context, args: ReadArgs) -> Result<(), CommandError> 
             .map(|_| &live);
         statuses.push(Status::of(&location, timeline, live, now_ms));
     }
-    let problem = statuses.iter().find_map(|status| status.problem.as_ref());
+    let is_missing = followed.is_none() && args.options.cluster.is_none();
+    let missing = live.as_ref().ok().filter(|_| is_missing).map(|live| {
+        format!(
+            "it does not have cluster {:016x}, which --endpoints belongs to",
+            live.cluster_id
+        )
+    });
+    let problem = statuses
+        .iter()
+        .find_map(|status| status.problem.clone())
+        .or(missing);
     if is_json {
         let clusters: Vec<Value> = statuses.iter().map(Status::json).collect();
         output::line(json!({"clusters": clusters, "current": problem.is_none()}).to_string())?;

@@ -85,3 +85,31 @@ async fn status_fails_once_the_archiver_has_stopped() {
     });
     assert!(String::from_utf8_lossy(&error.await).contains("is complete only up to"));
 }
+
+#[tokio::test]
+async fn status_fails_for_another_cluster_and_for_an_empty_base() {
+    // A long interval keeps the mark current after the archiver has stopped.
+    let (mut cluster, archive, archiver) = archived_member(&["--interval", "1m"]).await;
+    wait_for(PATIENCE, "a current archive", || async {
+        run(archive.command("status", &[]))
+            .await
+            .status
+            .success()
+            .then_some(())
+    })
+    .await;
+    drop(archiver);
+    cluster.kill(0);
+    cluster.wipe(0);
+    cluster.restart(0).await;
+    let error = fails(archive.command("status", &[])).await;
+    assert!(error.contains("which --endpoints belongs to"), "{error}");
+
+    for path in archive.files("base") {
+        if path.extension().is_some_and(|extension| extension != "done") {
+            std::fs::write(path, "").unwrap();
+        }
+    }
+    let error = fails(archive.command("status", &[])).await;
+    assert!(error.contains("cannot be restored"), "{error}");
+}
