@@ -14,7 +14,6 @@
 //! - [`method_calls`]: client calls
 //! - [`peer_traffic`]: traffic between members
 
-mod agreement;
 mod archives;
 mod health_checks;
 pub mod instruments;
@@ -104,10 +103,8 @@ pub struct Metrics {
     pub scrubbed_bytes: Counter,
     /// The reports of archivers.
     pub archives: Archives,
-    /// The first damage that was repaired in this run, and the source of the repair.
+    /// The damage that was repaired when this run started, and the source of the repair.
     pub repair: std::sync::OnceLock<String>,
-    /// The progress of the divergence check.
-    pub agreement: agreement::Agreement,
     /// Events that were queued for clients.
     pub watch_events: Counter,
     /// Leases granted.
@@ -181,7 +178,6 @@ impl Metrics {
             scrubbed_bytes: Counter::default(),
             archives: Archives::default(),
             repair: std::sync::OnceLock::new(),
-            agreement: agreement::Agreement::default(),
             watch_events: Counter::default(),
             leases_granted: Counter::default(),
             leases_revoked: Counter::default(),
@@ -192,18 +188,6 @@ impl Metrics {
             health_successes: Counter::default(),
             health_failures: Counter::default(),
         }
-    }
-
-    /// Journals a repair, and remembers it for `pontoon doctor`.
-    pub fn record_repair(&self, what: String, source: impl ToString, took: std::time::Duration) {
-        let source = source.to_string();
-        self.repair
-            .get_or_init(|| format!("repaired from {source}: {what}"));
-        self.journal.record(crate::journal::Event::Repaired {
-            what,
-            source,
-            took_ms: took.as_millis() as u64,
-        });
     }
 
     /// Replaces the default thresholds and tracer.

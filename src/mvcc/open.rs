@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, RwLock};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
-use super::digest::Terms;
 use super::index::builder::IndexBuilder;
 use super::index::key_versions::{KeyVersions, VersionMeta};
 use super::lease_index::LeaseKeyIndex;
@@ -89,7 +88,6 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
             inner.records.insert(key, Bytes::copy_from_slice(&value));
         }
     }
-    inner.terms = Terms::of(inner);
     Ok(())
 }
 
@@ -110,13 +108,8 @@ fn index_version(
         create_revision: pair.create_revision,
         version: pair.version,
         lease: pair.lease,
-        fingerprint: 0,
     };
-    if meta.is_tombstone() {
-        builder.add(pair.key, meta);
-    } else {
-        builder.add(pair.key, meta.with_fingerprint(pair.key, pair.stamp, pair.value));
-    }
+    builder.add(pair.key, meta);
     Ok(())
 }
 

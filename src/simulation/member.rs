@@ -247,10 +247,9 @@ impl Member {
         self.process = None;
     }
 
-    /// Flips one bit of the log. Returns the file, unless a start replaces it without reading it.
+    /// Flips one bit of the log.
     pub fn flip_bit(&mut self, rng: &mut StdRng) -> Option<String> {
-        let file = self.disk.flip_bit(&self.path("wal"), rng);
-        file.filter(|name| name != "vote")
+        self.disk.flip_bit(&self.path("wal"), rng)
     }
 
     /// A path within Pontoon's part of the data directory.

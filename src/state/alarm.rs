@@ -74,7 +74,7 @@ fn check_alarms(op: Option<&Op>, active: &dyn Fn(AlarmType) -> bool) -> Result<(
 
 /// Whether the CORRUPT alarm blocks a command. It does not block membership changes, alarm requests, lease
 /// expiry or other commands.
-pub fn accesses_keys(op: &Op) -> bool {
+fn accesses_keys(op: &Op) -> bool {
     matches!(
         op,
         Op::Put(_)

@@ -1,12 +1,13 @@
 //! `member.toml`, which identifies the member that a data directory belongs to.
 
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
-use super::durable_fs::{cannot_write, replace_file};
+use super::durable_fs::{cannot_write, sync_dir};
 use super::etcd_takeover::Takeover;
 use crate::raft::identity::random_id;
 use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
@@ -169,7 +170,12 @@ impl MemberFile {
     /// Writes the file durably, as a member must not participate under an id that it could forget.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
-        replace_file(&file(dir), text.as_bytes())
+        let temporary = dir.join("member.toml.new");
+        let mut new = File::create(&temporary)?;
+        new.write_all(text.as_bytes())?;
+        new.sync_all()?;
+        std::fs::rename(&temporary, file(dir))?;
+        sync_dir(dir)
     }
 }
 

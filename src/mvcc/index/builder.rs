@@ -112,7 +112,6 @@ mod tests {
             create_revision: main,
             version: 1,
             lease: 0,
-            fingerprint: 0,
         }
     }
 

@@ -7,6 +7,5 @@
 //! | [`purge`] | how much of the log is kept after a snapshot |
 
 pub mod backlog;
-pub mod damaged;
 pub mod log_store;
 pub mod purge;

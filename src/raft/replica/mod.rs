@@ -7,7 +7,7 @@
 //! | file | |
 //! |---|---|
 //! | [`open`] | recovers the log and the applied state from disk |
-//! | `scrub`, `log_scrub`, [`repair`] | find damage on disk, and repair it |
+//! | `scrub`, [`repair`] | find damage on disk, and replace a damaged snapshot |
 //! | `rollback` | stops this member if it or the voters were restored from an older copy |
 //! | `duplicates` | keeps a copy of a running member out of the cluster |
 //! | `leader`, `leader_backoff` | the leader according to the vote, and leadership transfers |
@@ -16,17 +16,15 @@
 //! | `peer_rpc` | requests to other members besides Raft's own |
 //! | `disk_space` | free disk space on this member and its peers |
 //! | `housekeeping` | takes snapshots and purges the log |
-//! | `checksum`, `divergence` | compare the contents of members |
+//! | `checksum` | compares the contents of members |
 //! | `progress` | the role and log positions that openraft reports |
 
 mod checksum;
 mod disk_space;
-mod divergence;
 mod duplicates;
 mod housekeeping;
 mod leader;
 mod leader_backoff;
-mod log_scrub;
 mod membership;
 pub mod open;
 mod peer_rpc;
@@ -53,13 +51,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+pub use self::checksum::Checksum;
 pub use self::disk_space::{DiskSpace, WRITES_PER_COMMAND};
-use self::divergence::Agreement;
-pub use self::divergence::{BUILD, Divergence, Mismatch};
 pub use self::leader_backoff::LeaderBackoff;
 use self::open::{Recovered, recover};
 pub(in crate::raft) use self::probes::InboundProbes;
-pub use self::scrub::{Damage, DamageKind};
+pub use self::scrub::Damage;
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::defragmenter::{DefragmentError, Defragmenter};
@@ -159,13 +156,13 @@ impl Options {
 /// Why a replica failed to open.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The log is unreadable, has a newer format, or belongs to another member.
+    /// The log is damaged, is missing, or belongs to another member.
     #[error(transparent)]
     Wal(#[from] WalError),
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The log or the snapshot is damaged or missing: the file, and what is wrong with it. See [`repair`].
+    /// The snapshot is damaged or missing: the file, and what is wrong with it. See [`repair`].
     #[error("{0}")]
     Damaged(String),
     /// The applied state can't be rebuilt.
@@ -209,7 +206,6 @@ struct Inner {
     peers: Arc<Peers>,
     identity: Arc<Identity>,
     rollback: RollbackCheck,
-    agreement: Agreement,
     snapshots: Arc<SnapshotStore>,
     snapshot_loader: SnapshotLoader,
     reader: Reader,
@@ -265,14 +261,12 @@ impl Replica {
         let (closed_tx, closed) = oneshot::channel();
         let change_feed = ChangeFeed::default();
         let forwarded_proposals = Arc::new(ForwardedProposals::default());
-        let agreement = Agreement::default();
         let context = StateMachineContext {
             snapshots: snapshots.clone(),
             defragmenter: defragmenter.clone(),
             options: options.store.clone(),
             lease_sink: options.lease_sink.clone(),
             applied: applied_tx,
-            digests: agreement.digests.clone(),
             members: members_tx,
             change_feed: change_feed.clone(),
             forwarded_proposals: forwarded_proposals.clone(),
@@ -304,7 +298,6 @@ impl Replica {
         let inner = Inner {
             raft,
             rollback,
-            agreement,
             wal,
             log,
             peers,

@@ -1,6 +1,7 @@
 //! The log's I/O thread. It collects queued jobs, writes them as one batch, syncs once and runs their
 //! callbacks (group commit). It also rotates segments.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +14,6 @@ use super::closed_file::{CLOSED_FILE, CLOSING_FILE, encode_closed};
 use super::index::RecordLocation;
 use super::record::{HEADER_LEN, LogPosition, Record, SegmentHeader};
 use super::segment_files::{BackgroundJob, create_zero_filled, remove_segments, segment_name};
-use super::vote_file::VoteFile;
 use super::{DurableCallback, Shared, WalOptions};
 use crate::storage::fs::{File, Fs};
 use crate::tasks::threads::{Receiver, Thread, timeout};
@@ -24,19 +24,10 @@ const IDLE_DELAY: Duration = Duration::from_millis(50);
 pub(super) const SPARE_FILE: &str = "spare";
 
 /// A job for the I/O thread. Each entry is paired with the sequence number of its append.
-#[derive(Default)]
 pub(super) struct Job {
     pub records: Vec<(Record, u64)>,
     pub done: Option<DurableCallback>,
-    pub request: Option<Request>,
-}
-
-/// Work that follows a job's records, and ends its batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Request {
-    Close,
-    /// See [`Wal::retire_segment`](super::Wal::retire_segment).
-    Retire(u64),
+    pub close: bool,
 }
 
 /// The active segment, which records are appended to.
@@ -57,7 +48,8 @@ pub(super) struct IoThread {
     /// Identifies the log.
     pub log: u64,
     pub tail: Tail,
-    pub vote_file: VoteFile,
+    /// Segments in order, each with its highest entry index.
+    pub segments: BTreeMap<u64, u64>,
     /// Whether the last batch still needs a sync record to cover it.
     pub needs_durable_mark: bool,
     /// Preallocates the next segment.
@@ -108,27 +100,23 @@ impl IoThread {
             };
             let Some(first) = first else { return Ok(()) };
             let jobs = self.collect(first, queue);
-            let request = jobs.last().and_then(|job| job.request);
-            self.closing = request == Some(Request::Close);
             self.commit(shared, jobs)?;
-            match request {
-                None => {}
-                Some(Request::Retire(number)) => self.retire(shared, number)?,
-                Some(Request::Close) => return self.close(shared),
+            if self.closing {
+                return self.close(shared);
             }
         }
     }
 
     /// Returns `first` and the jobs queued after it, up to the batch size limit.
-    fn collect(&self, first: Job, queue: &mut Receiver<Job>) -> Vec<Job> {
+    fn collect(&mut self, first: Job, queue: &mut Receiver<Job>) -> Vec<Job> {
         let size = |job: &Job| job.records.iter().map(|(record, _)| record.len()).sum::<usize>();
         let mut bytes = size(&first);
-        let mut request = first.request;
+        self.closing = first.close;
         let mut jobs = vec![first];
-        while bytes < self.options.max_batch_bytes && request.is_none() {
+        while bytes < self.options.max_batch_bytes && !self.closing {
             let Ok(job) = queue.try_recv() else { break };
             bytes += size(&job);
-            request = job.request;
+            self.closing = job.close;
             jobs.push(job);
         }
         jobs
@@ -148,7 +136,7 @@ impl IoThread {
         let appends = records.iter().map(|(_, append)| *append);
         self.appended = appends.fold(self.appended, u64::max);
         records.extend(self.committed(shared));
-        let result = self.write_with_vote_copy(shared, &records);
+        let result = self.write(shared, &records);
         for done in callbacks {
             done(result.as_ref().map_err(copy_error).copied());
         }
@@ -159,18 +147,6 @@ impl IoThread {
     fn committed(&self, shared: &Shared) -> Option<(Record, u64)> {
         let log_id = shared.lock().take_committed(self.appended)?;
         Some((Record::Committed(log_id), 0))
-    }
-
-    fn write_with_vote_copy(&mut self, shared: &Shared, records: &[(Record, u64)]) -> io::Result<()> {
-        let vote = records.iter().rev().find_map(|(record, _)| match record {
-            Record::Vote(vote) => Some(vote.clone()),
-            _ => None,
-        });
-        if let Some(vote) = vote {
-            self.vote_file.start_sync(vote)?;
-        }
-        let written = self.write(shared, records);
-        written.and(self.vote_file.finish_sync())
     }
 
     fn write(&mut self, shared: &Shared, records: &[(Record, u64)]) -> io::Result<()> {
@@ -236,7 +212,14 @@ impl IoThread {
         }
     }
 
-    fn put(&self, batch: &mut Batch, record: &Record, append: u64, chain: &mut u32, at: &mut LogPosition) {
+    fn put(
+        &mut self,
+        batch: &mut Batch,
+        record: &Record,
+        append: u64,
+        chain: &mut u32,
+        at: &mut LogPosition,
+    ) {
         let before = *chain;
         *chain = record.encode(&mut batch.bytes, before, self.log, *at);
         if let Record::Entry(index, _) = record {
@@ -253,6 +236,8 @@ impl IoThread {
                     chain: before,
                 },
             ));
+            let last = self.segments.entry(segment).or_default();
+            *last = (*last).max(*index);
         }
         batch.purges |= matches!(record, Record::Purge(..));
         at.offset += record.len() as u64;
@@ -270,10 +255,6 @@ impl IoThread {
         for (at, append, location) in &batch.locations {
             index.set_location(*at, *append, *location);
         }
-        let extent = index.extents.entry(self.tail.durable.segment).or_default();
-        extent.end = self.tail.durable.offset;
-        let indexes = batch.locations.iter().map(|(at, ..)| *at);
-        extent.last_index = indexes.fold(extent.last_index, u64::max);
         index.shrink_cache(self.options.cache_bytes);
     }
 
@@ -297,7 +278,7 @@ impl IoThread {
             .rename(&self.dir.join(SPARE_FILE), &self.dir.join(segment_name(number)))?;
         self.fs.sync_dir(&self.dir)?;
         shared.lock().files.insert(number, file.clone());
-        self.vote_file.set_segment(&*self.fs, &self.dir, number)?;
+        self.segments.insert(number, 0);
         let at = LogPosition {
             segment: number,
             offset: HEADER_LEN,
@@ -310,16 +291,6 @@ impl IoThread {
             chain: header.chain,
         };
         self.write_batch(shared, &carried)
-    }
-
-    fn retire(&mut self, shared: &Shared, number: u64) -> io::Result<()> {
-        if self.tail.at.segment <= number {
-            self.rotate_segment(shared, 0)?;
-        } else {
-            self.vote_file
-                .set_segment(&*self.fs, &self.dir, self.tail.at.segment)?;
-        }
-        self.drop_purged(shared)
     }
 
     /// Returns a zero-filled file for the next segment, using the preallocated file if it is large enough.
@@ -353,16 +324,14 @@ impl IoThread {
         let first = self.carried.purged.as_ref().map_or(0, |(upto, _)| upto + 1);
         let current = self.tail.at.segment;
         let mut removed = Vec::new();
-        let mut index = shared.lock();
-        while let Some(oldest) = index.extents.first_entry() {
-            if *oldest.key() == current || oldest.get().last_index >= first {
+        while let Some(oldest) = self.segments.first_entry() {
+            if *oldest.key() == current || *oldest.get() >= first {
                 break;
             }
             let (number, _) = oldest.remove_entry();
-            index.files.remove(&number);
+            shared.lock().files.remove(&number);
             removed.push(self.dir.join(segment_name(number)));
         }
-        drop(index);
         if removed.is_empty() {
             return Ok(());
         }
@@ -428,7 +397,7 @@ impl IoThread {
             if let Some(done) = job.done {
                 done(Err(copy_error(error)));
             }
-            closing |= job.request == Some(Request::Close);
+            closing |= job.close;
         }
     }
 }

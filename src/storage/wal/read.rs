@@ -5,13 +5,11 @@
 //! of the lookup, even if the entries are truncated or purged before they are read.
 
 use std::io;
-use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::corruption;
 use super::index::{Index, RecordLocation};
 use super::record::{ENTRY_OVERHEAD, Record};
 use super::segment_files::segment_name;
@@ -28,8 +26,6 @@ pub struct PendingRead {
     cached: Vec<(u64, Bytes)>,
     /// For error messages.
     dir: Arc<PathBuf>,
-    /// Receives the first damage.
-    damage: Arc<OnceLock<String>>,
 }
 
 /// Entries that are close together in one segment.
@@ -42,23 +38,15 @@ struct DiskRange {
 }
 
 impl PendingRead {
-    /// Looks up the entries in `range`, limited to `max_bytes`, except that the first may be of any size.
-    pub(super) fn new(
-        log: &mut Index,
-        dir: Arc<PathBuf>,
-        damage: Arc<OnceLock<String>>,
-        range: Range<u64>,
-        max_bytes: usize,
-    ) -> Self {
+    /// Looks up the entries `from..to`, limited to `max_bytes`, except that the first may be of any size.
+    pub(super) fn new(log: &mut Index, dir: Arc<PathBuf>, from: u64, to: u64, max_bytes: usize) -> Self {
         let mut read = PendingRead {
             ranges: Vec::new(),
             cached: Vec::new(),
             dir,
-            damage,
         };
         let mut bytes = 0;
-        let from = range.start;
-        for index in range {
+        for index in from..to {
             let mut fits = |length: usize| {
                 bytes += length;
                 index == from || bytes <= max_bytes
@@ -110,12 +98,7 @@ impl PendingRead {
         for range in &self.ranges {
             let missing = || self.corrupt(range.segment, range.start, "its segment is missing");
             let file = range.file.as_ref().ok_or_else(missing)?;
-            let bytes = match file.read_at(range.start, (range.end - range.start) as usize) {
-                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    return Err(self.corrupt(range.segment, range.start, "the file's length has changed"));
-                }
-                read => read?,
-            };
+            let bytes = file.read_at(range.start, (range.end - range.start) as usize)?;
             for (index, at) in &range.entries {
                 let start = (at.offset - range.start) as usize;
                 let corrupt = |what| self.corrupt(at.segment, at.offset, what);
@@ -131,8 +114,8 @@ impl PendingRead {
     }
 
     fn corrupt(&self, segment: u64, offset: u64, what: &str) -> io::Error {
-        let text = corruption(&self.dir.join(segment_name(segment)), offset, what);
-        self.damage.get_or_init(|| text.clone());
+        let file = self.dir.join(segment_name(segment));
+        let text = format!("the log is corrupt: {what} ({}, offset {offset})", file.display());
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 }

@@ -2,10 +2,7 @@
 
 pub mod backup;
 mod copies;
-mod divergence;
 pub mod fixtures;
-mod log_damage;
-mod random_damage;
 mod rebuild;
 mod repair;
 mod rollback;
