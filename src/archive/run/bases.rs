@@ -102,7 +102,7 @@ pub async fn take(session: &Session, attempt: usize) -> Result<()> {
                 .now_ms()
                 .max(name.time_ms + millis(named.elapsed())),
         };
-        // The next archiver may have stored a later base, and a checkpoint would report an earlier one as forged.
+        // The next archiver may have stored a later base. A checkpoint would then report this one as forged.
         ensure!(!session.give_up.is_cancelled(), "the archiver lock was released");
         let path = name.manifest().path(session.timeline);
         archiver.archive.put_record(&path, &manifest).await

@@ -65,7 +65,8 @@ pub async fn run(context: &Context, args: ReadArgs) -> Result<(), CommandError> 
     let is_missing = followed.is_none() && args.options.cluster.is_none();
     let missing = live.as_ref().ok().filter(|_| is_missing).map(|live| {
         format!(
-            "it does not have cluster {:016x}, which --endpoints belongs to",
+            "it does not have cluster {:016x}, which --endpoints belongs to; start its archiver, or check \
+             --endpoints",
             live.cluster_id
         )
     });
