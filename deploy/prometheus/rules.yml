@@ -161,6 +161,23 @@ groups:
           summary: "Calls are refused as data is corrupt"
           description: "Members differ. `pontoon alarm list` names the one that was found to differ, `pontoon endpoint hashkv` compares them. Stop it, and look at its disk and memory before it may join again."
 
+      - alert: PontoonDiverged
+        expr: max by (job, instance) (pontoon_diverged{job=~"pontoon.*"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "The data of {{ $labels.instance }} differs from that of other members"
+          description: "Its clients may have read wrong data. Run `pontoon doctor` to see since when, and whether it has repaired itself. Start any voter that is down, and check this machine's memory."
+
+      - alert: PontoonDigestUnchecked
+        expr: >-
+          changes(pontoon_digest_checked_index{job=~"pontoon.*"}[5m]) == 0
+          and on (job, instance) increase(etcd_server_proposals_applied_total{job=~"pontoon.*"}[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "No majority has confirmed the data of {{ $labels.instance }} for 15 minutes"
+          description: "A divergence would go unnoticed. Run `pontoon doctor`, and check whether this member lags or cannot reach the voters."
+
       # The archiver reports to one member at a time, and a restarted member reports 0, so take the maximum. The
       # second condition keeps the alert quiet for a cluster that has had no archiver for a week.
       - alert: PontoonArchiveLag

@@ -11,6 +11,8 @@ use crate::lifecycle::data_dir::force_new_cluster::Report;
 /// command, then add members. Entries that never reached its disk are lost, so run --dry-run on every
 /// surviving data directory, choose the one whose last entry has the highest term (then the highest index),
 /// and recover only that member. The other old members must not run again: move their data directories aside.
+///
+/// If the log is corrupt, the applied state or the snapshot is used instead, with all entries that continue it.
 #[derive(clap::Args)]
 pub struct Args {
     /// The member's data directory
@@ -67,6 +69,18 @@ fn summary(report: &Report) -> String {
          then index) has more"
             .to_string(),
     ];
+    if let Some(damage) = &found.damage {
+        lines.push(format!("damage:       {}", damage.what));
+        lines.push(match (found.loss(), report.new_cluster_id) {
+            (None, _) => "destroyed:    no entries".to_string(),
+            (Some(loss), None) => {
+                format!(
+                    "destroyed:    {loss}, unless the applied state has them, which a dry run does not open"
+                )
+            }
+            (Some(loss), Some(_)) => format!("destroyed:    {loss}; the old log was kept as wal/*.damaged"),
+        });
+    }
     if report.was_removed {
         lines.push(
             "warning:      this member was removed from its cluster, or was being removed; if that cluster \

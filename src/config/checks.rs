@@ -12,7 +12,9 @@ use pontoon_cli::terminal::time::Time;
 use pontoon_transport::dns::parse_servers;
 use pontoon_transport::tls::protocol::is_weak;
 
-use super::server_config::{ArchiveSource, Config, Connections, Discovery, HttpOptions, Retention};
+use super::server_config::{
+    ArchiveSource, Config, Connections, Discovery, HttpOptions, OnDivergence, Retention,
+};
 use super::settings::{SETTINGS, Support};
 use super::sources::Values;
 use super::{feature_gates, kind, tls};
@@ -78,6 +80,11 @@ impl Values {
             corrupt_check_time: Some(self.duration("corrupt-check-time")).filter(|every| !every.is_zero()),
             initial_corrupt_check: self.boolean("initial-corrupt-check")
                 || feature_gates::is_on(self, "InitialCorruptCheck")?,
+            on_divergence: match self.get("on-divergence") {
+                "exit" => OnDivergence::Exit,
+                "log" => OnDivergence::Log,
+                _ => OnDivergence::Repair,
+            },
             quota_bytes: self.quota()?,
             disk_reserve_bytes: match self.get("disk-reserve-bytes") {
                 "" => None,

@@ -35,7 +35,9 @@ pub use self::checks::{initial_cluster_text, parse_initial_cluster, parse_initia
 pub use self::kubernetes::{StatefulSets, pod_ordinal};
 pub use self::logging::{LogFormat, LogOutput, Logging, Rotation};
 pub use self::password_file::read_password;
-pub use self::server_config::{ArchiveSource, Config, Connections, Discovery, HttpOptions, Retention, Tls};
+pub use self::server_config::{
+    ArchiveSource, Config, Connections, Discovery, HttpOptions, OnDivergence, Retention, Tls,
+};
 pub use self::settings::{SETTINGS, Setting, Support, arguments, spellings};
 pub use self::sources::{Values, unknown_variables};
 pub use self::traces::Tracing;

@@ -23,6 +23,17 @@ pub enum Retention {
     },
 }
 
+/// The action of a member whose data differs from that of the majority.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnDivergence {
+    /// Stop serving, and fetch the majority's data.
+    Repair,
+    /// Exit, and change nothing.
+    Exit,
+    /// Only report it.
+    Log,
+}
+
 /// Options of the HTTP services.
 #[derive(Debug, Clone)]
 pub struct HttpOptions {
@@ -178,6 +189,8 @@ pub struct Config {
     pub corrupt_check_time: Option<Duration>,
     /// `--initial-corrupt-check`.
     pub initial_corrupt_check: bool,
+    /// `--on-divergence`.
+    pub on_divergence: OnDivergence,
     /// `--quota-backend-bytes`; `None` means no quota.
     pub quota_bytes: Option<u64>,
     /// `--disk-reserve-bytes`; `None` scales the reserve to the volume size.

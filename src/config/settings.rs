@@ -434,17 +434,24 @@ pub const SETTINGS: &[Setting] = &[
         "How often to compact in revision mode (a bare number means milliseconds)",
     ),
     served(
+        "on-divergence",
+        Choice(&["repair", "exit", "log"]),
+        "repair",
+        "Action when this member's data differs from that of the majority: repair (fetch the majority's data), \
+         exit, or log (keep serving)",
+    ),
+    served(
         "corrupt-check-time",
         GoDuration,
         "0s",
-        "How often to check for corruption by comparing the data of all members (a bare number means \
-         milliseconds); 0: never",
+        "How often to compare all data, including old revisions, with that of the voters (a bare number means \
+         milliseconds); 0: never. Current data is compared every second regardless",
     ),
     served(
         "initial-corrupt-check",
         Bool,
         "false",
-        "Check for corruption by comparing this member's data with its peers' before serving clients",
+        "Compare all data, including old revisions, with that of the voters before serving clients",
     ),
     served(
         "feature-gates",
@@ -478,8 +485,8 @@ pub const SETTINGS: &[Setting] = &[
         "scrub-bytes-per-second",
         Size,
         "2097152",
-        "Rate at which the applied state and the snapshot are read in the background to detect corruption; \
-         0: disabled",
+        "Rate at which the applied state, the snapshot and the log are read in the background to detect \
+         corruption; 0: disabled",
     ),
     served(
         "listen-metrics-urls",

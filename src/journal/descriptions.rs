@@ -83,6 +83,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
         Event::Stopping {} => "is shutting down".to_string(),
         Event::Failed { why } => format!("stopping after a fatal error: {why}"),
         Event::Damaged { what } => format!("found damaged data: {what}"),
+        Event::Mismatch { what } => format!("found that {what}"),
         Event::Repaired { source, took_ms, .. } => {
             format!("repaired damaged data from {source} in {}", format_ms(*took_ms))
         }
@@ -331,12 +332,13 @@ pub fn explain(event: &Event) -> &'static str {
             "A member that can't trust its disk or its state stops, rather than return wrong data."
         }
         Event::Damaged { .. } => {
-            "A file does not hold what was written to it. The member stops serving until it has a healthy \
-             copy."
+            "A file does not hold what was written to it. The member replaces it with a healthy copy."
         }
-        Event::Repaired { .. } => {
-            "No data was lost, but the disk may be failing: check it, and replace it if so."
+        Event::Mismatch { .. } => {
+            "A memory fault or a bug has changed a member's data. A member that differs from the majority \
+             stops serving until it has the majority's data."
         }
+        Event::Repaired { .. } => "No data was lost, but the disk or the memory may be failing: check both.",
         Event::Role { to, .. } => match to {
             Role::Learner => "A learner receives all data but does not vote.",
             Role::Follower => "A follower replicates the leader's log and votes in elections.",

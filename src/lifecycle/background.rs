@@ -11,7 +11,8 @@ use super::kubernetes::{scale_down, volume};
 use super::wiring;
 use crate::config::Config;
 use crate::server::Server;
-use crate::server::maintenance::{compactor, corruption, feature_level};
+use crate::server::maintenance::corruption::{Check, Checker, DIGEST_INTERVAL};
+use crate::server::maintenance::{compactor, feature_level};
 
 /// Delay between attempts to publish this member's addresses.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
@@ -21,7 +22,9 @@ const LEADER_CHECK: Duration = Duration::from_secs(1);
 /// Starts the background tasks, which run until they are aborted.
 pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> Vec<JoinHandle<()>> {
     let own = wiring::member_record(config, server.member_id());
+    let checker = |check| Checker::new(server.clone(), check, config.on_divergence);
     let mut tasks = vec![
+        tokio::spawn(checker(Check::Digest).run(DIGEST_INTERVAL)),
         tokio::spawn(publish(server.clone(), own)),
         tokio::spawn(server.quota_guard().clone().measure()),
         tokio::spawn(server.quota_guard().clone().watch()),
@@ -36,7 +39,7 @@ pub fn start(config: &Config, server: &Server, bootstrap: &BootstrapConfig) -> V
     tasks.extend(
         config
             .corrupt_check_time
-            .map(|interval| tokio::spawn(corruption::run_periodic_check(server.clone(), interval))),
+            .map(|interval| tokio::spawn(checker(Check::Checksum).run(interval))),
     );
     if let Some(pod) = &bootstrap.pod {
         let cluster = server.replica().identity().cluster_id();

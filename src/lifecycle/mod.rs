@@ -59,11 +59,12 @@ use crate::journal::event::TransferReason;
 use crate::raft::leadership::Leader;
 use crate::raft::network::peer_metrics::MeteredService;
 use crate::raft::peer_service::PeerService;
-use crate::raft::replica::Replica;
+use crate::raft::replica::{DamageKind, Replica};
 use crate::server::auth::jwt::Jwt;
 use crate::server::auth::root_password::RootPassword;
 use crate::server::components::Components;
-use crate::server::maintenance::{corruption, feature_level};
+use crate::server::maintenance::corruption::{Check, Checker};
+use crate::server::maintenance::feature_level;
 use crate::server::member_status;
 use crate::server::members::addresses::{AdvertisedPeers, Exclusion, track_peers};
 use crate::server::resources::fd_limit;
@@ -144,7 +145,10 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         outcome = serve(&config, &data_dir, server, &bootstrap, root_password, ports, shutdown) => outcome,
         reason = replica.failure().wait() => {
             replica.metrics().journal.record(Event::Failed { why: reason.clone() });
-            data_dir.invalidate_state();
+            // The state may be the only intact copy of a damaged entry.
+            if replica.damage().is_none_or(|damage| damage.kind != DamageKind::Log) {
+                data_dir.invalidate_state();
+            }
             Err(anyhow::anyhow!(reason))
         }
     };
@@ -154,6 +158,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
             .context("cannot mark --data-dir as rolled back")?;
         return Err(rolled_back::detected(&config, &replica, rollback));
     }
+    repair::record_divergence(data_dir.path(), &replica)?;
     let (ended, damage) = match outcome {
         Ok(reason) => {
             stop.send_replace(true);
@@ -169,11 +174,16 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         Err(failure) => (Err(failure), replica.damage()),
     };
     let Some(damage) = damage else { return ended };
-    if damage.is_in_state {
+    if damage.kind == DamageKind::State {
         data_dir.invalidate_state();
     }
     if signals.is_set() {
         return ended;
+    }
+    if let Some(divergence) = replica.divergence()
+        && let Some(reason) = &divergence.exit_reason
+    {
+        return Err(repair::diverged_exit(divergence, reason));
     }
     let previous = environment.restart.as_ref();
     Err(Restart::after(
@@ -367,6 +377,9 @@ async fn serve(
             service_manager::stopping();
         }
         // The process keeps running, so systemd must not wait for it to exit.
+        ShutdownReason::Damaged(damage) if damage.kind == DamageKind::Divergence => {
+            repair::record_divergence(data_dir.path(), server.replica())?;
+        }
         ShutdownReason::Damaged(damage) => {
             let what = damage.what.clone();
             server.metrics().journal.record(Event::Damaged { what });
@@ -407,8 +420,9 @@ async fn prepare_to_serve(
     if let Some(password) = root_password {
         password.enable_authentication(server).await;
     }
+    let checker = |check| Checker::new(server.clone(), check, config.on_divergence);
     if config.initial_corrupt_check {
-        corruption::check_own(server).await?;
+        checker(Check::Checksum).check_once().await;
     }
     // Clients do not resume a watch that ends with "no leader", so wait for a leader. Without a quorum, local
     // reads are still served.
@@ -417,6 +431,7 @@ async fn prepare_to_serve(
         .health()
         .wait_for(|state| matches!(state.leader, Leader::Established(_)));
     let _ = tokio::time::timeout(2 * replica.timing().patience(), leader).await;
+    checker(Check::Digest).check_once().await;
     Ok(())
 }
 

@@ -1,29 +1,32 @@
-//! Automatic repair of corrupt files.
+//! Automatic repair of corrupt files and of a diverged state.
 //!
 //! ```text
-//! a read meets damage ──► shut down ──► restart ──► open ──► serve
-//!                                                    │ ▲
-//!                                 snapshot damaged   ▼ │
-//!                                              replace the snapshot ──► no healthy copy: stop
+//! a read meets damage, or ──► shut down ──► restart ──► open ──► serve
+//! the member is outvoted                                 │ ▲
+//!                    log or snapshot damaged, diverged   ▼ │
+//!                                                       repair ──► no healthy copy: stop
 //! ```
 //!
 //! Repairs run only at startup, when nothing else uses the files, so a running member that finds corruption
 //! restarts. It replaces its own process image, which needs no service manager and leaves no tasks or open
-//! files behind. The restart is not recorded on disk: if it is interrupted, the corruption is detected again.
+//! files behind. If the restart is interrupted, corruption is detected again. A divergence might not be, as the
+//! other members may be down, so it is recorded on disk.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::{Context, anyhow};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::bootstrap::{BootstrapConfig, StartupReporter};
+use super::data_dir::diverged;
+use crate::config::OnDivergence;
 use crate::journal::Event;
-use crate::raft::replica::repair::{RepairError, RepairSource, replace_snapshot};
-use crate::raft::replica::{OpenError, Options, Replica};
+use crate::raft::replica::repair::{RepairError, RepairSource, repair};
+use crate::raft::replica::{Divergence, OpenError, Options, Replica};
 
 /// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
 const VARIABLE: &str = "_PONTOON_RESTART";
@@ -61,8 +64,8 @@ impl Restart {
         let count = previous.map_or(1, |previous| previous.count + 1);
         if count > MAX_RESTARTS {
             return anyhow!(
-                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: start it on a \
-                 new disk, and keep the old one until the member has rejoined"
+                "{damage}; this member was repaired {MAX_RESTARTS} times in a row: check its memory, start it \
+                 on a new disk, and keep the old one until the member has rejoined"
             );
         }
         let members = replica.reader().members().into_iter();
@@ -95,66 +98,119 @@ pub fn restart_if_requested(error: anyhow::Error) -> anyhow::Error {
     error.context(format!("cannot restart ({failed})"))
 }
 
-/// Opens the replica, repairing its snapshot if it is corrupt. `restart` is the restart that launched this
-/// run.
-pub async fn open_replica(
-    options: Options,
-    bootstrap: &BootstrapConfig,
-    restart: Option<&Restart>,
-) -> anyhow::Result<Replica> {
-    let began = Instant::now();
-    let metrics = options.metrics.clone();
-    let verifying = Options {
-        verify_snapshot: restart.is_some(),
-        ..options.clone()
-    };
-    let (replica, what, source) = match (Replica::open(verifying).await, restart) {
-        (Ok(replica), None) => return Ok(replica),
-        (Ok(replica), Some(restart)) => {
-            let what = restart.damage.clone();
-            // Record the event again, because the previous run's journal is lost.
-            metrics.journal.record(Event::Damaged { what: what.clone() });
-            (replica, what, "its own snapshot and log".to_string())
-        }
-        (Err(OpenError::Damaged(what)), _) => {
-            metrics.journal.record(Event::Damaged { what: what.clone() });
-            let source = repair(&options, bootstrap, restart, &what).await?;
-            (Replica::open(options).await?, what, source)
-        }
-        (Err(error), _) => return Err(error.into()),
-    };
-    metrics
-        .repair
-        .get_or_init(|| format!("repaired from {source}: {what}"));
-    let took_ms = began.elapsed().as_millis() as u64;
-    metrics.journal.record(Event::Repaired {
-        what,
-        source,
-        took_ms,
-    });
-    Ok(replica)
+/// Durably records that the member in `dir` has been outvoted, if it has.
+pub fn record_divergence(dir: &Path, replica: &Replica) -> anyhow::Result<()> {
+    let marked = replica
+        .divergence()
+        .map_or(Ok(()), |found| diverged::mark(dir, found));
+    marked.context("cannot mark --data-dir as diverged")
 }
 
-/// Replaces the snapshot, and returns the source of the new one.
-async fn repair(
-    options: &Options,
-    bootstrap: &BootstrapConfig,
-    restart: Option<&Restart>,
-    what: &str,
-) -> anyhow::Result<String> {
-    // A repair can be slow, so clients get this as an error instead of waiting.
-    StartupReporter::new(&bootstrap.status).report(&format!("repairing damaged data: {what}"));
-    let mut peer_urls = bootstrap.known_peer_urls();
-    peer_urls.extend(restart.iter().flat_map(|restart| restart.peer_urls.clone()));
-    match replace_snapshot(options, peer_urls, &bootstrap.peer_urls).await {
-        Ok(RepairSource::OwnState) => Ok("its own applied state".to_string()),
-        Ok(RepairSource::Peer(name)) => Ok(name),
-        Err(error @ RepairError::NoHealthyCopy(_)) => Err(anyhow!(
-            "{what}; {error}. The damaged files were kept. Start another member that has this data and then \
-             this one again, or restore a backup with `pontoon snapshot restore`"
-        )),
-        Err(RepairError::Local(error)) => {
-            Err(anyhow::Error::new(error).context(format!("cannot repair {what}")))
+/// The error of a diverged member that does not repair itself.
+pub fn diverged_exit(divergence: &Divergence, reason: &str) -> anyhow::Error {
+    anyhow!(
+        "{}. It was not repaired, because {reason}; nothing was deleted. To replace its data with the \
+         majority's, start it with their version and --on-divergence=repair",
+        divergence.what
+    )
+}
+
+/// Opens a member's replica, and repairs it first if necessary.
+pub struct Opener<'a> {
+    /// The directory of the member's own files.
+    pub dir: &'a Path,
+    pub bootstrap: &'a BootstrapConfig,
+    /// The restart that launched this run.
+    pub restart: Option<&'a Restart>,
+    pub on_divergence: OnDivergence,
+}
+
+impl Opener<'_> {
+    pub async fn open(&self, options: Options) -> anyhow::Result<Replica> {
+        let Some(divergence) = diverged::read(self.dir)? else {
+            return self.open_and_repair(options).await;
+        };
+        match self.on_divergence {
+            OnDivergence::Repair => self.replace_diverged_state(options, &divergence).await,
+            OnDivergence::Exit => Err(diverged_exit(&divergence, "--on-divergence is exit")),
+            OnDivergence::Log => {
+                tracing::warn!(
+                    what = divergence.what,
+                    "serving diverged data, because --on-divergence is log"
+                );
+                diverged::clear(self.dir)?;
+                self.open_and_repair(options).await
+            }
         }
+    }
+
+    async fn open_and_repair(&self, options: Options) -> anyhow::Result<Replica> {
+        let began = Instant::now();
+        let metrics = options.metrics.clone();
+        let verifying = Options {
+            verify_snapshot: self.restart.is_some(),
+            ..options.clone()
+        };
+        let (replica, what, source) = match (Replica::open(verifying).await, self.restart) {
+            (Ok(replica), None) => return Ok(replica),
+            (Ok(replica), Some(restart)) => {
+                let what = restart.damage.clone();
+                // Record the event again, because the previous run's journal is lost.
+                metrics.journal.record(Event::Damaged { what: what.clone() });
+                (replica, what, RepairSource::OwnSnapshot)
+            }
+            (Err(OpenError::Damaged(what)), _) => {
+                metrics.journal.record(Event::Damaged { what: what.clone() });
+                let source = self.repair(&options, None, &what).await?;
+                (Replica::open(options).await?, what, source)
+            }
+            (Err(error), _) => return Err(error.into()),
+        };
+        metrics.record_repair(what, source, began.elapsed());
+        Ok(replica)
+    }
+
+    /// Each step can be repeated, and the marker is removed last.
+    async fn replace_diverged_state(
+        &self,
+        options: Options,
+        divergence: &Divergence,
+    ) -> anyhow::Result<Replica> {
+        let began = Instant::now();
+        let metrics = options.metrics.clone();
+        let what = divergence.what.clone();
+        metrics.journal.record(Event::Mismatch { what: what.clone() });
+        let source = self.repair(&options, Some(divergence), &what).await?;
+        diverged::set_state_aside(self.dir, options.engines.budget.log_floor())
+            .and_then(|()| diverged::clear(self.dir))
+            .context("cannot move the diverged state aside")?;
+        let replica = Replica::open(options).await?;
+        metrics.agreement.record_repair();
+        metrics.record_repair(what, source, began.elapsed());
+        Ok(replica)
+    }
+
+    async fn repair(
+        &self,
+        options: &Options,
+        divergence: Option<&Divergence>,
+        what: &str,
+    ) -> anyhow::Result<RepairSource> {
+        const REPLACE: &str = "If the other members have a quorum, move --data-dir aside and start this member \
+             again. If no member can start, run `pontoon recover --dry-run` on each, or restore a backup with \
+             `pontoon snapshot restore`";
+        let bootstrap = self.bootstrap;
+        // A repair can be slow, so clients get this as an error instead of waiting.
+        StartupReporter::new(&bootstrap.status).report(&format!("repairing damaged data: {what}"));
+        let mut peer_urls = bootstrap.known_peer_urls();
+        peer_urls.extend(self.restart.iter().flat_map(|restart| restart.peer_urls.clone()));
+        let repaired = repair(options, divergence, peer_urls, &bootstrap.peer_urls).await;
+        repaired.map_err(|error| match error {
+            RepairError::NoHealthyCopy(_) => {
+                anyhow!("{what}; {error}. Nothing was deleted. Start the other members, and then this one. {REPLACE}")
+            }
+            RepairError::VoteLost => anyhow!("{what}; {error}. Nothing was deleted. {REPLACE}"),
+            RepairError::Local(error) => anyhow::Error::new(error).context(format!("cannot repair {what}")),
+        })
     }
 }

@@ -65,7 +65,14 @@ pub async fn start(
         &metrics,
         environment,
     )?;
-    let replica = repair::open_replica(options, bootstrap, environment.restart.as_ref())
+    let opener = repair::Opener {
+        dir: data_dir.path(),
+        bootstrap,
+        restart: environment.restart.as_ref(),
+        on_divergence: config.on_divergence,
+    };
+    let replica = opener
+        .open(options)
         .await
         .with_context(|| format!("cannot open --data-dir {}", config.data_dir.display()))?;
     let level = replica.reader().feature_level();

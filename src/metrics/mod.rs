@@ -14,6 +14,7 @@
 //! - [`method_calls`]: client calls
 //! - [`peer_traffic`]: traffic between members
 
+mod agreement;
 mod archives;
 mod health_checks;
 pub mod instruments;
@@ -103,8 +104,10 @@ pub struct Metrics {
     pub scrubbed_bytes: Counter,
     /// The reports of archivers.
     pub archives: Archives,
-    /// The damage that was repaired when this run started, and the source of the repair.
+    /// The first damage that was repaired in this run, and the source of the repair.
     pub repair: std::sync::OnceLock<String>,
+    /// The progress of the divergence check.
+    pub agreement: agreement::Agreement,
     /// Events that were queued for clients.
     pub watch_events: Counter,
     /// Leases granted.
@@ -178,6 +181,7 @@ impl Metrics {
             scrubbed_bytes: Counter::default(),
             archives: Archives::default(),
             repair: std::sync::OnceLock::new(),
+            agreement: agreement::Agreement::default(),
             watch_events: Counter::default(),
             leases_granted: Counter::default(),
             leases_revoked: Counter::default(),
@@ -188,6 +192,18 @@ impl Metrics {
             health_successes: Counter::default(),
             health_failures: Counter::default(),
         }
+    }
+
+    /// Journals a repair, and remembers it for `pontoon doctor`.
+    pub fn record_repair(&self, what: String, source: impl ToString, took: std::time::Duration) {
+        let source = source.to_string();
+        self.repair
+            .get_or_init(|| format!("repaired from {source}: {what}"));
+        self.journal.record(crate::journal::Event::Repaired {
+            what,
+            source,
+            took_ms: took.as_millis() as u64,
+        });
     }
 
     /// Replaces the default thresholds and tracer.

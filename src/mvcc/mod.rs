@@ -28,6 +28,7 @@
 //! | `history` | the versions of a range, with their stamps; the revision at a time |
 //! | `read_budget` | limits on the work of one read, and how a read is sliced |
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
+//! | `digest` | a running checksum of the current state |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
 //!
 //! The scripts in `testscripts/` show these semantics by example.
@@ -35,6 +36,7 @@
 
 mod changes;
 mod defrag;
+mod digest;
 mod gc;
 mod history;
 pub mod index;
@@ -64,6 +66,8 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 
 pub use self::changes::Changes;
 pub use self::defrag::DefragResult;
+pub use self::digest::DIGEST_VERSION;
+use self::digest::Terms;
 pub use self::gc::GcPace;
 use self::index::Index;
 use self::index::key_versions::{KeyVersions, VersionMeta};
@@ -192,6 +196,8 @@ struct Inner {
     lease_keys: LeaseKeyIndex,
     /// The number of keys that currently exist. Also derived from the index.
     live_keys: usize,
+    /// Derived from the index and the records.
+    terms: Terms,
     recent: RecentVersions,
     /// The newest persisted version. Later versions are only in memory.
     saved: Revision,
@@ -233,6 +239,7 @@ impl Inner {
             index: Index::default(),
             lease_keys: LeaseKeyIndex::default(),
             live_keys: 0,
+            terms: Terms::default(),
             recent: RecentVersions::default(),
             saved: Revision::default(),
             evicted: Revision::default(),
@@ -262,10 +269,10 @@ impl Inner {
         make: impl FnOnce(Option<&VersionMeta>) -> VersionMeta,
     ) -> Option<VersionMeta> {
         let mut before = None;
-        let mut exists = false;
+        let mut after = None;
         let make = |before: Option<&VersionMeta>| {
             let meta = make(before);
-            exists = !meta.is_tombstone();
+            after = Some(meta).filter(|meta| !meta.is_tombstone());
             meta
         };
         self.index.update(key, |found| match found {
@@ -276,7 +283,8 @@ impl Inner {
             }
             None => Some(KeyVersions::new(make(None))),
         });
-        self.live_keys = self.live_keys + usize::from(exists) - usize::from(before.is_some());
+        self.live_keys = self.live_keys + usize::from(after.is_some()) - usize::from(before.is_some());
+        self.terms.replace_version(before.as_ref(), after.as_ref());
         before
     }
 

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, RwLock};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 
+use super::digest::Terms;
 use super::index::builder::IndexBuilder;
 use super::index::key_versions::{KeyVersions, VersionMeta};
 use super::lease_index::LeaseKeyIndex;
@@ -88,6 +89,7 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
             inner.records.insert(key, Bytes::copy_from_slice(&value));
         }
     }
+    inner.terms = Terms::of(inner);
     Ok(())
 }
 
@@ -108,8 +110,13 @@ fn index_version(
         create_revision: pair.create_revision,
         version: pair.version,
         lease: pair.lease,
+        fingerprint: 0,
     };
-    builder.add(pair.key, meta);
+    if meta.is_tombstone() {
+        builder.add(pair.key, meta);
+    } else {
+        builder.add(pair.key, meta.with_fingerprint(pair.key, pair.stamp, pair.value));
+    }
     Ok(())
 }
 

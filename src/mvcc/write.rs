@@ -7,6 +7,7 @@ use std::sync::RwLockWriteGuard;
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
+use super::digest::Terms;
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
 use super::version_reader::Caching;
@@ -28,6 +29,7 @@ impl Store {
         let main = inner.revision + 1;
         Write {
             store: self,
+            terms_before: inner.terms,
             inner,
             main,
             sub: 0,
@@ -41,6 +43,7 @@ impl Store {
 pub struct Write<'a> {
     store: &'a Store,
     inner: RwLockWriteGuard<'a, Inner>,
+    terms_before: Terms,
     main: i64,
     sub: u32,
     budget: WriteBudget,
@@ -85,15 +88,17 @@ impl Write<'_> {
             mod_revision: main,
             ..KeyValue::default()
         });
+        let stamp = self.stamp.as_ref().map_or(&[][..], EncodedStamp::as_bytes);
         let before = self.inner.push(&pair.key, main, |before| {
             let meta = VersionMeta {
                 revision,
                 create_revision: before.map_or(main, |meta| meta.create_revision),
                 version: before.map_or(1, |meta| meta.version + 1),
                 lease,
+                fingerprint: 0,
             };
             (pair.create_revision, pair.version) = (meta.create_revision, meta.version);
-            meta
+            meta.with_fingerprint(&pair.key, stamp, &pair.value)
         });
         let version = Version {
             revision,
@@ -110,19 +115,20 @@ impl Write<'_> {
         let main = self.main;
         let mut deleted = Vec::new();
         for (key, versions) in self.inner.index.range_mut(bounds) {
-            let found = versions.at(main).map(|before| (key.to_bytes(), before.lease));
+            let found = versions.at(main).map(|before| (key.to_bytes(), before));
             if !self.budget.spend(found.as_ref().map_or(0, |(key, _)| key.len())) {
                 break;
             }
-            let Some((key, lease)) = found else { continue };
+            let Some((key, before)) = found else { continue };
             let revision = Revision { main, sub: self.sub };
             self.sub += 1;
             versions.push(VersionMeta::tombstone(revision));
-            deleted.push((revision, key, lease));
+            deleted.push((revision, key, before));
         }
         let count = deleted.len() as i64;
         self.inner.live_keys -= deleted.len();
-        for (revision, key, lease) in deleted {
+        for (revision, key, before) in deleted {
+            self.inner.terms.replace_version(Some(&before), None);
             let version = Version {
                 revision,
                 tombstone: true,
@@ -133,7 +139,7 @@ impl Write<'_> {
                     ..KeyValue::default()
                 },
             };
-            self.add(version, lease);
+            self.add(version, before.lease);
         }
         count
     }
@@ -228,6 +234,9 @@ impl Write<'_> {
     pub fn set_record(&mut self, key: Bytes, value: Option<Bytes>) {
         self.budget.spend(value.as_ref().map_or(0, Bytes::len));
         let before = set_entry(&mut self.inner.records, key.clone(), value.clone());
+        self.inner
+            .terms
+            .replace_record(&key, before.as_deref(), value.as_deref());
         let unpublished = self.inner.unpublished_records.insert(key.clone(), value);
         self.undo.push(Undo::Record {
             key,
@@ -240,6 +249,7 @@ impl Write<'_> {
     /// throughout.
     pub fn roll_back(mut self) {
         let inner = &mut *self.inner;
+        inner.terms = self.terms_before;
         while let Some(version) = inner.recent.pop_newest(self.main) {
             inner.remove_newest(&version);
         }

@@ -11,6 +11,10 @@
 //! disk (`--dry-run`), and choose the one whose last entry has the highest term, then the highest index. Raft
 //! elections use the same order.
 //!
+//! **A corrupt log** is replaced first, by the newer of the snapshot and the applied state, and the readable
+//! entries that continue it. Unlike a [repair](super::replica::repair), this may lose entries, so the old segments
+//! are kept.
+//!
 //! **Isolation from the old members.** The survivor gets a new cluster id first
 //! (`lifecycle/data_dir/force_new_cluster.rs`), and members refuse requests from another cluster. If a majority
 //! of the old members returns, they form the old cluster with the old id. Then there are two stores, which
@@ -24,13 +28,16 @@ use std::sync::{Arc, mpsc};
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
 
-use super::entry::{decode_log_id, decode_vote, encode_vote, new_log_id};
+use super::entry::{encode_vote, new_log_id};
+use super::log::damaged::DamagedLog;
 use super::log::log_store::LogStore;
 use super::replica::OpenError;
+use super::replica::repair::snapshot_own_state;
 use super::snapshot::SnapshotStore;
 use super::{Entry, LogId, Node, Role, Vote};
+use crate::storage::EngineDirs;
 use crate::storage::fs::Fs;
-use crate::storage::wal::{Wal, WalOptions};
+use crate::storage::wal::{Part, Salvage, Wal, WalError, WalOptions};
 
 /// Where a member keeps its log and snapshots.
 pub struct MemberStorage {
@@ -42,6 +49,15 @@ pub struct MemberStorage {
     pub snapshot_dir: PathBuf,
     /// The member's id.
     pub member_id: u64,
+}
+
+impl MemberStorage {
+    fn wal_options(&self) -> WalOptions {
+        WalOptions {
+            log_id: self.member_id,
+            ..WalOptions::default()
+        }
+    }
 }
 
 /// A summary of a member's log and snapshot.
@@ -59,9 +75,34 @@ pub struct LogSummary {
     pub committed: u64,
     /// The last index in the current snapshot.
     pub snapshot: u64,
+    /// Set if the log is corrupt.
+    pub damage: Option<LogDamage>,
+}
+
+/// The damage to a log that was salvaged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogDamage {
+    /// The file, and what is wrong with it.
+    pub what: String,
+    /// The highest index that the log is known to have had.
+    pub last_index: u64,
+    /// Whether the log had no later entries.
+    pub is_end_known: bool,
 }
 
 impl LogSummary {
+    /// Describes the entries that damage has destroyed, if any.
+    pub fn loss(&self) -> Option<String> {
+        let damage = self.damage.as_ref()?;
+        let next = self.last.map_or(0, |(_, index)| index + 1);
+        match (next <= damage.last_index, damage.is_end_known) {
+            (false, true) => None,
+            (true, true) => Some(format!("entries {next} to {}", damage.last_index)),
+            (true, false) => Some(format!("entries {next} to at least {}", damage.last_index)),
+            (false, false) => Some(format!("any entries from {next} on")),
+        }
+    }
+
     /// The number of entries at the end that may or may not be committed.
     pub fn possibly_uncommitted(&self) -> u64 {
         self.last
@@ -72,15 +113,31 @@ impl LogSummary {
 
 /// Reads the log and the snapshots. Opening them may write to the disk, unless `fs` is read-only.
 pub fn inspect(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
-    let log = OpenedLog::open(storage)?;
-    let summary = log.summary.clone();
-    log.wal.close()?;
-    Ok(summary)
+    match OpenedLog::open(storage) {
+        Ok(log) => {
+            log.wal.close()?;
+            Ok(log.summary)
+        }
+        Err(OpenError::Wal(WalError::Corrupt(what))) => Ok(Salvaged::read(storage, what)?.summary),
+        Err(error) => Err(error),
+    }
+}
+
+/// Makes the applied state the current snapshot, if it is intact and newer.
+pub fn snapshot_state(storage: &MemberStorage, engines: &EngineDirs) -> io::Result<()> {
+    let (snapshots, damaged) = SnapshotStore::open_verified(storage.fs.clone(), &storage.snapshot_dir)?;
+    let min_index = damaged.map(|snapshot| snapshot.index);
+    snapshot_own_state(engines, &Default::default(), &snapshots, min_index)
 }
 
 /// Makes this member the only member of its cluster. The change is durable when this returns. Idempotent.
 pub fn force_single_voter(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
-    let log = OpenedLog::open(storage)?;
+    let log = match OpenedLog::open(storage) {
+        Err(OpenError::Wal(WalError::Corrupt(what))) => {
+            Salvaged::read(storage, what)?.replace_log(storage)?
+        }
+        opened => opened?,
+    };
     let me = storage.member_id;
     let Some((own_node, _)) = log.summary.members.get(&me) else {
         log.wal.close()?;
@@ -125,64 +182,110 @@ struct OpenedLog {
 
 impl OpenedLog {
     fn open(storage: &MemberStorage) -> Result<OpenedLog, OpenError> {
-        let options = WalOptions {
-            log_id: storage.member_id,
-            ..WalOptions::default()
-        };
-        let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, options)?;
-        let snapshot = SnapshotStore::open(storage.fs.clone(), &storage.snapshot_dir)?.current();
-        let snapshot = snapshot.map(|snapshot| snapshot.meta);
-        let state = wal.state();
-        let index_of = |log_id: Option<bytes::Bytes>| -> io::Result<u64> {
-            Ok(log_id
-                .map(|log_id| decode_log_id(&log_id))
-                .transpose()?
-                .map_or(0, |id| id.index))
-        };
-        let covered = snapshot.as_ref().and_then(|meta| meta.last_log_id);
+        let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, storage.wal_options())?;
+        let snapshots = SnapshotStore::open(storage.fs.clone(), &storage.snapshot_dir)?;
         let log = LogStore::new(wal.clone());
-        if let Some(covered) = &covered {
-            log.reconcile_with_snapshot(covered)?;
+        if let Some(covered) = snapshots.last_log_id() {
+            log.reconcile_with_snapshot(&covered)?;
         }
-        let mut membership = snapshot
-            .as_ref()
-            .map(|meta| meta.last_membership.membership().clone())
-            .unwrap_or_default();
-        let includes_me =
-            |membership: &Membership<u64, Node>| membership.get_node(&storage.member_id).is_some();
-        let mut is_removed = false;
-        let mut last: Option<LogId> = covered;
-        log.for_each_entry(|entry| {
-            // The log may still have entries that the snapshot covers.
-            if covered.is_none_or(|covered| covered.index < entry.log_id.index) {
-                last = Some(entry.log_id);
-                if let EntryPayload::Membership(newer) = &entry.payload {
-                    is_removed = includes_me(&membership) && !includes_me(newer);
-                    if !is_removed {
-                        membership = newer.clone();
-                    }
-                }
-            }
+        let mut summary = summarize(storage, &snapshots, log.vote()?, |visit| {
+            log.for_each_entry(visit)
         })?;
-        let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let snapshot = covered.map_or(0, |id| id.index);
-        let summary = LogSummary {
-            members: membership
-                .nodes()
-                .map(|(id, node)| (*id, (node.clone(), voters.contains(id))))
-                .collect(),
-            is_removed,
-            term: state
-                .vote
-                .map(|vote| decode_vote(&vote))
-                .transpose()?
-                .map_or(0, |vote| vote.leader_id.term),
-            last: last.map(|id| (id.leader_id.term, id.index)),
-            committed: index_of(state.committed)?.max(snapshot),
-            snapshot,
-        };
+        summary.committed = log.committed()?.map_or(0, |id| id.index).max(summary.snapshot);
         Ok(OpenedLog { wal, summary })
     }
+}
+
+/// The usable part of a member whose log is corrupt.
+struct Salvaged {
+    log: DamagedLog,
+    snapshot: Option<LogId>,
+    /// The entries that continue the snapshot.
+    part: Option<Part>,
+    summary: LogSummary,
+}
+
+impl Salvaged {
+    fn read(storage: &MemberStorage, what: String) -> Result<Salvaged, OpenError> {
+        let salvage = Salvage::read(storage.fs.clone(), &storage.wal_dir, storage.wal_options())?;
+        let mut log = DamagedLog::new(salvage)?;
+        let (snapshots, damaged) = SnapshotStore::open_verified(storage.fs.clone(), &storage.snapshot_dir)?;
+        let snapshot = snapshots.last_log_id();
+        if damaged.is_some() {
+            return Err(OpenError::Damaged(format!(
+                "{what}, and so is the snapshot: recover another member, or restore a backup"
+            )));
+        }
+        let part = [Part::After, Part::Before]
+            .into_iter()
+            .find(|part| log.continues(*part, snapshot));
+        let mut summary = summarize(storage, &snapshots, log.vote(), |visit| {
+            part.map_or(Ok(()), |part| log.for_each_entry(part, visit))
+        })?;
+        summary.damage = Some(LogDamage {
+            what,
+            last_index: log.last_index().unwrap_or(0),
+            is_end_known: log.intact_from().is_some(),
+        });
+        Ok(Salvaged {
+            log,
+            snapshot,
+            part,
+            summary,
+        })
+    }
+
+    fn replace_log(self, storage: &MemberStorage) -> Result<OpenedLog, OpenError> {
+        self.log.replace(self.snapshot, self.part, true)?;
+        Ok(OpenedLog {
+            summary: self.summary,
+            ..OpenedLog::open(storage)?
+        })
+    }
+}
+
+/// Summarizes the current snapshot and the entries that `read_log` visits.
+fn summarize(
+    storage: &MemberStorage,
+    snapshots: &SnapshotStore,
+    vote: Option<Vote>,
+    read_log: impl FnOnce(&mut dyn FnMut(&Entry)) -> io::Result<()>,
+) -> io::Result<LogSummary> {
+    let meta = snapshots
+        .current()
+        .map(|snapshot| snapshot.meta)
+        .unwrap_or_default();
+    let covered = meta.last_log_id;
+    let mut membership = meta.last_membership.membership().clone();
+    let includes_me = |membership: &Membership<u64, Node>| membership.get_node(&storage.member_id).is_some();
+    let mut is_removed = false;
+    let mut last = covered;
+    read_log(&mut |entry| {
+        // The log may still have entries that the snapshot covers.
+        if covered.is_none_or(|covered| covered.index < entry.log_id.index) {
+            last = Some(entry.log_id);
+            if let EntryPayload::Membership(newer) = &entry.payload {
+                is_removed = includes_me(&membership) && !includes_me(newer);
+                if !is_removed {
+                    membership = newer.clone();
+                }
+            }
+        }
+    })?;
+    let voters: BTreeSet<u64> = membership.voter_ids().collect();
+    let snapshot = covered.map_or(0, |id| id.index);
+    Ok(LogSummary {
+        members: membership
+            .nodes()
+            .map(|(id, node)| (*id, (node.clone(), voters.contains(id))))
+            .collect(),
+        is_removed,
+        term: vote.map_or(0, |vote| vote.leader_id.term),
+        last: last.map(|id| (id.leader_id.term, id.index)),
+        committed: snapshot,
+        snapshot,
+        damage: None,
+    })
 }
 
 #[cfg(test)]

@@ -467,6 +467,15 @@ impl Peer for PeerService {
         }))
     }
 
+    async fn digest(
+        &self,
+        request: Request<peer::DigestRequest>,
+    ) -> Result<Response<peer::DigestReply>, Status> {
+        let request = request.into_inner();
+        check_target(&self.replica, request.target)?;
+        Ok(Response::new(self.replica.digest_reply(request).await))
+    }
+
     async fn look(&self, request: Request<peer::LookRequest>) -> Result<Response<peer::LookReply>, Status> {
         let request = request.into_inner();
         check_target(&self.replica, request.target)?;

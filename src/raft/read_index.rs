@@ -262,7 +262,7 @@ fn is_vote_for(vote: Option<Vote>, leaders: Vote) -> bool {
 }
 
 /// Whether `quorum` contains a majority of every voter set.
-pub(super) fn is_quorum(voters: &[BTreeSet<u64>], quorum: &BTreeSet<u64>) -> bool {
+pub fn is_quorum(voters: &[BTreeSet<u64>], quorum: &BTreeSet<u64>) -> bool {
     voters
         .iter()
         .all(|set| 2 * set.intersection(quorum).count() > set.len())

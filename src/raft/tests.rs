@@ -59,6 +59,7 @@ fn context(snapshots: Arc<SnapshotStore>) -> StateMachineContext {
         defragmenter: defragmenter(),
         options: Options::default(),
         applied: watch::channel(0).0,
+        digests: Default::default(),
         lease_sink: Arc::new(|_| {}),
         feature_level_sink: Arc::new(|_| Ok(())),
         token_sink: Arc::new(|_| {}),

@@ -91,6 +91,7 @@ impl ReportStatus for Replica {
             problems: health.problems.into_iter().map(describe).collect(),
             unavailable: health.unavailable.map(String::from),
             leader_priority: self.leader_priority(),
+            mismatch: self.mismatch(),
             repair: counters.repair.get().cloned(),
             archives: counters.archives.all(),
             resources: self.resources(),

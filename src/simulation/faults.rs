@@ -50,7 +50,7 @@ impl World {
         }
         // A kill may follow a failed sync before the member has detected the failure. After the restart, its
         // files then lack data that it tries to read.
-        if let Fault::DamagedData(member) | Fault::FailedSync(member, _) = fault {
+        if let Fault::DamagedData(member) | Fault::FlippedBit(member) | Fault::FailedSync(member, _) = fault {
             self.may_be_damaged[*member] = true;
         }
         match fault {
@@ -88,6 +88,13 @@ impl World {
             Fault::FlippedBit(member) => {
                 self.flip_when_stopped[*member] = true;
                 self.members[*member].stop();
+            }
+            Fault::DamagedLogs => {
+                for member in 0..self.members.len() {
+                    let place = self.members[member].damage_covered_log(&mut self.rng);
+                    self.may_be_damaged[member] |= place.is_some();
+                    self.record(&format!("flipped a bit in {place:?}"));
+                }
             }
             Fault::DamagedData(member) => {
                 let place = self.members[*member].damage_data(&mut self.rng);
@@ -132,6 +139,7 @@ impl World {
             | Fault::Restart(_)
             | Fault::FailedSync(..)
             | Fault::FlippedBit(_)
+            | Fault::DamagedLogs
             | Fault::DamagedData(_)
             | Fault::DamagedGarbage(_)
             | Fault::Replace(..)

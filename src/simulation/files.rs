@@ -1,4 +1,4 @@
-//! Corrupts the value files and snapshots of a simulated member, and checks the files on its disk.
+//! Corrupts the value files, snapshots and log of a simulated member, and checks the files on its disk.
 
 use std::path::PathBuf;
 
@@ -40,6 +40,15 @@ impl Member {
         let (path, length) = files.choose(rng)?;
         let offset = Some(rng.random_range(0..*length)).filter(|offset| !FORMAT_FIELD.contains(offset))?;
         self.disk.flip_bit_at(path, offset, rng.random_range(0..8));
+        Some(format!("{} at {offset}", path.display()))
+    }
+
+    /// Flips a random bit of a segment that the snapshot covers. Returns its location.
+    pub fn damage_covered_log(&self, rng: &mut StdRng) -> Option<String> {
+        let number = *self.replica()?.covered_segments().choose(rng)?;
+        let path = self.path(&format!("wal/{number:016x}.wal"));
+        let offset = rng.random_range(0..self.disk.open(&path).ok()?.length().ok()? as usize);
+        self.disk.flip_bit_at(&path, offset, rng.random_range(0..8));
         Some(format!("{} at {offset}", path.display()))
     }
 

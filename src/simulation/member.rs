@@ -247,9 +247,10 @@ impl Member {
         self.process = None;
     }
 
-    /// Flips one bit of the log.
+    /// Flips one bit of the log. Returns the file, unless a start replaces it without reading it.
     pub fn flip_bit(&mut self, rng: &mut StdRng) -> Option<String> {
-        self.disk.flip_bit(&self.path("wal"), rng)
+        let file = self.disk.flip_bit(&self.path("wal"), rng);
+        file.filter(|name| name != "vote")
     }
 
     /// A path within Pontoon's part of the data directory.

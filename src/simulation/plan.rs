@@ -133,8 +133,10 @@ pub enum Fault {
     SlowDisk(usize, u64),
     /// The disk has room for this many more bytes.
     FullDisk(usize, u64),
-    /// A bit of the log flips while the member is stopped. The member must detect it, and is then replaced.
+    /// A bit of the log flips while the member is stopped. The member must detect and repair it.
     FlippedBit(usize),
+    /// A bit flips in the log of every running member, in a segment that its snapshot covers.
+    DamagedLogs,
     /// A bit of a value file or the snapshot flips. If live data is affected, the member must repair itself.
     DamagedData(usize),
     /// Bits flip in value files, but outside the values. This must have no effect.
@@ -178,7 +180,7 @@ impl Fault {
                 [member] => (member, None),
                 _ => return fault,
             },
-            Fault::Transfer => return fault,
+            Fault::Transfer | Fault::DamagedLogs => return fault,
         };
         let shift = members + target - *member;
         *member = target;
@@ -349,7 +351,8 @@ fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
         12 | 13 => Fault::Isolate(member, rng.random_ratio(1, 4)),
         14 => Fault::FailedSync(member, rng.random_range(0..50)),
         15 => Fault::FullDisk(member, rng.random_range(0..20_000)),
-        16 => Fault::FlippedBit(member),
+        16 if rng.random() => Fault::FlippedBit(member),
+        16 => Fault::DamagedLogs,
         17 => Fault::LostDisk(member),
         18 => Fault::Transfer,
         19 => Fault::Defragment(member),

@@ -388,6 +388,8 @@ impl Checker {
                 "but another member has [",
                 "the leader has",
                 "the leader's log ends before",
+                "data differs",
+                "differs from that of the majority",
             ],
             Checker::Stamps => &["has stamp"],
             Checker::DurableVote => &["was granted, but"],

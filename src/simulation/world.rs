@@ -242,17 +242,21 @@ impl World {
                         "the cluster has a feature level that m{number} does not support"
                     ));
                 }
-                if let Some(file) = &self.flipped[number] {
-                    return Err(format!("m{number} did not detect the flipped bit in {file}"));
-                }
                 for record in self
                     .trace
                     .read_journal(self.now, number, &replica.metrics().journal)
                 {
                     check_log_after_snapshot(replica, &record)?;
-                    if matches!(record.event, Event::Damaged { .. }) && !self.may_be_damaged[number] {
-                        return Err(format!("m{number} {}", record.says));
+                    match record.event {
+                        Event::Damaged { .. } if self.may_be_damaged[number] => self.flipped[number] = None,
+                        Event::Damaged { .. } | Event::Mismatch { .. } => {
+                            return Err(format!("m{number} {}", record.says));
+                        }
+                        _ => {}
                     }
+                }
+                if let Some(file) = &self.flipped[number] {
+                    return Err(format!("m{number} did not detect the flipped bit in {file}"));
                 }
                 let checked = self.ledger.check(self.now, number, replica);
                 // A damaged member cannot be read until it has repaired itself.
@@ -280,7 +284,7 @@ impl World {
             Ok(()) => self.record(&format!("{name} stopped")),
             Err(error) => {
                 self.record(&format!("{name} failed: {error:#}"));
-                let damaged = self.flipped[number].take();
+                self.flipped[number] = None;
                 let is_removed = error.is::<Removed>();
                 if is_removed && !self.is_replaced[number] {
                     return Err(format!("{name} was removed without a request"));
@@ -288,9 +292,6 @@ impl World {
                 if is_removed {
                     self.record(&format!("{name} rejoins with an empty disk"));
                     self.members[number].prepare_rejoin();
-                } else if damaged.is_some() {
-                    self.record(&format!("{name} restarts with an empty disk"));
-                    self.members[number].replace_disk();
                 } else if self.may_be_damaged[number] && is_repairable(&error) {
                     self.members[number].restart = error.downcast().ok();
                 } else if !self.may_fail[number] || is_unexplained(&error) {
@@ -306,13 +307,15 @@ impl World {
     fn handle_disk_op_limit(&mut self, number: usize) {
         if self.members[number].is_running() && self.members[number].disk.has_ended() {
             self.crash_while_writing(number);
-            self.ledger.forget(number);
+            self.forget(number);
             self.schedule_start(number);
         }
     }
 
     pub(super) fn forget(&mut self, number: usize) {
         self.ledger.forget(number);
+        // The process may have repaired the log before its journal was read.
+        self.flipped[number] = None;
     }
 
     fn run_faults(&mut self) -> Result<(), String> {

@@ -74,7 +74,7 @@ fn check_alarms(op: Option<&Op>, active: &dyn Fn(AlarmType) -> bool) -> Result<(
 
 /// Whether the CORRUPT alarm blocks a command. It does not block membership changes, alarm requests, lease
 /// expiry or other commands.
-fn accesses_keys(op: &Op) -> bool {
+pub fn accesses_keys(op: &Op) -> bool {
     matches!(
         op,
         Op::Put(_)

@@ -93,7 +93,7 @@ impl ChangeCursor {
 
     /// Returns the next changes, if there are any. The response has no header.
     pub fn next_response(&mut self) -> Result<FollowResponse, ReadError> {
-        self.reader.check_corrupt_alarm()?;
+        self.reader.check_readable()?;
         self.observe_auth();
         if self.unsent.is_empty() {
             self.read_more()?;

@@ -54,7 +54,7 @@ impl Version {
 impl Reader {
     /// Returns one page of the history of a range. The response's header has only the revision.
     pub fn history(&self, request: &ListHistoryRequest) -> Result<ListHistoryResponse, ReadError> {
-        self.check_corrupt_alarm()?;
+        self.check_readable()?;
         let view = self.view();
         let limit = match usize::try_from(request.limit) {
             Ok(limit @ 1..=MAX_CHANGES) => limit,
@@ -97,7 +97,7 @@ impl Reader {
 
     /// Returns the revision that was current at a time. The response's header has only the revision.
     pub fn revision_at(&self, time_ms: i64) -> Result<RevisionAtResponse, ReadError> {
-        self.check_corrupt_alarm()?;
+        self.check_readable()?;
         let view = self.view();
         let found = view.revision_at(time_ms, &clock::set_backs(&self.current.load()))?;
         let outcome = match found.time_ms {

@@ -51,6 +51,7 @@ mod txn;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
@@ -78,8 +79,8 @@ pub use self::reader::Reader;
 pub use self::txn::{defers_prev_kvs, has_deferred_prev_kvs};
 use crate::mvcc::Store;
 pub use crate::mvcc::{
-    Changes, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES, SnapshotRecord,
-    SnapshotSource, View, WriteBudget, snapshot_records, with_raft_meta,
+    Changes, DIGEST_VERSION, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES,
+    SnapshotRecord, SnapshotSource, View, WriteBudget, snapshot_records, with_raft_meta,
 };
 use crate::storage::{self, Engine, ValuePointer};
 
@@ -94,6 +95,8 @@ pub struct State {
     current: Arc<ArcSwap<Store>>,
     /// The published auth state, for readers.
     current_auth: Arc<ArcSwap<Auth>>,
+    /// See [`Reader::refuse_clients`].
+    refuses_clients: Arc<AtomicBool>,
 }
 
 impl State {
@@ -132,6 +135,7 @@ impl State {
             newest_time_ms: store.view().time_of(store.published_revision())?,
             current: Arc::new(ArcSwap::new(store.clone())),
             current_auth: Arc::new(ArcSwap::new(auth.clone())),
+            refuses_clients: Arc::default(),
             feature_level: feature_level::current(&store),
             store,
             auth,
@@ -224,6 +228,11 @@ impl State {
         self.feature_level
     }
 
+    /// The digest of the state after the last applied command.
+    pub fn digest(&self) -> u64 {
+        self.store.digest()
+    }
+
     /// Updates the member records to match a new Raft membership.
     pub fn set_membership(&mut self, members: &[MemberSpec]) {
         let mut write = self.store.write();
@@ -247,6 +256,7 @@ impl State {
         Reader {
             current: self.current.clone(),
             auth: self.current_auth.clone(),
+            refuses_clients: self.refuses_clients.clone(),
             budget: ReadBudget::default(),
         }
     }
@@ -274,6 +284,7 @@ impl State {
             State {
                 current: self.current.clone(),
                 current_auth: self.current_auth.clone(),
+                refuses_clients: self.refuses_clients.clone(),
                 ..other
             },
         );

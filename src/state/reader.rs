@@ -4,6 +4,7 @@
 //! member has applied the read index (`server/read_barrier.rs`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
@@ -29,6 +30,7 @@ use crate::storage::{self, keys};
 pub struct Reader {
     pub(super) current: Arc<ArcSwap<Store>>,
     pub(super) auth: Arc<ArcSwap<Auth>>,
+    pub(super) refuses_clients: Arc<AtomicBool>,
     pub(super) budget: ReadBudget,
 }
 
@@ -74,7 +76,7 @@ impl Reader {
 
     /// Reads a range. The response's header has only the revision.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, ReadError> {
-        self.check_corrupt_alarm()?;
+        self.check_readable()?;
         let view = self.view();
         let at = range::revision_of(request, &view)?;
         let mut response = range::range(&view, request, at)?;
@@ -103,7 +105,7 @@ impl Reader {
         request: &RangeRequest,
         kvs: BytesMut,
     ) -> Result<(i64, EncodedRange), ReadError> {
-        self.check_corrupt_alarm()?;
+        self.check_readable()?;
         let view = self.view();
         let at = range::revision_of(request, &view)?;
         Ok((view.revision(), range::encode_range(&view, request, at, kvs)?))
@@ -112,14 +114,14 @@ impl Reader {
     /// Reads a range as a stream of responses. The request must satisfy
     /// [`is_in_key_order`](super::is_in_key_order).
     pub fn range_chunks(&self, request: &RangeRequest) -> Result<RangeChunks, ReadError> {
-        self.check_corrupt_alarm()?;
+        self.check_readable()?;
         RangeChunks::new(self.clone(), request)
     }
 
     /// Runs a read-only transaction. The operations are counted even if it is rejected.
     pub fn read_txn(&self, request: &TxnRequest) -> (Result<TxnResponse, ReadError>, OpCounts) {
         let mut counts = OpCounts::default();
-        let result = match self.check_corrupt_alarm() {
+        let result = match self.check_readable() {
             Ok(()) => txn::read_txn(&self.view(), request, &mut counts),
             Err(error) => Err(error.into()),
         };
@@ -127,8 +129,23 @@ impl Reader {
         (result, counts)
     }
 
-    /// Rejects reads while the CORRUPT alarm is active.
-    pub(super) fn check_corrupt_alarm(&self) -> Result<(), Error> {
+    /// Makes all later reads and writes of keys fail, because this state is known to be wrong. The error makes
+    /// clients try another member.
+    pub fn refuse_clients(&self) {
+        self.refuses_clients.store(true, Ordering::Relaxed);
+    }
+
+    /// Fails after [`Reader::refuse_clients`].
+    pub fn check_serving(&self) -> Result<(), Error> {
+        if self.refuses_clients.load(Ordering::Relaxed) {
+            return Err(Error::Stopped);
+        }
+        Ok(())
+    }
+
+    /// Rejects reads of a wrong state, and while the CORRUPT alarm is active.
+    pub(super) fn check_readable(&self) -> Result<(), Error> {
+        self.check_serving()?;
         if self.has_alarm(AlarmType::Corrupt) {
             Err(Error::Corrupt)
         } else {
@@ -177,6 +194,9 @@ impl Reader {
 
     /// Rejects a command that an active alarm forbids. Called before the command is proposed.
     pub fn admit(&self, op: &Op) -> Result<(), Error> {
+        if alarm::accesses_keys(op) {
+            self.check_serving()?;
+        }
         alarm::admit_proposal(&self.current.load(), op)
     }
 

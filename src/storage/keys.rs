@@ -168,6 +168,11 @@ pub fn removed_members() -> Range<Bytes> {
     prefix_range(REMOVED)
 }
 
+/// Whether a key is that of a member or of a removed member.
+pub fn is_membership(key: &[u8]) -> bool {
+    matches!(key.first(), Some(&(MEMBER | REMOVED)))
+}
+
 /// The key of a member's alarm. `kind` is etcd's number for the alarm type.
 pub fn alarm(kind: u8, member: u64) -> Bytes {
     let mut key = BytesMut::with_capacity(10);

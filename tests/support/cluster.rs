@@ -56,6 +56,10 @@ impl Member {
         self.dir.join("data")
     }
 
+    pub fn own_path(&self, name: &str) -> PathBuf {
+        self.data_dir().join("member/pontoon").join(name)
+    }
+
     pub fn log_file(&self) -> PathBuf {
         self.dir.join("log")
     }

@@ -7,12 +7,12 @@ use crate::metrics::Metrics;
 pub fn write(page: &mut MetricsText, metrics: &Metrics) {
     page.counter(
         "pontoon_scrubbed_bytes_total",
-        "Bytes of the applied state and the snapshot that were verified in the background.",
+        "Bytes of the applied state, the snapshot and the log that were verified in the background.",
         metrics.scrubbed_bytes.get(),
     );
     page.gauge(
         "pontoon_repaired",
-        "1 if this member repaired damaged data when it last started.",
+        "1 if this member has repaired damaged data since it last started.",
         u64::from(metrics.repair.get().is_some()),
     );
     for (name, help, histogram) in [

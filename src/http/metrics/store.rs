@@ -100,6 +100,18 @@ fn alarms(page: &mut MetricsText, server: &Server) {
         let is_raised = u8::from(server.reader().has_alarm(alarm));
         page.sample("pontoon_alarm", &[("type", alarm.as_str_name())], is_raised);
     }
+    let agreement = &server.metrics().agreement;
+    page.gauge(
+        "pontoon_diverged",
+        "1 if this member's data differs from that of other voters and has no majority, or was replaced for \
+         that reason in the last 10 minutes.",
+        u8::from(server.replica().mismatch().is_some() || agreement.was_recently_repaired()),
+    );
+    page.gauge(
+        "pontoon_digest_checked_index",
+        "Last log index at which a majority of the voters had the same data as this member.",
+        agreement.checked_index(),
+    );
 }
 
 fn watches(page: &mut MetricsText, server: &Server) {

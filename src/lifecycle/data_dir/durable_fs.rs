@@ -157,6 +157,17 @@ impl Drop for DirLock {
     }
 }
 
+/// Writes a file atomically and durably, through a temporary file with the suffix `.new`.
+pub(super) fn replace_file(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    let mut new = File::create(&temporary)?;
+    io::Write::write_all(&mut new, contents)?;
+    new.sync_all()?;
+    std::fs::rename(&temporary, path)?;
+    sync_dir(path.parent().unwrap_or(path))
+}
+
 pub(super) fn cannot_write(path: &Path) -> String {
     format!("cannot write to --data-dir {}", path.display())
 }

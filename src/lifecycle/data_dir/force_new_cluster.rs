@@ -19,12 +19,17 @@ use anyhow::Context;
 
 use super::aside::OldMember;
 use super::member_file::{MemberFile, parse_id};
-use super::{DataDir, Recovery, aside};
-use crate::raft::force_new_cluster::{LogSummary, MemberStorage, force_single_voter, inspect};
+use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
+use crate::raft::force_new_cluster::{
+    LogSummary, MemberStorage, force_single_voter, inspect, snapshot_state,
+};
 use crate::raft::identity::random_id;
 use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
+use crate::storage::{DiskBudget, EngineDirs, sled_trees};
 
 const CANNOT_RECOVER: &str = "cannot recover from this member's log";
+/// The cache for reading the applied state once.
+const CACHE_BYTES: u64 = 16 << 20;
 
 /// The result of `pontoon recover`, with or without `--dry-run`.
 pub struct Report {
@@ -50,6 +55,10 @@ pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
         let disk = disk(&dir, Arc::new(ReadOnlyFs))?;
         (inspect(&disk).context("cannot read the log")?, None)
     } else {
+        let (_, is_trusted) = running_marker::last_run(&dir);
+        if is_trusted && history_id::matches(&dir) {
+            preserve_state(&dir)?;
+        }
         let cluster_id = begin(&data_dir, true)?;
         aside::finish_recovery(path)?;
         let findings =
@@ -85,6 +94,9 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
              member/snap/db"
         ),
         Recovery::None | Recovery::Begun => {
+            if data_dir.trust_state() {
+                preserve_state(data_dir.path())?;
+            }
             let cluster_id = begin(data_dir, data_dir.recovery() == Recovery::Begun)?;
             let disk = disk(data_dir.path(), Arc::new(RealFs))?;
             let findings = force_single_voter(&disk).context(CANNOT_RECOVER)?;
@@ -93,6 +105,7 @@ pub fn run_at_start(data_dir: &DataDir, forced: bool) -> anyhow::Result<()> {
                 cluster_id = format!("{cluster_id:x}"),
                 left_behind = findings.members.len().saturating_sub(1),
                 uncertain_entries = findings.possibly_uncommitted(),
+                lost = findings.loss(),
                 "forced a new cluster with this member as its only member"
             );
         }
@@ -116,6 +129,8 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
          recover`"
     );
     let cluster_id = random_id();
+    // The operator has chosen this member's data over the majority's.
+    diverged::clear(&dir)?;
     if dir == data_dir.path() {
         data_dir.set_recovery(cluster_id, Recovery::Begun)?;
     } else {
@@ -140,6 +155,21 @@ fn newest_data(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     };
     let old = aside::list(&data_dir.root)?.pop().filter(is_newer);
     Ok(old.map_or_else(|| own.to_path_buf(), |old| old.path))
+}
+
+/// If the log in `dir` is corrupt, writes a snapshot of the applied state, which must be trustworthy.
+fn preserve_state(dir: &Path) -> anyhow::Result<()> {
+    let found = inspect(&disk(dir, Arc::new(ReadOnlyFs))?);
+    if found.is_ok_and(|found| found.damage.is_none()) {
+        return Ok(());
+    }
+    let engines = EngineDirs {
+        fs: Arc::new(RealFs),
+        dir: dir.join("state"),
+        open_tree: sled_trees(CACHE_BYTES),
+        budget: DiskBudget::default(),
+    };
+    snapshot_state(&disk(dir, Arc::new(RealFs))?, &engines).context(CANNOT_RECOVER)
 }
 
 fn disk(dir: &Path, fs: Arc<dyn Fs>) -> anyhow::Result<MemberStorage> {

@@ -1,13 +1,12 @@
 //! `member.toml`, which identifies the member that a data directory belongs to.
 
-use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
-use super::durable_fs::{cannot_write, sync_dir};
+use super::durable_fs::{cannot_write, replace_file};
 use super::etcd_takeover::Takeover;
 use crate::raft::identity::random_id;
 use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
@@ -170,12 +169,7 @@ impl MemberFile {
     /// Writes the file durably, as a member must not participate under an id that it could forget.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let text = toml::to_string(self).map_err(io::Error::other)?;
-        let temporary = dir.join("member.toml.new");
-        let mut new = File::create(&temporary)?;
-        new.write_all(text.as_bytes())?;
-        new.sync_all()?;
-        std::fs::rename(&temporary, file(dir))?;
-        sync_dir(dir)
+        replace_file(&file(dir), text.as_bytes())
     }
 }
 

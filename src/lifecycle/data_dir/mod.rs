@@ -7,6 +7,8 @@
 //!                     whether the cluster removed the member, and the progress of a forced recovery
 //! lock                locked while a process uses the directory
 //! running             present while the member runs, and after an unclean shutdown (see `running_marker`)
+//! diverged            present while the state is known to differ from the majority's (see `diverged`)
+//! diverged-state/     the last such state, for diagnosis
 //! restored.snapshot   state restored from a backup, kept until its cluster exists
 //! restoring           present while a restore is in progress
 //! spool/              backups being sent to clients
@@ -23,6 +25,7 @@
 //! [`aside`] keeps a pod's earlier members.
 
 pub mod aside;
+pub mod diverged;
 mod duplicate;
 mod durable_fs;
 mod etcd_fence;

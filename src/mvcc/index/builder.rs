@@ -112,6 +112,7 @@ mod tests {
             create_revision: main,
             version: 1,
             lease: 0,
+            fingerprint: 0,
         }
     }
 

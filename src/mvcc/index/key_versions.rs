@@ -31,6 +31,8 @@ pub struct VersionMeta {
     pub version: i64,
     /// The lease that the key is attached to, 0 for none.
     pub lease: i64,
+    /// A checksum of the whole version, for the store's digest. 0 for a tombstone.
+    pub fingerprint: u32,
 }
 
 impl VersionMeta {
@@ -40,6 +42,7 @@ impl VersionMeta {
             create_revision: 0,
             version: 0,
             lease: 0,
+            fingerprint: 0,
         }
     }
 
@@ -51,6 +54,7 @@ impl VersionMeta {
             create_revision,
             version,
             lease,
+            ..
         } = *self;
         for number in [main, i64::from(sub), create_revision, version, lease] {
             crc = crc32c::crc32c_append(crc, &number.to_le_bytes());
@@ -85,17 +89,20 @@ impl From<&Version> for VersionMeta {
             revision,
             tombstone,
             kv,
-            ..
+            stamp,
         } = version;
         if *tombstone {
             return VersionMeta::tombstone(*revision);
         }
-        VersionMeta {
+        let meta = VersionMeta {
             revision: *revision,
             create_revision: kv.create_revision,
             version: kv.version,
             lease: kv.lease,
-        }
+            fingerprint: 0,
+        };
+        let stamp = stamp.as_ref().map_or(&[][..], |stamp| stamp.as_bytes());
+        meta.with_fingerprint(&kv.key, stamp, &kv.value)
     }
 }
 
@@ -109,8 +116,10 @@ enum Repr {
     /// padding.
     Single {
         main: i64,
-        create_revision: i64,
+        /// The distance from the create revision to `main`.
+        age: u32,
         version: u32,
+        fingerprint: u32,
         sub: u16,
     },
     #[expect(
@@ -122,25 +131,30 @@ enum Repr {
 
 impl Repr {
     fn of(meta: VersionMeta) -> Repr {
-        let small = u32::try_from(meta.version)
-            .ok()
-            .zip(u16::try_from(meta.revision.sub).ok());
-        match small.filter(|_| meta.lease == 0) {
-            Some((version, sub)) => Repr::Single {
+        let single = || {
+            Some(Repr::Single {
                 main: meta.revision.main,
-                create_revision: meta.create_revision,
-                version,
-                sub,
-            },
-            None => Repr::Many(Box::new(vec![meta])),
-        }
+                age: meta
+                    .revision
+                    .main
+                    .checked_sub(meta.create_revision)?
+                    .try_into()
+                    .ok()?,
+                version: meta.version.try_into().ok()?,
+                fingerprint: meta.fingerprint,
+                sub: meta.revision.sub.try_into().ok()?,
+            })
+        };
+        let single = single().filter(|_| meta.lease == 0);
+        single.unwrap_or_else(|| Repr::Many(Box::new(vec![meta])))
     }
 
     fn single(&self) -> Option<VersionMeta> {
         let Repr::Single {
             main,
-            create_revision,
+            age,
             version,
+            fingerprint,
             sub,
         } = *self
         else {
@@ -151,9 +165,10 @@ impl Repr {
                 main,
                 sub: u32::from(sub),
             },
-            create_revision,
+            create_revision: main - i64::from(age),
             version: i64::from(version),
             lease: 0,
+            fingerprint,
         })
     }
 }
@@ -259,6 +274,7 @@ mod tests {
             create_revision,
             version,
             lease: 0,
+            fingerprint: 7,
         }
     }
 
@@ -286,7 +302,13 @@ mod tests {
             },
             ..meta(3, 2, 2)
         };
-        for one in [meta(2, 2, 1), meta(i64::MAX, 5, 1 << 40), lease, sub] {
+        for one in [
+            meta(2, 2, 1),
+            meta(1 << 40, 5, 2),
+            meta(i64::MAX, 5, 1 << 40),
+            lease,
+            sub,
+        ] {
             assert_eq!(KeyVersions::new(one).at(i64::MAX), Some(one));
             assert_eq!(KeyVersions::new(one).at(1), None);
         }

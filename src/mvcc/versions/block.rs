@@ -206,7 +206,8 @@ impl Block {
             let parts = Parts::of(self.slice(at)?)?;
             let pair = pair::decode_ref(parts.pair)
                 .ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
-            Ok((parts.revision, pair))
+            let stamp = parts.stamp.unwrap_or_default();
+            Ok((parts.revision, KeyValueRef { stamp, ..pair }))
         })
     }
 

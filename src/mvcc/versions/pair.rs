@@ -78,6 +78,8 @@ pub struct KeyValueRef<'a> {
     pub version: i64,
     /// The lease that the key is attached to, 0 for none.
     pub lease: i64,
+    /// The encoded stamp of the version, or empty. It is not part of the pair's encoding.
+    pub stamp: &'a [u8],
 }
 
 /// Decodes the output of [`encode`]. Returns `None` for invalid input.
@@ -163,6 +165,7 @@ mod tests {
                 encode(&pair, &mut alone);
                 assert_eq!(alone, pair.encode_to_vec());
                 let expected = KeyValueRef {
+                    stamp: &[],
                     key: &pair.key,
                     value: &pair.value,
                     create_revision: pair.create_revision,

@@ -40,6 +40,7 @@ use super::applied_meta::AppliedMeta;
 use super::apply_latency::BatchTimes;
 use super::change_feed::{ChangeFeed, NewRevisions};
 use super::defragmenter::Defragmenter;
+use super::digests::Digests;
 use super::persist_thread::PersistThread;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
@@ -80,6 +81,8 @@ pub struct StateMachineContext {
     pub lease_sink: LeaseSink,
     /// The applied index.
     pub applied: watch::Sender<u64>,
+    /// Receives the state's digest after each entry.
+    pub digests: Digests,
     /// Receives changes to auth tokens, before any proposer gets its response.
     pub token_sink: TokenSink,
     /// Prepares the data directory for a feature level.
@@ -204,6 +207,9 @@ impl Applier {
         context
             .forwarded_proposals
             .snapshot_installed(applied_meta.applied);
+        if let Some(applied) = applied_meta.applied {
+            context.digests.record(applied.index, state.digest());
+        }
         let persist_thread = start_persist_thread(&state, &context);
         Applier {
             state,
@@ -327,6 +333,7 @@ impl Applier {
         };
         let reply = Reply(response, Some(arrived_at));
         self.applied_meta.applied = Some(log_id);
+        self.context.digests.record(log_id.index, self.state.digest());
         match entry.responder.take() {
             Some(responder) => responses.proposed.push((responder, reply)),
             None if self.context.forwarded_proposals.has_pending() => responses.forwarded.push((id, reply)),
@@ -420,6 +427,9 @@ impl Applier {
         self.persist_thread.abandon();
         self.persist_thread = start_persist_thread(&state, &self.context);
         let old = self.state.replace(state);
+        if let Some(applied) = applied_meta.applied {
+            self.context.digests.record(applied.index, self.state.digest());
+        }
         self.applied_meta = applied_meta;
         self.members_changed = true;
         // A password may have changed in the skipped entries.

@@ -27,6 +27,7 @@ pub mod apply_latency;
 pub mod background_throttle;
 pub mod change_feed;
 pub mod defragmenter;
+pub mod digests;
 pub mod persist_thread;
 pub mod snapshot_loader;
 pub mod state_machine;

@@ -7,5 +7,6 @@
 //! | [`purge`] | how much of the log is kept after a snapshot |
 
 pub mod backlog;
+pub mod damaged;
 pub mod log_store;
 pub mod purge;

@@ -85,11 +85,7 @@ impl Replica {
 
     /// The last entry in the current snapshot; 0 without one.
     fn snapshot_index(&self) -> u64 {
-        let last = self
-            .snapshots()
-            .current()
-            .and_then(|current| current.meta.last_log_id);
-        last.map_or(0, |log_id| log_id.index)
+        self.snapshots().last_log_id().map_or(0, |log_id| log_id.index)
     }
 
     /// Whether a snapshot would free more than a segment, and the disk has room for it.
@@ -104,7 +100,7 @@ impl Replica {
     }
 
     /// The lowest index after which a member that is catching up needs this member's log.
-    fn log_needed_after(&self, is_disk_low: bool) -> Option<u64> {
+    pub(super) fn log_needed_after(&self, is_disk_low: bool) -> Option<u64> {
         let wal = &self.inner.wal;
         let membership = self.membership_status();
         // Any other member gets a snapshot.

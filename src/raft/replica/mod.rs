@@ -7,7 +7,7 @@
 //! | file | |
 //! |---|---|
 //! | [`open`] | recovers the log and the applied state from disk |
-//! | `scrub`, [`repair`] | find damage on disk, and replace a damaged snapshot |
+//! | `scrub`, `log_scrub`, [`repair`] | find damage on disk, and repair it |
 //! | `rollback` | stops this member if it or the voters were restored from an older copy |
 //! | `duplicates` | keeps a copy of a running member out of the cluster |
 //! | `leader`, `leader_backoff` | the leader according to the vote, and leadership transfers |
@@ -16,15 +16,17 @@
 //! | `peer_rpc` | requests to other members besides Raft's own |
 //! | `disk_space` | free disk space on this member and its peers |
 //! | `housekeeping` | takes snapshots and purges the log |
-//! | `checksum` | compares the contents of members |
+//! | `checksum`, `divergence` | compare the contents of members |
 //! | `progress` | the role and log positions that openraft reports |
 
 mod checksum;
 mod disk_space;
+mod divergence;
 mod duplicates;
 mod housekeeping;
 mod leader;
 mod leader_backoff;
+mod log_scrub;
 mod membership;
 pub mod open;
 mod peer_rpc;
@@ -51,12 +53,13 @@ use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-pub use self::checksum::Checksum;
 pub use self::disk_space::{DiskSpace, WRITES_PER_COMMAND};
+use self::divergence::Agreement;
+pub use self::divergence::{BUILD, Divergence, Mismatch};
 pub use self::leader_backoff::LeaderBackoff;
 use self::open::{Recovered, recover};
 pub(in crate::raft) use self::probes::InboundProbes;
-pub use self::scrub::Damage;
+pub use self::scrub::{Damage, DamageKind};
 pub use super::ProposeError;
 use super::apply::change_feed::ChangeFeed;
 use super::apply::defragmenter::{DefragmentError, Defragmenter};
@@ -156,13 +159,13 @@ impl Options {
 /// Why a replica failed to open.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The log is damaged, is missing, or belongs to another member.
+    /// The log is unreadable, has a newer format, or belongs to another member.
     #[error(transparent)]
     Wal(#[from] WalError),
     /// A file operation failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The snapshot is damaged or missing: the file, and what is wrong with it. See [`repair`].
+    /// The log or the snapshot is damaged or missing: the file, and what is wrong with it. See [`repair`].
     #[error("{0}")]
     Damaged(String),
     /// The applied state can't be rebuilt.
@@ -206,6 +209,7 @@ struct Inner {
     peers: Arc<Peers>,
     identity: Arc<Identity>,
     rollback: RollbackCheck,
+    agreement: Agreement,
     snapshots: Arc<SnapshotStore>,
     snapshot_loader: SnapshotLoader,
     reader: Reader,
@@ -261,12 +265,14 @@ impl Replica {
         let (closed_tx, closed) = oneshot::channel();
         let change_feed = ChangeFeed::default();
         let forwarded_proposals = Arc::new(ForwardedProposals::default());
+        let agreement = Agreement::default();
         let context = StateMachineContext {
             snapshots: snapshots.clone(),
             defragmenter: defragmenter.clone(),
             options: options.store.clone(),
             lease_sink: options.lease_sink.clone(),
             applied: applied_tx,
+            digests: agreement.digests.clone(),
             members: members_tx,
             change_feed: change_feed.clone(),
             forwarded_proposals: forwarded_proposals.clone(),
@@ -298,6 +304,7 @@ impl Replica {
         let inner = Inner {
             raft,
             rollback,
+            agreement,
             wal,
             log,
             peers,

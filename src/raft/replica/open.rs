@@ -13,7 +13,7 @@
 //! * the state is not older than the snapshot, and
 //! * its last entry is in the log, or is the last entry of the snapshot.
 //!
-//! If the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see
+//! If the log or the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see
 //! [`repair`](super::repair).
 //!
 //! The last entry may be missing from the log: entries that a majority of other members has on disk are
@@ -37,7 +37,8 @@ use crate::raft::log::log_store::LogStore;
 use crate::raft::snapshot::{SnapshotStore, is_damage};
 use crate::raft::{LogId, Snapshot};
 use crate::state::{self, State};
-use crate::storage::wal::{Wal, WalOptions};
+use crate::storage::EngineDirs;
+use crate::storage::wal::{Wal, WalError, WalOptions};
 
 /// The data recovered from disk.
 pub(crate) struct Recovered {
@@ -52,7 +53,10 @@ pub(crate) struct Recovered {
 
 /// Opens the log, the snapshots and the state, and reconciles them after a crash.
 pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<Recovered, OpenError> {
-    let wal = open_wal(options, failure)?;
+    let wal = open_wal(options, failure).map_err(|error| match error {
+        WalError::Corrupt(what) => OpenError::Damaged(what),
+        error => error.into(),
+    })?;
     let recovered = recover_state(options, wal.clone());
     if matches!(recovered, Err(OpenError::Damaged(_))) {
         // The repair reopens the log.
@@ -64,7 +68,7 @@ pub(crate) fn recover(options: &Options, failure: &FatalErrorSignal) -> Result<R
 fn recover_state(options: &Options, wal: Wal) -> Result<Recovered, OpenError> {
     let snapshots = Arc::new(open_snapshots(options, &wal)?);
     let log = LogStore::new(wal.clone()).covered_by(snapshots.clone());
-    let snapshot_at = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
+    let snapshot_at = snapshots.last_log_id();
     if let Some(at) = &snapshot_at {
         log.reconcile_with_snapshot(at)?;
     }
@@ -90,8 +94,7 @@ fn open_snapshots(options: &Options, wal: &Wal) -> Result<SnapshotStore, OpenErr
         }
     };
     let snapshots = SnapshotStore::open(options.fs.clone(), &options.snapshot_dir).map_err(unreadable)?;
-    let current = snapshots.current();
-    let covered = current.as_ref().and_then(|current| current.meta.last_log_id);
+    let covered = snapshots.last_log_id();
     if let Some((purged, _)) = wal.state().purged
         && covered.is_none_or(|covered| covered.index < purged)
     {
@@ -100,27 +103,30 @@ fn open_snapshots(options: &Options, wal: &Wal) -> Result<SnapshotStore, OpenErr
             "{dir}: the snapshot up to entry {purged} is missing"
         )));
     }
-    if let Some(current) = current.filter(|_| options.verify_snapshot) {
-        let mut records = current.snapshot.records().map_err(unreadable)?;
-        records
-            .try_for_each(|record| record.map(drop))
-            .map_err(unreadable)?;
+    if options.verify_snapshot {
+        snapshots.verify_values().map_err(unreadable)?;
     }
     Ok(snapshots.with_budget(options.engines.budget))
 }
 
 /// Opens the log. If it fails later, the member stops.
-pub(crate) fn open_wal(options: &Options, failure: &FatalErrorSignal) -> Result<Wal, OpenError> {
+pub(super) fn open_wal(options: &Options, failure: &FatalErrorSignal) -> Result<Wal, WalError> {
     let failure = failure.clone();
     let wal_options = WalOptions {
-        log_id: options.identity.member_id(),
-        must_exist: options.has_log,
         stop: Some(Arc::new(move |error: &io::Error| {
             failure.report(format!("the write-ahead log failed: {error}"))
         })),
-        ..options.wal.clone()
+        ..wal_options(options)
     };
-    Ok(Wal::open(options.fs.clone(), &options.wal_dir, wal_options)?)
+    Wal::open(options.fs.clone(), &options.wal_dir, wal_options)
+}
+
+pub(super) fn wal_options(options: &Options) -> WalOptions {
+    WalOptions {
+        log_id: options.identity.member_id(),
+        must_exist: options.has_log,
+        ..options.wal.clone()
+    }
 }
 
 /// Opens the applied state, or rebuilds it.
@@ -130,7 +136,7 @@ pub(crate) fn open_state(
     snapshots: &SnapshotStore,
     defragmenter: &Defragmenter,
 ) -> Result<(State, AppliedMeta), OpenError> {
-    let snapshot = snapshots.current().and_then(|snapshot| snapshot.meta.last_log_id);
+    let snapshot = snapshots.last_log_id();
     if let Some(opened) = open_existing(options, log, snapshot)? {
         return Ok(opened);
     }
@@ -156,7 +162,7 @@ pub(crate) fn open_state(
 
 /// Opens the state in the engine if it can be trusted, and otherwise logs the reason. `snapshot` is the
 /// snapshot's last entry.
-pub(super) fn open_existing(
+fn open_existing(
     options: &Options,
     log: &LogStore,
     snapshot: Option<LogId>,
@@ -173,7 +179,11 @@ pub(super) fn open_existing(
     }
     // Use the newest complete engine. After a crash during defragmentation, the newest one is incomplete.
     for number in numbers.iter().rev() {
-        match open_engine(options, *number, log, snapshot) {
+        let opened = open_engine(&options.engines, &options.store, *number).and_then(|opened| {
+            check_last_entry(opened.1.applied, log, snapshot)?;
+            Ok(opened)
+        });
+        match opened {
             Ok(opened) => {
                 for other in numbers.iter().filter(|other| *other != number) {
                     options.engines.remove(*other)?;
@@ -191,18 +201,15 @@ pub(super) fn open_existing(
 }
 
 /// Opens the state in one engine, or returns why it can't be used.
-fn open_engine(
-    options: &Options,
+pub(super) fn open_engine(
+    engines: &EngineDirs,
+    store: &state::Options,
     number: u64,
-    log: &LogStore,
-    snapshot: Option<LogId>,
 ) -> Result<(State, AppliedMeta), String> {
-    let engine = options.engines.open(number).map_err(|error| error.to_string())?;
-    let (state, applied_meta) =
-        State::open(engine, options.store.clone()).map_err(|error| error.to_string())?;
+    let engine = engines.open(number).map_err(|error| error.to_string())?;
+    let (state, applied_meta) = State::open(engine, store.clone()).map_err(|error| error.to_string())?;
     let applied_meta = applied_meta.ok_or("it is incomplete")?;
     let applied_meta = AppliedMeta::decode(&applied_meta).map_err(|error| error.to_string())?;
-    check_last_entry(applied_meta.applied, log, snapshot)?;
     Ok((state, applied_meta))
 }
 

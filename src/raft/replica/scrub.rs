@@ -2,7 +2,8 @@
 //!
 //! Every read verifies checksums, and the engine and the snapshot each record the first damage that any
 //! reader finds. The scrubber therefore only has to read the data, slowly and continuously. The server waits
-//! for [`Replica::damage`] and then starts a [repair](super::repair).
+//! for [`Replica::damage`] and then starts a [repair](super::repair). The log has [its own
+//! scrubber](super::log_scrub).
 
 use std::io;
 use std::time::Duration;
@@ -19,29 +20,44 @@ const SLICE_INTERVAL: Duration = Duration::from_secs(1);
 const SLICES_BETWEEN_PASSES: u32 = 10;
 const DAMAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Detected file corruption.
+/// A problem that only a restart can repair.
 #[derive(Debug, Clone)]
 pub struct Damage {
     /// The file, and what is wrong with it.
     pub what: String,
-    /// Whether the applied state is damaged, rather than only the snapshot.
-    pub is_in_state: bool,
+    pub kind: DamageKind,
+}
+
+/// The data that is damaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DamageKind {
+    /// The applied state, and possibly the snapshot.
+    State,
+    Snapshot,
+    Log,
+    /// All files are intact, but the state differs from that of the majority.
+    Divergence,
 }
 
 impl Replica {
-    /// The damage that a read has found, if any.
+    /// The damage that a read or a comparison has found, if any.
     pub fn damage(&self) -> Option<Damage> {
-        if let Some(what) = self.reader().damage() {
-            return Some(Damage {
-                what,
-                is_in_state: true,
-            });
-        }
-        let what = self.snapshots().current()?.snapshot.damage()?;
-        Some(Damage {
-            what,
-            is_in_state: false,
-        })
+        let snapshot = self.snapshots().current();
+        let found = [
+            (
+                self.divergence().map(|found| found.what.clone()),
+                DamageKind::Divergence,
+            ),
+            (self.reader().damage(), DamageKind::State),
+            (
+                snapshot.and_then(|current| current.snapshot.damage()),
+                DamageKind::Snapshot,
+            ),
+            (self.inner.wal.damage(), DamageKind::Log),
+        ];
+        found
+            .into_iter()
+            .find_map(|(what, kind)| Some(Damage { what: what?, kind }))
     }
 
     /// Waits until a read finds damage.
@@ -54,14 +70,19 @@ impl Replica {
         }
     }
 
-    /// Reads the state and the snapshot at this combined rate. Runs until it is aborted.
+    /// Reads the state, the snapshot and the log at this combined rate. Runs until it is aborted.
     pub async fn scrub(self, bytes_per_second: u64) {
+        let share = bytes_per_second.div_ceil(3);
+        tokio::join!(self.scrub_state_and_snapshot(share), self.scrub_log(share));
+    }
+
+    /// Reads `budget` bytes of each per second.
+    async fn scrub_state_and_snapshot(&self, budget: u64) {
         let mut scrubber = Scrubber::default();
         loop {
             sleep(SLICE_INTERVAL).await;
             let replica = self.clone();
             let slice = threads::spawn_blocking(move || {
-                let budget = bytes_per_second.div_ceil(2);
                 let bytes = scrubber.read_state(&replica, budget) + scrubber.read_snapshot(&replica, budget);
                 replica.metrics().scrubbed_bytes.add(bytes);
                 scrubber

@@ -11,13 +11,13 @@ use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use tonic::{Status, Streaming};
 
 use super::file::{SnapshotFile, TempFile, verify};
-use super::format::{Format, FrameReader, SnapshotWriter, write};
+use super::format::{Format, FrameReader, SnapshotWriter, is_damage, write};
 use super::names::{
     ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, parse_file_name, prefix,
     value_file_name,
 };
 use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
-use crate::raft::{Snapshot, SnapshotMeta, StoredMembership};
+use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 use crate::state::feature_level;
 use crate::state::{SnapshotRecord, SnapshotSource};
 use crate::storage::fs::Fs;
@@ -40,8 +40,7 @@ pub struct SnapshotStore {
     reserved: Arc<Mutex<BTreeSet<String>>>,
 }
 
-/// The information that can be recovered from a damaged or missing snapshot.
-#[derive(Default)]
+/// The information that can be recovered from a damaged snapshot.
 pub struct DamagedSnapshot {
     /// The last entry that it covers, according to its file name.
     pub index: u64,
@@ -63,12 +62,37 @@ impl SnapshotStore {
         Ok(store)
     }
 
+    /// Like `open`, but also reads the linked values, and falls back to `open_damaged`.
+    pub fn open_verified(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<(Self, Option<DamagedSnapshot>)> {
+        let verified = SnapshotStore::open(fs.clone(), dir).and_then(|store| {
+            store.verify_values()?;
+            Ok(store)
+        });
+        match verified {
+            Ok(store) => Ok((store, None)),
+            Err(error) if is_damage(&error) => SnapshotStore::open_damaged(fs, dir),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads the whole current snapshot, including the values that it links.
+    pub fn verify_values(&self) -> io::Result<()> {
+        let Some(current) = self.current() else {
+            return Ok(());
+        };
+        current
+            .snapshot
+            .records()?
+            .try_for_each(|record| record.map(drop))
+    }
+
     /// Opens a directory whose newest snapshot is damaged, in order to install another that is at least as
     /// new. There is no current snapshot. The damaged files stay until the directory is opened again after
     /// the install.
-    pub fn open_damaged(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<(Self, DamagedSnapshot)> {
+    pub fn open_damaged(fs: Arc<dyn Fs>, dir: &Path) -> io::Result<(Self, Option<DamagedSnapshot>)> {
+        fs.create_dir_all(dir)?;
         let store = SnapshotStore::new(fs.clone(), dir, None);
-        let mut damaged = DamagedSnapshot::default();
+        let mut damaged = None;
         for name in fs.list(dir)? {
             let path = dir.join(&name);
             if name.ends_with(TEMP_EXTENSION) {
@@ -79,10 +103,16 @@ impl SnapshotStore {
                 reserved.insert(prefix.to_string());
                 let head = FrameReader::open(fs.clone(), &path).ok();
                 let membership = head.map(|frames| frames.meta.last_membership);
-                damaged = DamagedSnapshot { index, membership };
+                damaged = Some(DamagedSnapshot { index, membership });
             }
         }
         Ok((store, damaged))
+    }
+
+    /// Removes the snapshot that `open_damaged` has ignored.
+    pub fn remove_unusable(&self) -> io::Result<()> {
+        self.remove_stale_files(self.fs.list(&self.dir)?)?;
+        self.fs.sync_dir(&self.dir)
     }
 
     fn new(fs: Arc<dyn Fs>, dir: &Path, current: Option<Snapshot>) -> Self {
@@ -126,6 +156,11 @@ impl SnapshotStore {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
+    }
+
+    /// The last entry in the current snapshot.
+    pub fn last_log_id(&self) -> Option<LogId> {
+        self.current()?.meta.last_log_id
     }
 
     /// Writes a snapshot and makes it current. If the current snapshot is at least as new, returns that

@@ -69,6 +69,7 @@ impl Backups {
 
     /// Writes a backup of this member's current applied state.
     pub async fn take(&self) -> Result<SpooledBackup, BackupError> {
+        self.replica.reader().check_serving()?;
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
         // Pages are not full, so the file is about 50% larger than the data.

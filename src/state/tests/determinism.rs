@@ -195,6 +195,13 @@ fn check_ranges(one: &Reader, other: &Reader, rng: &mut StdRng) {
     }
 }
 
+fn recomputed_digest(state: &State) -> u64 {
+    let snapshot = state.snapshot();
+    let records = snapshot.records().map(|record| Ok(record.unwrap()));
+    let (restored, _) = State::restore(Arc::new(MemoryEngine::default()), options(), records).unwrap();
+    restored.digest()
+}
+
 #[test]
 fn responses_do_not_depend_on_persistence_timing() {
     for seed in 0..30 {
@@ -221,6 +228,18 @@ fn responses_do_not_depend_on_persistence_timing() {
                 15..24 => restarting.defragment(),
                 14 => while restarting.persister.gc_step(100).unwrap() {},
                 _ => {}
+            }
+            assert_eq!(
+                steady.state.digest(),
+                restarting.state.digest(),
+                "seed {seed}, entry {index}"
+            );
+            if seed < 5 {
+                assert_eq!(
+                    steady.state.digest(),
+                    recomputed_digest(&steady.state),
+                    "seed {seed}, entry {index}"
+                );
             }
             if index % 50 == 0 {
                 let one = steady.state.reader();
@@ -288,7 +307,12 @@ fn rolled_back_commands_have_no_effect() {
                     store.unsaved_bytes(),
                     store.cache_usage().recent,
                 );
-                (sizes, reader.key_count(), leases_with_keys(&reader))
+                (
+                    sizes,
+                    store.digest(),
+                    reader.key_count(),
+                    leases_with_keys(&reader),
+                )
             };
             assert_eq!(totals(&limited), totals(&steady), "entry {index}");
         }

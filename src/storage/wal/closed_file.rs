@@ -5,7 +5,7 @@
 //! closed = magic "\xf0closed\x01" | log u64 | segment u64 | offset u64 | chain u32 | crc u32 (little-endian)
 //! ```
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::record::LogPosition;
 
@@ -25,4 +25,16 @@ pub(super) fn encode_closed(log: u64, end: LogPosition, chain: u32) -> Bytes {
     let crc = crc32c::crc32c(&out);
     out.put_u32_le(crc);
     out.freeze()
+}
+
+/// Returns the end of the log and the checksum chain there, unless the marker is damaged.
+pub(super) fn decode_closed(bytes: &[u8]) -> Option<(LogPosition, u32)> {
+    let mut rest = bytes.strip_prefix(CLOSED_MAGIC)?;
+    let log = rest.try_get_u64_le().ok()?;
+    let end = LogPosition {
+        segment: rest.try_get_u64_le().ok()?,
+        offset: rest.try_get_u64_le().ok()?,
+    };
+    let chain = rest.try_get_u32_le().ok()?;
+    (encode_closed(log, end, chain) == bytes).then_some((end, chain))
 }

@@ -56,6 +56,15 @@ pub(super) struct RecordLocation {
     pub(super) chain: u32,
 }
 
+/// The durable contents of a segment.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Extent {
+    /// The offset after the last record.
+    pub(super) end: u64,
+    /// The highest entry index, including truncated entries.
+    pub(super) last_index: u64,
+}
+
 /// The in-memory state of the log.
 #[derive(Default)]
 pub(super) struct Index {
@@ -74,6 +83,7 @@ pub(super) struct Index {
     pub(super) cached: ChunkedDeque<Bytes>,
     pub(super) cached_bytes: usize,
     pub(super) files: BTreeMap<u64, Arc<dyn File>>,
+    pub(super) extents: BTreeMap<u64, Extent>,
     pub(super) bytes_written: u64,
     pub(super) durable_end: LogPosition,
     pub(super) recovered_end: LogPosition,

@@ -1,7 +1,6 @@
 //! The log's I/O thread. It collects queued jobs, writes them as one batch, syncs once and runs their
 //! callbacks (group commit). It also rotates segments.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +13,7 @@ use super::closed_file::{CLOSED_FILE, CLOSING_FILE, encode_closed};
 use super::index::RecordLocation;
 use super::record::{HEADER_LEN, LogPosition, Record, SegmentHeader};
 use super::segment_files::{BackgroundJob, create_zero_filled, remove_segments, segment_name};
+use super::vote_file::VoteFile;
 use super::{DurableCallback, Shared, WalOptions};
 use crate::storage::fs::{File, Fs};
 use crate::tasks::threads::{Receiver, Thread, timeout};
@@ -24,10 +24,19 @@ const IDLE_DELAY: Duration = Duration::from_millis(50);
 pub(super) const SPARE_FILE: &str = "spare";
 
 /// A job for the I/O thread. Each entry is paired with the sequence number of its append.
+#[derive(Default)]
 pub(super) struct Job {
     pub records: Vec<(Record, u64)>,
     pub done: Option<DurableCallback>,
-    pub close: bool,
+    pub request: Option<Request>,
+}
+
+/// Work that follows a job's records, and ends its batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Request {
+    Close,
+    /// See [`Wal::retire_segment`](super::Wal::retire_segment).
+    Retire(u64),
 }
 
 /// The active segment, which records are appended to.
@@ -48,8 +57,7 @@ pub(super) struct IoThread {
     /// Identifies the log.
     pub log: u64,
     pub tail: Tail,
-    /// Segments in order, each with its highest entry index.
-    pub segments: BTreeMap<u64, u64>,
+    pub vote_file: VoteFile,
     /// Whether the last batch still needs a sync record to cover it.
     pub needs_durable_mark: bool,
     /// Preallocates the next segment.
@@ -100,23 +108,27 @@ impl IoThread {
             };
             let Some(first) = first else { return Ok(()) };
             let jobs = self.collect(first, queue);
+            let request = jobs.last().and_then(|job| job.request);
+            self.closing = request == Some(Request::Close);
             self.commit(shared, jobs)?;
-            if self.closing {
-                return self.close(shared);
+            match request {
+                None => {}
+                Some(Request::Retire(number)) => self.retire(shared, number)?,
+                Some(Request::Close) => return self.close(shared),
             }
         }
     }
 
     /// Returns `first` and the jobs queued after it, up to the batch size limit.
-    fn collect(&mut self, first: Job, queue: &mut Receiver<Job>) -> Vec<Job> {
+    fn collect(&self, first: Job, queue: &mut Receiver<Job>) -> Vec<Job> {
         let size = |job: &Job| job.records.iter().map(|(record, _)| record.len()).sum::<usize>();
         let mut bytes = size(&first);
-        self.closing = first.close;
+        let mut request = first.request;
         let mut jobs = vec![first];
-        while bytes < self.options.max_batch_bytes && !self.closing {
+        while bytes < self.options.max_batch_bytes && request.is_none() {
             let Ok(job) = queue.try_recv() else { break };
             bytes += size(&job);
-            self.closing = job.close;
+            request = job.request;
             jobs.push(job);
         }
         jobs
@@ -136,7 +148,7 @@ impl IoThread {
         let appends = records.iter().map(|(_, append)| *append);
         self.appended = appends.fold(self.appended, u64::max);
         records.extend(self.committed(shared));
-        let result = self.write(shared, &records);
+        let result = self.write_with_vote_copy(shared, &records);
         for done in callbacks {
             done(result.as_ref().map_err(copy_error).copied());
         }
@@ -147,6 +159,18 @@ impl IoThread {
     fn committed(&self, shared: &Shared) -> Option<(Record, u64)> {
         let log_id = shared.lock().take_committed(self.appended)?;
         Some((Record::Committed(log_id), 0))
+    }
+
+    fn write_with_vote_copy(&mut self, shared: &Shared, records: &[(Record, u64)]) -> io::Result<()> {
+        let vote = records.iter().rev().find_map(|(record, _)| match record {
+            Record::Vote(vote) => Some(vote.clone()),
+            _ => None,
+        });
+        if let Some(vote) = vote {
+            self.vote_file.start_sync(vote)?;
+        }
+        let written = self.write(shared, records);
+        written.and(self.vote_file.finish_sync())
     }
 
     fn write(&mut self, shared: &Shared, records: &[(Record, u64)]) -> io::Result<()> {
@@ -212,14 +236,7 @@ impl IoThread {
         }
     }
 
-    fn put(
-        &mut self,
-        batch: &mut Batch,
-        record: &Record,
-        append: u64,
-        chain: &mut u32,
-        at: &mut LogPosition,
-    ) {
+    fn put(&self, batch: &mut Batch, record: &Record, append: u64, chain: &mut u32, at: &mut LogPosition) {
         let before = *chain;
         *chain = record.encode(&mut batch.bytes, before, self.log, *at);
         if let Record::Entry(index, _) = record {
@@ -236,8 +253,6 @@ impl IoThread {
                     chain: before,
                 },
             ));
-            let last = self.segments.entry(segment).or_default();
-            *last = (*last).max(*index);
         }
         batch.purges |= matches!(record, Record::Purge(..));
         at.offset += record.len() as u64;
@@ -255,6 +270,10 @@ impl IoThread {
         for (at, append, location) in &batch.locations {
             index.set_location(*at, *append, *location);
         }
+        let extent = index.extents.entry(self.tail.durable.segment).or_default();
+        extent.end = self.tail.durable.offset;
+        let indexes = batch.locations.iter().map(|(at, ..)| *at);
+        extent.last_index = indexes.fold(extent.last_index, u64::max);
         index.shrink_cache(self.options.cache_bytes);
     }
 
@@ -278,7 +297,7 @@ impl IoThread {
             .rename(&self.dir.join(SPARE_FILE), &self.dir.join(segment_name(number)))?;
         self.fs.sync_dir(&self.dir)?;
         shared.lock().files.insert(number, file.clone());
-        self.segments.insert(number, 0);
+        self.vote_file.set_segment(&*self.fs, &self.dir, number)?;
         let at = LogPosition {
             segment: number,
             offset: HEADER_LEN,
@@ -291,6 +310,16 @@ impl IoThread {
             chain: header.chain,
         };
         self.write_batch(shared, &carried)
+    }
+
+    fn retire(&mut self, shared: &Shared, number: u64) -> io::Result<()> {
+        if self.tail.at.segment <= number {
+            self.rotate_segment(shared, 0)?;
+        } else {
+            self.vote_file
+                .set_segment(&*self.fs, &self.dir, self.tail.at.segment)?;
+        }
+        self.drop_purged(shared)
     }
 
     /// Returns a zero-filled file for the next segment, using the preallocated file if it is large enough.
@@ -324,14 +353,16 @@ impl IoThread {
         let first = self.carried.purged.as_ref().map_or(0, |(upto, _)| upto + 1);
         let current = self.tail.at.segment;
         let mut removed = Vec::new();
-        while let Some(oldest) = self.segments.first_entry() {
-            if *oldest.key() == current || *oldest.get() >= first {
+        let mut index = shared.lock();
+        while let Some(oldest) = index.extents.first_entry() {
+            if *oldest.key() == current || oldest.get().last_index >= first {
                 break;
             }
             let (number, _) = oldest.remove_entry();
-            shared.lock().files.remove(&number);
+            index.files.remove(&number);
             removed.push(self.dir.join(segment_name(number)));
         }
+        drop(index);
         if removed.is_empty() {
             return Ok(());
         }
@@ -397,7 +428,7 @@ impl IoThread {
             if let Some(done) = job.done {
                 done(Err(copy_error(error)));
             }
-            closing |= job.close;
+            closing |= job.request == Some(Request::Close);
         }
     }
 }

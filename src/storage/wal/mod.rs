@@ -8,8 +8,8 @@
 //!
 //! A crash may tear the tail of the log, that is, a batch whose sync had not returned. That batch was never
 //! acknowledged, so recovery truncates it. Damage earlier in the log is corruption of acknowledged data.
-//! Truncating there would silently lose data, so the member refuses to start. These rules distinguish the two
-//! cases:
+//! Truncating there would silently lose data, so the log does not open, and must be [salvaged](Salvage). These
+//! rules distinguish the two cases:
 //!
 //! * Every batch begins with a sync record, which holds the durable end of the log before that batch.
 //! * A batch is written only after the previous sync has returned. So a later sync record whose durable end
@@ -45,7 +45,10 @@
 //! | `record` | formats of records and segment headers |
 //! | `segment_files` | names, preallocation and removal of segments |
 //! | `closed_file` | the clean-shutdown marker |
+//! | `vote_file` | the second copy of the vote |
 //! | `recovery` | log recovery at startup |
+//! | `scrub` | finds damage while the log is open |
+//! | `salvage` | reads and replaces a corrupt log |
 
 mod carried_state;
 mod closed_file;
@@ -54,22 +57,26 @@ mod io_thread;
 mod read;
 mod record;
 mod recovery;
+mod salvage;
+mod scrub;
 mod segment_files;
 #[cfg(test)]
 mod tests;
+mod vote_file;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 
 use self::index::Index;
 pub use self::index::{EntryPrefix, LogState};
-use self::io_thread::{IoThread, Job};
+use self::io_thread::{IoThread, Job, Request};
 pub use self::read::PendingRead;
 pub use self::record::LogPosition;
 use self::record::Record;
+pub use self::salvage::{Part, Replacement, Salvage};
 use super::fs::Fs;
 use crate::tasks::threads::{Sender, Thread, channel};
 
@@ -111,13 +118,9 @@ impl Default for WalOptions {
 /// An error from opening the log.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    /// Acknowledged data is corrupt. The member must neither serve nor vote.
-    #[error(
-        "the log is corrupt: {what} ({file}, offset {offset}); do not delete anything by hand. If the other \
-         members have a quorum, move the data directory aside and start this member again: it then catches \
-         up from them"
-    )]
-    Corrupt { file: String, offset: u64, what: String },
+    /// Acknowledged data is corrupt. The member must neither serve nor vote until it has repaired the log.
+    #[error("{0}")]
+    Corrupt(String),
     /// The log was written by a newer version.
     #[error(
         "the log has format {found}, but this version of pontoon supports format {known}: use the newer \
@@ -126,6 +129,16 @@ pub enum WalError {
     Format { found: u32, known: u32 },
     #[error("cannot read or write the log: {0}")]
     Io(#[from] io::Error),
+}
+
+impl WalError {
+    fn corrupt(file: &Path, offset: u64, what: &str) -> WalError {
+        WalError::Corrupt(corruption(file, offset, what))
+    }
+}
+
+fn corruption(file: &Path, offset: u64, what: &str) -> String {
+    format!("the log is corrupt: {what} ({}, offset {offset})", file.display())
 }
 
 /// State shared between the handles and the I/O thread.
@@ -145,14 +158,20 @@ pub struct Wal {
     shared: Arc<Shared>,
     jobs: Arc<Mutex<Sender<Job>>>,
     thread: Arc<Mutex<Option<Thread<io::Result<()>>>>>,
+    fs: Arc<dyn Fs>,
     dir: Arc<PathBuf>,
+    /// Identifies the log.
+    log: u64,
+    /// The first damage that a read of entries has found.
+    damage: Arc<OnceLock<String>>,
 }
 
 impl Wal {
     /// Opens the log in `dir`, creating it if it does not exist. A torn tail is truncated; corruption is an
     /// error.
     pub fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<Wal, WalError> {
-        let (thread, index) = recovery::open(fs, dir, options)?;
+        let (thread, index) = recovery::open(fs.clone(), dir, options)?;
+        let log = thread.log;
         let shared = Arc::new(Shared {
             index: Mutex::new(index),
         });
@@ -162,7 +181,10 @@ impl Wal {
             shared,
             jobs: Arc::new(Mutex::new(jobs)),
             thread: Arc::new(Mutex::new(Some(thread))),
+            fs,
             dir: Arc::new(dir.to_path_buf()),
+            log,
+            damage: Arc::default(),
         })
     }
 
@@ -181,7 +203,7 @@ impl Wal {
             Job {
                 records: entries.collect(),
                 done: Some(done),
-                close: false,
+                request: None,
             }
         });
     }
@@ -198,7 +220,7 @@ impl Wal {
             Job {
                 records: vec![(Record::Vote(vote), 0)],
                 done: Some(done),
-                close: false,
+                request: None,
             }
         });
     }
@@ -211,7 +233,7 @@ impl Wal {
             Job {
                 records: vec![(Record::Truncate(last), 0)],
                 done: None,
-                close: false,
+                request: None,
             }
         });
     }
@@ -223,7 +245,7 @@ impl Wal {
             Job {
                 records: vec![(Record::Purge(upto, log_id), 0)],
                 done: None,
-                close: false,
+                request: None,
             }
         });
     }
@@ -240,14 +262,21 @@ impl Wal {
         self.submit(|_| Job {
             records: Vec::new(),
             done: Some(done),
-            close: false,
+            request: None,
         });
     }
 
     /// Looks up the entries `from..to`, without reading the disk. The result is limited to `max_bytes`,
     /// except that the first entry may be of any size.
     pub fn start_read(&self, from: u64, to: u64, max_bytes: usize) -> PendingRead {
-        PendingRead::new(&mut self.shared.lock(), self.dir.clone(), from, to, max_bytes)
+        let mut index = self.shared.lock();
+        PendingRead::new(
+            &mut index,
+            self.dir.clone(),
+            self.damage.clone(),
+            from..to,
+            max_bytes,
+        )
     }
 
     /// Like `start_read`, but blocks until the entries are read.
@@ -302,7 +331,7 @@ impl Wal {
         self.submit(|_| Job {
             records: Vec::new(),
             done: None,
-            close: true,
+            request: Some(Request::Close),
         });
         let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         match thread.map(Thread::join) {

@@ -5,11 +5,13 @@
 //! of the lookup, even if the entries are truncated or purged before they are read.
 
 use std::io;
+use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::corruption;
 use super::index::{Index, RecordLocation};
 use super::record::{ENTRY_OVERHEAD, Record};
 use super::segment_files::segment_name;
@@ -26,6 +28,8 @@ pub struct PendingRead {
     cached: Vec<(u64, Bytes)>,
     /// For error messages.
     dir: Arc<PathBuf>,
+    /// Receives the first damage.
+    damage: Arc<OnceLock<String>>,
 }
 
 /// Entries that are close together in one segment.
@@ -38,15 +42,23 @@ struct DiskRange {
 }
 
 impl PendingRead {
-    /// Looks up the entries `from..to`, limited to `max_bytes`, except that the first may be of any size.
-    pub(super) fn new(log: &mut Index, dir: Arc<PathBuf>, from: u64, to: u64, max_bytes: usize) -> Self {
+    /// Looks up the entries in `range`, limited to `max_bytes`, except that the first may be of any size.
+    pub(super) fn new(
+        log: &mut Index,
+        dir: Arc<PathBuf>,
+        damage: Arc<OnceLock<String>>,
+        range: Range<u64>,
+        max_bytes: usize,
+    ) -> Self {
         let mut read = PendingRead {
             ranges: Vec::new(),
             cached: Vec::new(),
             dir,
+            damage,
         };
         let mut bytes = 0;
-        for index in from..to {
+        let from = range.start;
+        for index in range {
             let mut fits = |length: usize| {
                 bytes += length;
                 index == from || bytes <= max_bytes
@@ -98,7 +110,12 @@ impl PendingRead {
         for range in &self.ranges {
             let missing = || self.corrupt(range.segment, range.start, "its segment is missing");
             let file = range.file.as_ref().ok_or_else(missing)?;
-            let bytes = file.read_at(range.start, (range.end - range.start) as usize)?;
+            let bytes = match file.read_at(range.start, (range.end - range.start) as usize) {
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    return Err(self.corrupt(range.segment, range.start, "the file's length has changed"));
+                }
+                read => read?,
+            };
             for (index, at) in &range.entries {
                 let start = (at.offset - range.start) as usize;
                 let corrupt = |what| self.corrupt(at.segment, at.offset, what);
@@ -114,8 +131,8 @@ impl PendingRead {
     }
 
     fn corrupt(&self, segment: u64, offset: u64, what: &str) -> io::Error {
-        let file = self.dir.join(segment_name(segment));
-        let text = format!("the log is corrupt: {what} ({}, offset {offset})", file.display());
+        let text = corruption(&self.dir.join(segment_name(segment)), offset, what);
+        self.damage.get_or_init(|| text.clone());
         io::Error::new(io::ErrorKind::InvalidData, text)
     }
 }

@@ -175,24 +175,47 @@ fn parse_sync(payload: &[u8]) -> Option<SyncRecord> {
     Some(SyncRecord { log, at, durable })
 }
 
-/// Returns the highest durable mark at or after the offset `from` in a segment, skipping over any corrupt
-/// data.
-pub fn durable_mark_after(segment: &[u8], number: u64, log: u64, from: u64) -> Option<LogPosition> {
-    let start = from as usize;
-    let tail = segment.get(start..)?;
-    let positions = tail
-        .windows(SYNC_MAGIC.len())
-        .enumerate()
-        .filter(|(_, window)| *window == SYNC_MAGIC);
-    let found = positions.filter_map(|(at, _)| Some((start + at, parse_sync(&tail[at..])?)));
-    let valid = found.filter(|(payload_at, sync)| {
+/// A sync record that was found by scanning.
+pub struct FoundSync {
+    /// The offsets of its start and its end.
+    pub offset: u64,
+    pub end: u64,
+    /// The checksum chain after it, which is not verified.
+    pub chain: u32,
+    pub durable: LogPosition,
+}
+
+/// Returns the sync records whose payload is at or after the offset `from` in a segment, skipping over any
+/// corrupt data.
+fn sync_records(segment: &[u8], number: u64, log: u64, from: u64) -> impl Iterator<Item = FoundSync> {
+    let windows = segment.windows(SYNC_MAGIC.len()).enumerate().skip(from as usize);
+    let payloads = windows.filter(|(_, window)| window[0] == SYNC_MAGIC[0] && *window == SYNC_MAGIC);
+    payloads.filter_map(move |(payload_at, _)| {
+        let sync = parse_sync(&segment[payload_at..])?;
+        let start = payload_at.checked_sub(RECORD_HEADER_LEN)?;
         let at = LogPosition {
             segment: number,
-            offset: (payload_at - RECORD_HEADER_LEN.min(*payload_at)) as u64,
+            offset: start as u64,
         };
-        sync.log == log && sync.at == at
-    });
-    valid.map(|(_, sync)| sync.durable).max()
+        (sync.log == log && sync.at == at).then(|| FoundSync {
+            offset: at.offset,
+            end: (payload_at + SYNC_PAYLOAD) as u64,
+            chain: (&segment[start..]).get_u32_le(),
+            durable: sync.durable,
+        })
+    })
+}
+
+/// Returns the highest durable mark at or after the offset `from` in a segment.
+pub fn durable_mark_after(segment: &[u8], number: u64, log: u64, from: u64) -> Option<LogPosition> {
+    sync_records(segment, number, log, from)
+        .map(|sync| sync.durable)
+        .max()
+}
+
+/// Returns the first sync record at or after the offset `from` in a segment.
+pub fn next_sync_record(segment: &[u8], number: u64, log: u64, from: u64) -> Option<FoundSync> {
+    sync_records(segment, number, log, from).next()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

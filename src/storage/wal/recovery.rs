@@ -1,6 +1,5 @@
 //! Log recovery at startup: rebuilds the index, truncates a torn tail, and fails on corruption.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,7 +13,10 @@ use super::record::{
     FORMAT, HEADER_LEN, LogPosition, RECORD_HEADER_LEN, Record, SegmentHeader, SegmentHeaderError,
     durable_mark_after,
 };
-use super::segment_files::{BackgroundJob, create_zero_filled, parse_segment_name, segment_name};
+use super::segment_files::{
+    BackgroundJob, create_zero_filled, parse_segment_name, read_file, read_whole, segment_name,
+};
+use super::vote_file::{VoteCopy, VoteFile};
 use super::{Shared, WalError, WalOptions};
 use crate::storage::fs::{File, Fs};
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -36,7 +38,7 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
     }
     let numbers: Vec<u64> = names.iter().filter_map(|name| parse_segment_name(name)).collect();
     let closed = if names.iter().any(|name| name == CLOSED_FILE) {
-        Some(read_whole(&*fs.open(&dir.join(CLOSED_FILE))?)?)
+        Some(read_file(&*fs, &dir.join(CLOSED_FILE))?)
     } else {
         None
     };
@@ -46,7 +48,6 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         closed,
         index: Index::default(),
         carried: CarriedState::default(),
-        segments: BTreeMap::new(),
         missing_before: None,
         cache_bytes: options.cache_bytes,
     };
@@ -56,25 +57,28 @@ pub(super) fn open(fs: Arc<dyn Fs>, dir: &Path, options: WalOptions) -> Result<(
         replay.read_segments(&numbers)?
     };
     replay.check_complete()?;
+    replay.check_last_segment(log, &tail)?;
     if replay.closed.is_some() {
         // Remove the clean-shutdown marker before appending anything, because the log is now open.
         fs.remove(&dir.join(CLOSED_FILE))?;
         fs.sync_dir(dir)?;
     }
     let Replay {
-        index,
-        carried,
-        segments,
-        dir,
-        ..
+        index, carried, dir, ..
     } = replay;
+    let copy = VoteCopy {
+        log,
+        segment: tail.at.segment,
+        vote: carried.vote.clone(),
+    };
+    let vote_file = VoteFile::write(&*fs, &dir, copy)?;
     let thread = IoThread {
         fs,
         dir,
         options,
         log,
         tail,
-        segments,
+        vote_file,
         needs_durable_mark: false,
         spare: BackgroundJob::default(),
         removal: BackgroundJob::default(),
@@ -115,7 +119,6 @@ struct Replay {
     closed: Option<Bytes>,
     index: Index,
     carried: CarriedState,
-    segments: BTreeMap<u64, u64>,
     /// Entries before this index are in no segment, so a purge record must cover them.
     missing_before: Option<u64>,
     cache_bytes: usize,
@@ -147,7 +150,6 @@ impl Replay {
             .rename(&spare, &self.dir.join(segment_name(FIRST_SEGMENT)))?;
         self.fs.sync_dir(&self.dir)?;
         self.index.files.insert(FIRST_SEGMENT, file.clone());
-        self.segments.insert(FIRST_SEGMENT, 0);
         let at = LogPosition {
             segment: FIRST_SEGMENT,
             offset: HEADER_LEN,
@@ -190,7 +192,6 @@ impl Replay {
         })?;
         self.check_header(&name, &header, number, bytes.len() as u64, previous.as_ref())?;
         self.index.files.insert(number, file.clone());
-        self.segments.insert(number, 0);
         let segment = Segment {
             number,
             log: header.log,
@@ -198,6 +199,7 @@ impl Replay {
             is_last,
         };
         let (end, chain, covered) = self.read_records(&segment, header.chain)?;
+        self.index.extents.entry(number).or_default().end = end;
         self.clear_torn_end(&segment, &*file, end)?;
         if is_last && self.closed.is_none() {
             // The previous process may have exited after a failed sync. Linux then marks the lost pages as
@@ -277,7 +279,7 @@ impl Replay {
             if matches!(record, Record::Sync(_)) {
                 covered = offset as u64;
             }
-            self.replay(&segment.number, location, record)?;
+            self.replay(location, record)?;
             offset += length;
             chain = next;
         }
@@ -317,7 +319,7 @@ impl Replay {
         Ok(file.sync_data()?)
     }
 
-    fn replay(&mut self, segment: &u64, location: RecordLocation, record: Record) -> Result<(), WalError> {
+    fn replay(&mut self, location: RecordLocation, record: Record) -> Result<(), WalError> {
         self.carried.update(&record);
         match record {
             Record::Sync(_) => {}
@@ -326,8 +328,8 @@ impl Replay {
             Record::Truncate(last) => self.index.truncate(last),
             Record::Purge(upto, log_id) => self.index.purge(upto, log_id),
             Record::Entry(index, bytes) => {
-                let last = self.segments.entry(*segment).or_default();
-                *last = (*last).max(index);
+                let extent = self.index.extents.entry(location.segment).or_default();
+                extent.last_index = extent.last_index.max(index);
                 self.replay_entry(index, &bytes, location)?;
             }
         }
@@ -373,6 +375,15 @@ impl Replay {
         }
     }
 
+    fn check_last_segment(&self, log: u64, tail: &Tail) -> Result<(), WalError> {
+        match VoteCopy::read(&*self.fs, &self.dir, log) {
+            Some(copy) if copy.segment > tail.at.segment => {
+                Err(self.corrupt(&segment_name(copy.segment), 0, "the last segment is missing"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn check_closed(&self, log: u64, tail: &Tail) -> Result<(), WalError> {
         if is_injected(InjectedBug::DamageIsEnd) {
             return Ok(());
@@ -386,15 +397,6 @@ impl Replay {
     }
 
     fn corrupt(&self, file: &str, offset: u64, what: &str) -> WalError {
-        WalError::Corrupt {
-            file: self.dir.join(file).display().to_string(),
-            offset,
-            what: what.to_string(),
-        }
+        WalError::corrupt(&self.dir.join(file), offset, what)
     }
-}
-
-fn read_whole(file: &dyn File) -> std::io::Result<Bytes> {
-    let length = usize::try_from(file.length()?).map_err(std::io::Error::other)?;
-    file.read_at(0, length)
 }

@@ -7,6 +7,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
+
 use crate::storage::fs::{File, Fs};
 use crate::tasks::threads::Thread;
 
@@ -84,10 +86,13 @@ fn write_zeros(fs: &dyn Fs, path: &Path, size: u64) -> io::Result<Box<dyn File>>
     Ok(file)
 }
 
-/// Removes segments, oldest first.
+/// Removes segments, oldest first. A segment may be retired because its file has disappeared.
 pub(super) fn remove_segments(fs: &dyn Fs, dir: &Path, segments: &[PathBuf]) -> io::Result<()> {
     for segment in segments {
-        fs.remove(segment)?;
+        match fs.remove(segment) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed?,
+        }
         // Sync after each removal, so that a crash cannot leave a gap.
         fs.sync_dir(dir)?;
     }
@@ -101,4 +106,13 @@ pub(super) fn segment_name(number: u64) -> String {
 pub(super) fn parse_segment_name(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".wal").filter(|digits| digits.len() == 16)?;
     u64::from_str_radix(digits, 16).ok()
+}
+
+pub(super) fn read_file(fs: &dyn Fs, path: &Path) -> io::Result<Bytes> {
+    read_whole(&*fs.open(path)?)
+}
+
+pub(super) fn read_whole(file: &dyn File) -> io::Result<Bytes> {
+    let length = usize::try_from(file.length()?).map_err(io::Error::other)?;
+    file.read_at(0, length)
 }

@@ -1,5 +1,7 @@
 //! Tests of the log on a simulated disk: a crash at every operation, bit flips, failed syncs and a full disk.
 
+mod damage;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::mpsc::channel;
@@ -261,6 +263,11 @@ fn continue_after_crash(disk: Disk, seed: u64) {
     assert_eq!(found, model, "seed {seed}, after continuing from a crash");
 }
 
+fn segment_paths(disk: &Disk) -> Vec<PathBuf> {
+    let names = disk.names.keys().cloned();
+    names.filter(|name| name.extension().is_some()).collect()
+}
+
 fn last_segment(disk: &Disk) -> (usize, Arc<Vec<u8>>) {
     let mut segments = disk.names.iter().filter(|(name, _)| name.extension().is_some());
     let (_, file) = segments.next_back().unwrap();
@@ -308,11 +315,12 @@ fn closed_log_detects_every_flipped_bit() {
         disk.names.len() > 2,
         "expected several segments and the clean-shutdown marker"
     );
-    // The preallocated segment is not part of the log.
-    for (name, file) in disk.names.iter().filter(|(name, _)| !name.ends_with("spare")) {
+    // Recovery replaces the preallocated segment and the copy of the vote.
+    let is_read = |name: &PathBuf| !name.ends_with("spare") && !name.ends_with("vote");
+    for (name, file) in disk.names.iter().filter(|(name, _)| is_read(name)) {
         for bit in 0..disk.files[file].len() * 8 {
             let found = recover(flip(&disk, *file, bit));
-            let refused = matches!(found, Err(WalError::Corrupt { .. } | WalError::Format { .. }));
+            let refused = matches!(found, Err(WalError::Corrupt(_) | WalError::Format { .. }));
             assert!(refused, "bit {bit} of {}", name.display());
         }
     }
@@ -428,7 +436,7 @@ fn recovery_syncs_renames_of_a_killed_process() {
     let wal = open(&fs);
     (0..100).for_each(|index| append(&wal, index).unwrap());
     drop_and_join(wal);
-    let last = fs.disk().names.keys().next_back().unwrap().clone();
+    let last = segment_paths(&fs.disk()).pop().unwrap();
     fs.rename(&last, &dir().join("other")).unwrap();
     fs.sync_dir(&dir()).unwrap();
     fs.rename(&dir().join("other"), &last).unwrap();
@@ -594,8 +602,7 @@ fn missing_log_is_not_recreated() {
         ..options()
     };
     let reopen = |options| Wal::open(Arc::new(fs.clone()), &dir(), options);
-    let gone =
-        |result| matches!(result, Err(WalError::Corrupt { what, .. }) if what.contains("segments are gone"));
+    let gone = |result| matches!(result, Err(WalError::Corrupt(what)) if what.contains("segments are gone"));
     assert!(gone(reopen(again.clone())));
     open(&fs).close().unwrap();
     reopen(again).unwrap().close().unwrap();

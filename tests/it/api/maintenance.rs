@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::engines;
-use crate::support::process::{await_exit, kill_and_reap, spawn_logged, wait_for};
+use crate::support::process::wait_for;
 use crate::support::programs::require;
 use crate::support::rpc::{Client, Request, channel, everything, put_request};
 
@@ -452,109 +452,4 @@ async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
         })
         .await;
     }
-}
-
-/// Corrupts a value in a stopped member's files in a way that still lets them open.
-fn corrupt(cluster: &Cluster, member: usize, from: &[u8], to: &[u8]) {
-    use pontoon::internals::{Batch, keys, open_engine};
-    let state = cluster.members[member].data_dir().join("member/pontoon/state");
-    let engine = open_engine(&engines(&state)[0], 1 << 20).unwrap();
-    let mut batch = Batch::default();
-    for pair in engine.scan(keys::blocks()) {
-        let (key, value) = pair.unwrap();
-        if let Some(at) = value.windows(from.len()).position(|window| window == from) {
-            let mut changed = value.to_vec();
-            changed[at..at + to.len()].copy_from_slice(to);
-            batch.put(key, changed.into());
-        }
-    }
-    assert!(!batch.is_empty(), "the value is not in the files");
-    engine.commit(batch).unwrap();
-    engine.flush().unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn diverged_member_raises_corrupt_alarm_and_blocks_requests() {
-    let mut cluster = Cluster::start_with(3, &["--corrupt-check-time", "300ms"]).await;
-    cluster.client(0).put("k", "precious").await.unwrap();
-    let id = status(&cluster, 2).await.header.unwrap().member_id;
-    cluster.client(2).get("k").await.unwrap();
-    assert!(cluster.terminate(2).await.success());
-    assert_eq!(alarms(&cluster, 0).await, []);
-    corrupt(&cluster, 2, b"precious", b"pernicio");
-    cluster.spawn(2);
-    wait_for(PATIENCE, "the alarm", || async {
-        let raised = alarms(&cluster, 0).await;
-        let expected = AlarmMember {
-            member_id: id,
-            alarm: AlarmType::Corrupt as i32,
-        };
-        (raised == [expected]).then_some(())
-    })
-    .await;
-    for member in 0..3 {
-        let mut client = cluster.client(member);
-        wait_for(PATIENCE, "reads and writes to be refused", || {
-            let mut client = client.clone();
-            async move {
-                client
-                    .get("k")
-                    .await
-                    .err()
-                    .filter(|refused| refused.code() == Code::DataLoss)
-            }
-        })
-        .await;
-        let refused = client.put("k", "v").await.unwrap_err();
-        assert_eq!(
-            (refused.code(), refused.message()),
-            (Code::DataLoss, "etcdserver: corrupt cluster")
-        );
-    }
-    // With `--initial-corrupt-check`, the member detects the corruption itself before it serves.
-    cluster.kill(2);
-    let mut command = cluster.command(2);
-    command.arg("--initial-corrupt-check");
-    let log = cluster.dir().join("corrupt.log");
-    let mut process = spawn_logged(&mut command, &log);
-    let ended = tokio::time::timeout(PATIENCE, await_exit(&mut process)).await;
-    kill_and_reap(&mut process);
-    let output = std::fs::read_to_string(&log).unwrap();
-    assert!(
-        !ended.expect("startup did not fail in time").success(),
-        "{output}"
-    );
-    assert!(output.contains("differs from that of the majority"), "{output}");
-    // After a wipe it rejoins as a new member with a copy of the others' data, so the alarm can be cleared.
-    cluster.wipe(2);
-    disarm(&cluster, 0).await;
-    cluster.restart(2).await;
-    assert_eq!(
-        cluster.client(2).get("k").await.unwrap().as_deref(),
-        Some("precious")
-    );
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn diverged_read_replica_exits_without_raising_an_alarm() {
-    let mut cluster = Cluster::start_with(1, &["--corrupt-check-time", "300ms"]).await;
-    let replica = cluster.add_read_replica(&[]).await;
-    cluster.client(replica).put("k", "precious").await.unwrap();
-    assert!(cluster.terminate(replica).await.success());
-    corrupt(&cluster, replica, b"precious", b"pernicio");
-    cluster.spawn(replica);
-    assert!(!cluster.ends(replica).await.success());
-    assert!(
-        cluster.members[replica]
-            .log()
-            .contains("differs from that of the majority")
-    );
-    assert_eq!(alarms(&cluster, 0).await, []);
-
-    // The next start rebuilds the state from the log.
-    cluster.restart(replica).await;
-    assert_eq!(
-        cluster.client(replica).get("k").await.unwrap().unwrap(),
-        "precious"
-    );
 }

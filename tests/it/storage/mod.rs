@@ -2,7 +2,10 @@
 
 pub mod backup;
 mod copies;
+mod divergence;
 pub mod fixtures;
+mod log_damage;
+mod random_damage;
 mod rebuild;
 mod repair;
 mod rollback;

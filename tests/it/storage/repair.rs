@@ -28,11 +28,26 @@ fn snapshot_file(cluster: &Cluster, member: usize) -> PathBuf {
     files_below(&dir, "snapshot").pop().unwrap()
 }
 
-/// Starts a cluster in which every member's snapshot links to the value of the key `precious`.
+/// Starts a cluster in which every member's snapshot links to the value of the key `precious`, and no log is
+/// complete.
 async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
-    let cluster = Cluster::start_with(size, &[&FLAGS, flags].concat()).await;
-    cluster.client(0).put("precious", &value()).await.unwrap();
+    let mut cluster = Cluster::start_with(size, &[&FLAGS, flags].concat()).await;
+    cluster.client(0).put("first", "purged value").await.unwrap();
+    cluster.client(0).put("second", "v").await.unwrap();
     for member in 0..size {
+        // The repair of a log purges it.
+        cluster.await_serving(member).await;
+        assert!(cluster.terminate(member).await.success());
+        let segments = files_below(&cluster.members[member].own_path("wal"), "wal");
+        flip_bit_of(&segments, b"purged value").unwrap();
+        cluster.restart(member).await;
+    }
+    with_snapshot(cluster).await
+}
+
+async fn with_snapshot(cluster: Cluster) -> Cluster {
+    cluster.client(0).put("precious", &value()).await.unwrap();
+    for member in 0..cluster.members.len() {
         wait_for(PATIENCE, "a snapshot that links the value", || async {
             cluster.client(0).put("filler", "v").await.unwrap();
             let holds_value = |path: PathBuf| {
@@ -61,12 +76,12 @@ async fn assert_serves_value(cluster: &Cluster, member: usize) {
     assert_eq!(found, Some(value()));
 }
 
-async fn member_id(cluster: &Cluster, member: usize) -> u64 {
+pub(super) async fn member_id(cluster: &Cluster, member: usize) -> u64 {
     let status = wait_for(PATIENCE, "a status", || cluster.status(member)).await;
     status.header.unwrap().member_id
 }
 
-async fn await_output(cluster: &Cluster, member: usize, subcommand: &str, expected: &str) {
+pub(super) async fn await_output(cluster: &Cluster, member: usize, subcommand: &str, expected: &str) {
     let what = format!("{subcommand} to print {expected:?}");
     wait_for(PATIENCE, &what, || async {
         let mut command = Command::new(BINARY);
@@ -148,7 +163,7 @@ async fn two_damaged_members_repair_themselves_from_the_third() {
 
 #[tokio::test]
 async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
-    let mut cluster = start_with_snapshot(1, &[]).await;
+    let mut cluster = with_snapshot(Cluster::start_with(1, &FLAGS).await).await;
     assert!(cluster.terminate(0).await.success());
     flip_bit(&snapshot_file(&cluster, 0), 20);
     cluster.restart(0).await;
@@ -173,6 +188,16 @@ async fn damage_after_the_snapshot_is_repaired_from_the_log() {
     .await;
     cluster
         .await_logged(0, "repaired damaged data from its own snapshot and log")
+        .await;
+    assert_serves_value(&cluster, 0).await;
+}
+
+#[tokio::test]
+async fn complete_log_replaces_a_damaged_snapshot() {
+    let cluster = with_snapshot(Cluster::start_with(1, &FLAGS).await).await;
+    damage_value(&cluster, 0);
+    cluster
+        .await_logged(0, "repaired damaged data from its own log")
         .await;
     assert_serves_value(&cluster, 0).await;
 }

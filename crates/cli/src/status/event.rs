@@ -250,8 +250,10 @@ pub enum Event {
     Stopping {},
     /// The member stops because of a fatal error.
     Failed { why: String },
-    /// A file of the applied state or the snapshot is damaged.
+    /// A file of the applied state, the snapshot or the log is damaged.
     Damaged { what: String },
+    /// The members' data differs after the same entry.
+    Mismatch { what: String },
     /// The damage was repaired from this source.
     Repaired {
         what: String,
@@ -351,6 +353,7 @@ impl Event {
             Event::Stopping {} => "stopping",
             Event::Failed { .. } => "failed",
             Event::Damaged { .. } => "damaged",
+            Event::Mismatch { .. } => "mismatch",
             Event::Repaired { .. } => "repaired",
             Event::Role { .. } => "role",
             Event::Term { .. } => "term",
@@ -385,6 +388,7 @@ impl Event {
             | Event::LinkDown { .. }
             | Event::SlowSync { .. }
             | Event::Damaged { .. }
+            | Event::Mismatch { .. }
             | Event::Failed { .. } => true,
             Event::SnapshotSent { why, .. } | Event::SnapshotReceived { why, .. } => why.is_some(),
             Event::Started { left, .. } => *left == PreviousExit::PowerCut,

@@ -57,7 +57,10 @@ pub struct MemberStatus {
     pub unavailable: Option<String>,
     /// `--leader-priority`.
     pub leader_priority: i32,
-    /// The damage that was repaired when this run started.
+    /// An unresolved difference between this member's data and that of others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mismatch: Option<String>,
+    /// The first damage that was repaired in this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repair: Option<String>,
     /// The archives whose archivers have reported to this member.

@@ -280,11 +280,10 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "Choose a voting member from pontoon member list.",
         ),
         Error::Corrupt => (
-            "Members have different data at the same revision: a disk or memory failed, or files were \
-             edited manually.",
-            "Run pontoon endpoint hashkv --cluster to find the member that differs. Stop it, move its data \
-             directory aside, restart it, and run pontoon alarm disarm. If no majority agrees, restore a \
-             backup.",
+            "The members' data differs, and no version has a majority: memory failed, or files were edited \
+             manually.",
+            "Start all voters: a member that differs from the majority then repairs itself. If there is still no \
+             majority, run pontoon recover on the member whose data is right. Then run pontoon alarm disarm.",
         ),
     }
 }

@@ -11,6 +11,7 @@ use super::finding::Finding;
 use super::machine::SYNC_FAILS_ABOVE;
 use super::{archives, health};
 use crate::status::cluster::MemberSnapshot;
+use crate::status::member::MemberStatus;
 
 /// A larger clock skew breaks certificate validation and makes logs hard to compare. The protocol does not
 /// depend on clocks.
@@ -27,7 +28,9 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
         health::serving,
         health::read_replicas,
     ];
-    let others = [lag, alarms, repairs, resources, versions, clocks, disks, files];
+    let others = [
+        lag, alarms, mismatches, repairs, resources, versions, clocks, disks, files,
+    ];
     let mut findings = vec![quorum(cluster)];
     findings.extend(availability.iter().filter_map(|check| check(cluster)));
     findings.extend(health::problems(cluster));
@@ -217,23 +220,39 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
     let next = if found.contains("NOSPACE") {
         "writes are refused: compact, pontoon defrag, then pontoon alarm disarm; see pontoon explain no-space"
     } else if found.contains("CORRUPT") {
-        "the members' data differs: see pontoon endpoint hashkv --cluster, and pontoon explain corrupt"
+        "the members' data differs: see pontoon explain corrupt"
     } else {
         "see the members' logs"
     };
     Some(Finding::fail("alarms", found, next))
 }
 
-fn repairs(cluster: &ClusterView) -> Option<Finding> {
-    let members = &cluster.state.as_ref()?.members;
-    let repair = |member: &MemberSnapshot| {
-        let repair = member.figures.as_ref()?.repair.as_ref()?;
-        Some(format!("{}: {repair}", member.name))
+/// Joins the descriptions that members report in one field of their status.
+fn reported(cluster: &ClusterView, field: fn(&MemberStatus) -> &Option<String>) -> Option<String> {
+    let describe = |member: &MemberSnapshot| {
+        let text = field(member.figures.as_ref()?).as_ref()?;
+        Some(format!("{}: {text}", member.name))
     };
-    let found: Vec<String> = members.iter().filter_map(repair).collect();
-    let next = "no data was lost, but check that member's disk and replace it if it is failing; \
-                a restart clears this warning";
-    (!found.is_empty()).then(|| Finding::warn("repair", found.join("; "), next))
+    let found: Vec<String> = cluster
+        .state
+        .as_ref()?
+        .members
+        .iter()
+        .filter_map(describe)
+        .collect();
+    (!found.is_empty()).then(|| found.join("; "))
+}
+
+fn mismatches(cluster: &ClusterView) -> Option<Finding> {
+    let found = reported(cluster, |status| &status.mismatch)?;
+    let next = "start all voters, so that a majority can decide; see pontoon explain corrupt";
+    Some(Finding::fail("data", found, next))
+}
+
+fn repairs(cluster: &ClusterView) -> Option<Finding> {
+    let found = reported(cluster, |status| &status.repair)?;
+    let next = "no data was lost, but check that member's disk and memory; a restart clears this warning";
+    Some(Finding::warn("repair", found, next))
 }
 
 /// Disk space and certificate expiry. The member applies the thresholds.

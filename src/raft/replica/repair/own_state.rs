@@ -1,0 +1,40 @@
+//! Writes a snapshot of a stopped member's applied state.
+
+use std::io;
+
+use crate::raft::SnapshotMeta;
+use crate::raft::replica::open::open_engine;
+use crate::raft::snapshot::SnapshotStore;
+use crate::state;
+use crate::storage::EngineDirs;
+
+/// Makes the applied state the current snapshot, if it is intact, covers `min_index` and is newer than the
+/// current one. Opening the state verifies every value. The caller must know that the state can be trusted.
+pub(in crate::raft) fn snapshot_own_state(
+    engines: &EngineDirs,
+    store: &state::Options,
+    snapshots: &SnapshotStore,
+    min_index: Option<u64>,
+) -> io::Result<()> {
+    let mut numbers = engines.numbers()?.into_iter().rev();
+    let opened = numbers.find_map(|number| {
+        let dir = engines.path(number);
+        let unusable =
+            |why: &String| tracing::warn!(dir = %dir.display(), %why, "cannot use the applied state");
+        open_engine(engines, store, number).inspect_err(unusable).ok()
+    });
+    let Some((state, applied_meta)) = opened else {
+        return Ok(());
+    };
+    if applied_meta
+        .applied
+        .is_some_and(|applied| Some(applied.index) >= min_index)
+    {
+        let meta = SnapshotMeta {
+            last_log_id: applied_meta.applied,
+            last_membership: applied_meta.membership,
+        };
+        snapshots.build(meta, state.snapshot())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,311 @@
+//! Detects that this member's data differs from that of the others.
+//!
+//! Members apply the same log by the same rules, so their states are equal after the same entry. A difference
+//! means that a memory fault or a bug has changed the data before it was checksummed. Two [`Check`]s find it:
+//!
+//! * the **digest** of the current state, once per second and before a member serves;
+//! * the **checksum** of all readable versions, which reads all data and is therefore off by default.
+//!
+//! Each member requests the hash of every voter, and **judges only itself** ([`verdict`]). So neither a read
+//! replica nor a wrong leader can stop a healthy member.
+//!
+//! | verdict | action |
+//! |---|---|
+//! | confirmed | none, except to report the members that differ |
+//! | outvoted | stop serving; restart and fetch the majority's state (`lifecycle/repair.rs`) |
+//! | no majority | send no snapshots; after a minute, raise the CORRUPT alarm with member id 0 |
+//! | inconclusive | check again |
+
+mod verdict;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
+use pontoon_proto::pb::pontoon::command::command::Op;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
+
+use self::verdict::{Stalemate, Verdict, compare};
+use crate::config::OnDivergence;
+use crate::journal::Event;
+use crate::raft::Node;
+use crate::raft::membership::MembershipStatus;
+use crate::raft::replica::{BUILD, Divergence, Mismatch, Replica};
+use crate::server::Server;
+
+pub const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a member waits for digests. It also bounds how long a silent peer delays the start.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a member may take to compute its checksum.
+const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The hash that is compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Check {
+    Digest,
+    Checksum,
+}
+
+impl Check {
+    fn name(self) -> &'static str {
+        match self {
+            Check::Digest => "digest",
+            Check::Checksum => "checksum",
+        }
+    }
+}
+
+/// The hashes of one state.
+struct Sample {
+    /// The state includes no entry after this one.
+    index: u64,
+    /// The entry or revision, as text.
+    position: String,
+    /// By member, including this one.
+    hashes: BTreeMap<u64, u64>,
+}
+
+/// Runs one kind of check.
+pub struct Checker {
+    server: Server,
+    check: Check,
+    action: OnDivergence,
+    /// The last index at which a majority had this member's hash.
+    confirmed: Option<u64>,
+    stalemate: Stalemate,
+    /// The last conclusive verdict, so that each is reported once.
+    reported: Option<Verdict>,
+}
+
+impl Checker {
+    pub fn new(server: Server, check: Check, action: OnDivergence) -> Checker {
+        Checker {
+            server,
+            check,
+            action,
+            confirmed: None,
+            stalemate: Stalemate::default(),
+            reported: None,
+        }
+    }
+
+    /// Checks periodically, until the task is aborted.
+    pub async fn run(mut self, every: Duration) {
+        let mut ticks = interval_at(Instant::now() + every, every);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.check_once().await;
+        }
+    }
+
+    /// Compares this member with the voters. Never returns if this member must stop serving, which ends its run.
+    pub async fn check_once(&mut self) {
+        let replica = self.server.replica().clone();
+        let membership = replica.membership_status();
+        let sample = match self.check {
+            Check::Digest => sample_digests(&replica, &membership, self.confirmed).await,
+            Check::Checksum => sample_checksums(&replica, &membership).await,
+        };
+        let Some(sample) = sample else { return };
+        let me = self.server.member_id();
+        let verdict = compare(&sample.hashes, me, &membership.voter_sets);
+        let is_alarm_due = self.stalemate.observe(&verdict, Instant::now());
+        let what = self.describe(&verdict, &sample, &membership);
+        if verdict != Verdict::Inconclusive
+            && self.reported.replace(verdict.clone()).as_ref() != Some(&verdict)
+            && let Some(what) = what.clone()
+        {
+            replica.metrics().journal.record(Event::Mismatch { what });
+        }
+        let acts = self.action != OnDivergence::Log;
+        match (verdict, what) {
+            (Verdict::Confirmed { .. }, _) => {
+                self.confirmed = Some(sample.index);
+                replica.set_mismatch(self.check.name(), None);
+                if self.check == Check::Digest {
+                    replica.metrics().agreement.set_checked_index(sample.index);
+                }
+            }
+            (verdict, Some(what)) => {
+                let mismatch = Mismatch {
+                    what: what.clone(),
+                    withholds_snapshots: acts,
+                };
+                replica.set_mismatch(self.check.name(), Some(mismatch));
+                match verdict {
+                    Verdict::Outvoted { majority } if acts => {
+                        self.stop_serving(&membership, sample.index, majority, what).await;
+                    }
+                    _ if acts && is_alarm_due && membership.voters.contains(&me) => self.raise_alarm().await,
+                    _ => {}
+                }
+            }
+            (_, None) => {}
+        }
+    }
+
+    /// Describes a difference, without keys or values.
+    fn describe(&self, verdict: &Verdict, sample: &Sample, membership: &MembershipStatus) -> Option<String> {
+        let name = |id: &u64| match membership.nodes.get(id) {
+            Some(node) if !node.name.is_empty() => node.name.clone(),
+            _ => format!("{id:x}"),
+        };
+        let exposure = match self.confirmed {
+            Some(index) => format!("since entry {index}, the last that matched"),
+            None => "before this start".to_string(),
+        };
+        let (finding, consequence) = match verdict {
+            Verdict::Inconclusive => return None,
+            Verdict::Confirmed { differing } if differing.is_empty() => return None,
+            Verdict::Confirmed { differing } => {
+                let names = differing.iter().map(name).collect::<Vec<_>>().join(", ");
+                (
+                    format!("the data of {names} differs from that of the majority"),
+                    String::new(),
+                )
+            }
+            Verdict::Outvoted { .. } => (
+                "this member's data differs from that of the majority".to_string(),
+                format!("; its clients may have read wrong data {exposure}"),
+            ),
+            Verdict::NoMajority => (
+                "the members' data differs, and no version has a majority".to_string(),
+                format!("; clients may have read wrong data {exposure}"),
+            ),
+        };
+        let hashes = sample
+            .hashes
+            .iter()
+            .map(|(id, hash)| format!("{} {hash:x}", name(id)));
+        let hashes = hashes.collect::<Vec<_>>().join(", ");
+        Some(format!(
+            "{finding} at {} ({}s: {hashes}){consequence}",
+            sample.position,
+            self.check.name()
+        ))
+    }
+
+    async fn stop_serving(
+        &self,
+        membership: &MembershipStatus,
+        index: u64,
+        majority: BTreeSet<u64>,
+        what: String,
+    ) {
+        let replica = self.server.replica();
+        replica.reader().refuse_clients();
+        self.server.close_streams();
+        let exit_reason = match self.action {
+            OnDivergence::Exit => Some("--on-divergence is exit".to_string()),
+            _ => other_build(replica, membership).await.map(|build| {
+                format!(
+                    "it runs version {BUILD} and another voter runs {build}, so the majority may be wrong"
+                )
+            }),
+        };
+        replica.set_diverged(Divergence {
+            index,
+            majority,
+            what,
+            exit_reason,
+        });
+        std::future::pending().await
+    }
+
+    async fn raise_alarm(&self) {
+        if self.server.reader().has_alarm(AlarmType::Corrupt) {
+            return;
+        }
+        tracing::error!(
+            "raising CORRUPT, because the members' data differs and no version has a majority: start the missing \
+             voters, or recover from the member whose data is right"
+        );
+        let request = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id: 0,
+            alarm: AlarmType::Corrupt as i32,
+        };
+        if let Err(error) = self.server.propose(Op::Alarm(request)).await {
+            tracing::warn!(%error, "cannot raise the alarm yet");
+        }
+    }
+}
+
+/// Sends a request to all other voters, and returns the responses by member.
+async fn from_voters<'a, T, F: Future<Output = Option<T>>>(
+    replica: &Replica,
+    membership: &'a MembershipStatus,
+    request: impl Fn(u64, &'a Node) -> F,
+) -> BTreeMap<u64, T> {
+    let me = replica.identity().member_id();
+    let voters = membership
+        .nodes
+        .iter()
+        .filter(|(id, _)| **id != me && membership.voters.contains(id));
+    let (ids, requests): (Vec<u64>, Vec<F>) = voters.map(|(id, node)| (*id, request(*id, node))).unzip();
+    let responses = ids.into_iter().zip(join_all(requests).await);
+    responses
+        .filter_map(|(id, response)| Some((id, response?)))
+        .collect()
+}
+
+/// Returns `None` if nothing has been applied since `confirmed`.
+async fn sample_digests(
+    replica: &Replica,
+    membership: &MembershipStatus,
+    confirmed: Option<u64>,
+) -> Option<Sample> {
+    let (index, own) = replica.digest().filter(|(index, _)| Some(*index) != confirmed)?;
+    let request = |id, node| async move {
+        replica
+            .request_digest(id, node, index, DIGEST_TIMEOUT)
+            .await
+            .ok()?
+            .digest
+    };
+    let mut hashes = from_voters(replica, membership, request).await;
+    hashes.insert(replica.identity().member_id(), own);
+    Some(Sample {
+        index,
+        position: format!("entry {index}"),
+        hashes,
+    })
+}
+
+async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> Option<Sample> {
+    let unreadable = |error: &String| tracing::warn!(%error, "cannot compare data with other members");
+    let own = replica.checksum(0).await.inspect_err(unreadable).ok()?;
+    let index = *replica.applied().borrow();
+    let request = |id, node| async move {
+        let other = replica
+            .request_checksum(id, node, own.revision, CHECKSUM_TIMEOUT)
+            .await
+            .ok()?;
+        // A member that has compacted further is compared next time.
+        (other.compacted == own.compacted).then_some(u64::from(other.hash))
+    };
+    let mut hashes = from_voters(replica, membership, request).await;
+    hashes.insert(replica.identity().member_id(), u64::from(own.hash));
+    Some(Sample {
+        index,
+        position: format!("revision {}", own.revision),
+        hashes,
+    })
+}
+
+/// The version of a voter that runs another one than this member. Upgraded members that share a bug must not
+/// overwrite the only correct copy.
+async fn other_build(replica: &Replica, membership: &MembershipStatus) -> Option<String> {
+    let request = |id, node| async move {
+        match replica.request_digest(id, node, 0, DIGEST_TIMEOUT).await {
+            Ok(reply) => Some(reply.build),
+            Err(status) if status.code() == tonic::Code::Unimplemented => Some("an older one".to_string()),
+            Err(_) => None,
+        }
+    };
+    let builds = from_voters(replica, membership, request).await;
+    builds.into_values().find(|build| build != BUILD)
+}

@@ -1,0 +1,107 @@
+//! Verifies the files of an open log, and removes a damaged segment once its entries are purged.
+
+use std::io;
+
+use super::io_thread::{Job, Request};
+use super::record::{HEADER_LEN, Record, SegmentHeader};
+use super::segment_files::{read_file, segment_name};
+use super::vote_file::{VOTE_FILE, VoteCopy};
+use super::{Wal, corruption};
+
+impl Wal {
+    /// The first segment after `number`, if there is one.
+    pub fn segment_after(&self, number: u64) -> Option<u64> {
+        let index = self.shared.lock();
+        index
+            .extents
+            .range(number + 1..)
+            .next()
+            .map(|(number, _)| *number)
+    }
+
+    /// Reads a segment by its name, and verifies all durable records. Returns the bytes that were read, or a
+    /// description of the damage.
+    pub fn verify_segment(&self, number: u64) -> Result<u64, String> {
+        let (extent, is_full) = {
+            let index = self.shared.lock();
+            (
+                index.extents.get(&number).copied(),
+                number < index.durable_end.segment,
+            )
+        };
+        let Some(extent) = extent else { return Ok(0) };
+        match self.read_segment(number, extent.end, is_full) {
+            Ok(bytes) => Ok(bytes),
+            // A purge removed the segment during the read.
+            Err(_) if self.last_index_up_to(number).is_none() => Ok(0),
+            Err((offset, what)) => Err(corruption(&self.dir.join(segment_name(number)), offset, &what)),
+        }
+    }
+
+    fn read_segment(&self, number: u64, end: u64, is_full: bool) -> Result<u64, (u64, String)> {
+        let unreadable = |error: io::Error| (0, format!("a segment is unreadable: {error}"));
+        let file = self
+            .fs
+            .open(&self.dir.join(segment_name(number)))
+            .map_err(unreadable)?;
+        let size = file.length().map_err(unreadable)?;
+        // The rest of the active segment may be in the middle of a write.
+        let length = if is_full { size.max(end) } else { end };
+        let bytes = file.read_at(0, length as usize).map_err(unreadable)?;
+        let header = SegmentHeader::decode(&bytes).ok();
+        let header = header.filter(|header| header.number == number && header.size == size);
+        let mut chain = header
+            .ok_or((0, "a segment's header or length has changed".to_string()))?
+            .chain;
+        let mut offset = HEADER_LEN;
+        while offset < end {
+            let record = Record::decode(&bytes.slice(offset as usize..), chain);
+            let (_, length, next) = record.map_err(|what| (offset, what.to_string()))?;
+            offset += length as u64;
+            chain = next;
+        }
+        if bytes[end as usize..].iter().any(|byte| *byte != 0) {
+            return Err((end, "there are bytes beyond the segment's end".to_string()));
+        }
+        Ok(length)
+    }
+
+    /// Verifies the copy of the vote. Returns a description of any damage.
+    pub fn verify_vote_file(&self) -> Result<(), String> {
+        // A read that overlaps a write may return parts of two votes.
+        if (0..3).any(|_| VoteCopy::read(&*self.fs, &self.dir, self.log).is_some()) {
+            return Ok(());
+        }
+        let path = self.dir.join(VOTE_FILE);
+        let what = match read_file(&*self.fs, &path) {
+            Ok(_) => "the copy of the vote has a wrong checksum".to_string(),
+            Err(error) => format!("the copy of the vote is unreadable: {error}"),
+        };
+        Err(corruption(&path, 0, &what))
+    }
+
+    /// The entry up to which the log must be purged before this segment can be removed. `None` if it has been
+    /// removed.
+    pub fn last_index_up_to(&self, segment: u64) -> Option<u64> {
+        let index = self.shared.lock();
+        index
+            .extents
+            .range(..=segment)
+            .map(|(_, extent)| extent.last_index)
+            .max()
+    }
+
+    /// Stops appending to this segment, removes all segments whose entries are purged, and writes the copy of
+    /// the vote again. Does not block.
+    pub fn retire_segment(&self, number: u64) {
+        self.submit(|_| Job {
+            request: Some(Request::Retire(number)),
+            ..Job::default()
+        });
+    }
+
+    /// The damage that a read of entries has found, if any.
+    pub fn damage(&self) -> Option<String> {
+        self.damage.get().cloned()
+    }
+}

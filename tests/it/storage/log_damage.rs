@@ -1,0 +1,193 @@
+//! A member finds damage in its log, and repairs itself without losing a vote or an entry.
+
+use std::process::Command;
+
+use super::repair::member_id;
+use crate::support::cluster::{BINARY, Cluster};
+use crate::support::files::{files_below, flip_bit_of};
+
+const KEYS: usize = 10;
+
+fn value(number: usize) -> String {
+    format!("value of entry number {number}")
+}
+
+/// Starts a cluster in which every member has applied all keys.
+async fn start(size: usize) -> Cluster {
+    let cluster = Cluster::start(size).await;
+    for number in 0..KEYS {
+        cluster
+            .client(0)
+            .put(&format!("k{number}"), &value(number))
+            .await
+            .unwrap();
+    }
+    assert_has_all_keys(&cluster, 0..size).await;
+    cluster
+}
+
+async fn assert_has_all_keys(cluster: &Cluster, members: impl IntoIterator<Item = usize>) {
+    for member in members {
+        cluster.await_serving(member).await;
+        for number in 0..KEYS {
+            let found = cluster.client(member).get(&format!("k{number}")).await.unwrap();
+            assert_eq!(found, Some(value(number)));
+        }
+    }
+}
+
+fn damage_entry(cluster: &Cluster, member: usize, number: usize) {
+    let segments = files_below(&cluster.members[member].own_path("wal"), "wal");
+    flip_bit_of(&segments, value(number).as_bytes()).unwrap();
+}
+
+fn remove_state(cluster: &Cluster, member: usize) {
+    std::fs::remove_dir_all(cluster.members[member].own_path("state")).unwrap();
+}
+
+fn remove_segments(cluster: &Cluster, member: usize) {
+    for segment in files_below(&cluster.members[member].own_path("wal"), "wal") {
+        std::fs::remove_file(segment).unwrap();
+    }
+}
+
+/// Starts a member that must fail, and returns its error.
+async fn failed_start(cluster: &mut Cluster, member: usize) -> String {
+    cluster.spawn(member);
+    assert!(!cluster.ends(member).await.success());
+    cluster.members[member].log().lines().last().unwrap().to_string()
+}
+
+fn recover(cluster: &Cluster, flags: &[&str]) -> String {
+    let mut command = Command::new(BINARY);
+    command
+        .arg("recover")
+        .arg("--data-dir")
+        .arg(cluster.members[0].data_dir());
+    let output = command.args(flags).output().unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn running_members_heal_their_logs_alone() {
+    let mut cluster = start(3).await;
+    damage_entry(&cluster, 0, 1);
+    damage_entry(&cluster, 1, 4);
+    remove_segments(&cluster, 2);
+    for member in 0..3 {
+        cluster
+            .await_logged(member, "repaired damaged data from its own applied state")
+            .await;
+        assert!(!cluster.members[member].log().contains("restarting"));
+    }
+    for member in 0..3 {
+        cluster.kill(member);
+        remove_state(&cluster, member);
+    }
+    (0..3).for_each(|member| cluster.spawn(member));
+    assert_has_all_keys(&cluster, 0..3).await;
+    assert_eq!(cluster.metric(0, "pontoon_repaired").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopped_members_with_different_damaged_entries_all_start() {
+    let mut cluster = start(3).await;
+    for member in 0..3 {
+        assert!(cluster.terminate(member).await.success());
+        damage_entry(&cluster, member, 2 * member);
+    }
+    (0..3).for_each(|member| cluster.spawn(member));
+    assert_has_all_keys(&cluster, 0..3).await;
+    cluster
+        .await_logged(0, "repaired damaged data from its own applied state")
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_entry_is_fetched_without_a_quorum() {
+    let mut cluster = start(3).await;
+    let id = member_id(&cluster, 1).await;
+    cluster.kill(0);
+    cluster.kill(1);
+    damage_entry(&cluster, 1, 3);
+    remove_state(&cluster, 1);
+    cluster.spawn(1);
+    cluster.await_logged(1, "repaired damaged data from n").await;
+    assert_has_all_keys(&cluster, [1]).await;
+    assert_eq!(member_id(&cluster, 1).await, id);
+}
+
+/// Member 2 lacks a write that only the damaged member and a stopped one had. If the two formed a quorum, that
+/// write would be lost.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn member_that_lost_the_end_of_its_log_waits_for_a_leader() {
+    let mut cluster = start(3).await;
+    cluster.kill(2);
+    cluster.await_serving(0).await;
+    cluster.client(0).put("acknowledged", "v").await.unwrap();
+    cluster.kill(0);
+    cluster.kill(1);
+    remove_segments(&cluster, 1);
+    remove_state(&cluster, 1);
+    cluster.spawn(2);
+    let error = failed_start(&mut cluster, 1).await;
+    assert!(
+        error.contains("must have a leader") && error.contains("Nothing was deleted"),
+        "{error}"
+    );
+
+    cluster.spawn(0);
+    cluster.spawn(1);
+    assert_has_all_keys(&cluster, 0..3).await;
+    assert!(cluster.client(1).get("acknowledged").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn recover_salvages_the_applied_state_when_the_vote_is_lost() {
+    let mut cluster = start(1).await;
+    assert!(cluster.terminate(0).await.success());
+    remove_segments(&cluster, 0);
+    std::fs::remove_file(cluster.members[0].own_path("wal/vote")).unwrap();
+    let error = failed_start(&mut cluster, 0).await;
+    assert!(
+        error.contains("vote are lost") && error.contains("pontoon recover"),
+        "{error}"
+    );
+
+    let report = recover(&cluster, &[]);
+    assert!(report.contains("destroyed:    any entries from "), "{report}");
+    cluster.spawn(0);
+    assert_has_all_keys(&cluster, [0]).await;
+}
+
+#[tokio::test]
+async fn recover_keeps_the_entries_before_the_damage_and_names_the_rest() {
+    let mut cluster = start(1).await;
+    let last = cluster.status(0).await.unwrap().raft_index;
+    assert!(cluster.terminate(0).await.success());
+    damage_entry(&cluster, 0, KEYS - 3);
+    remove_state(&cluster, 0);
+    assert!(failed_start(&mut cluster, 0).await.contains("no healthy copy"));
+
+    let loss = format!("destroyed:    entries {} to {last}", last - 2);
+    for flags in [&["--dry-run"][..], &[]] {
+        let report = recover(&cluster, flags);
+        assert!(report.contains(&loss), "{report}");
+    }
+    assert_eq!(
+        files_below(&cluster.members[0].own_path("wal"), "damaged").len(),
+        1
+    );
+    cluster.restart(0).await;
+    for number in 0..KEYS {
+        let found = cluster.client(0).get(&format!("k{number}")).await.unwrap();
+        assert_eq!(found.is_some(), number < KEYS - 3, "k{number}");
+    }
+}
