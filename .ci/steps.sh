@@ -67,13 +67,6 @@ record() {
 # Prints the table, and fails unless every step passed or was skipped.
 summary() {
     local name result start seconds remark status=0 row='%-16s %-10s %6s %8s  %s\n'
-    # A long log would otherwise push the cause of another failure out of sight.
-    while read -r name; do
-        if grep -qs '^FAILED ' "$steps/$name.result"; then
-            printf '\n=== end of %s\n' "$name"
-            tail -n 3 "$steps/$name.log" | cut -c -500
-        fi
-    done <"$steps/order"
     # shellcheck disable=SC2059
     printf "\n$row" step result start seconds ''
     while read -r name; do
@@ -84,6 +77,13 @@ summary() {
         fi
         # shellcheck disable=SC2059
         printf "$row" "$name" "$result" "$start" "$seconds" "$remark"
+    done <"$steps/order"
+    # The causes come last, because some log viewers keep only the end of the output.
+    while read -r name; do
+        if grep -qs '^FAILED ' "$steps/$name.result"; then
+            printf '\n=== end of %s\n' "$name"
+            tail -n 3 "$steps/$name.log" | cut -c -300
+        fi
     done <"$steps/order"
     echo "$([ "$status" = 0 ] && echo passed || echo FAILED) in $((SECONDS / 60)) min $((SECONDS % 60)) s"
     return "$status"

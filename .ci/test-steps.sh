@@ -9,7 +9,7 @@ trap 'rm -rf "$work"' EXIT
 expect() {
     local status=0 results
     bash -euo pipefail -c "source steps.sh; begin $work/steps; $3; wait; summary" >"$work/output" 2>&1 || status=$?
-    results=$(awk '/^step +result/ { table = 1; next } table && $2 != "in" { sub(/-[0-9]+$/, "", $1); print $1, $2 }' "$work/output" | xargs)
+    results=$(awk '/^step +result/ { table = 1; next } !NF { table = 0 } table && $2 != "in" { sub(/-[0-9]+$/, "", $1); print $1, $2 }' "$work/output" | xargs)
     if [ "$status: $results" != "$1: $2" ]; then
         echo "$3: expected \"$1: $2\", but found \"$status: $results\""
         cat "$work/output"

@@ -32,7 +32,7 @@ clean() {
     compose down -v --remove-orphans >/dev/null 2>&1 || true
 }
 finish() {
-    local code=$?
+    local code=$? command=$BASH_COMMAND
     touch "$work/stop"
     [ -z "$writer" ] || wait "$writer" 2>/dev/null || true
     if [ "$code" -ne 0 ]; then
@@ -40,7 +40,7 @@ finish() {
         compose logs --tail 40 || true
     fi
     clean
-    [ "$code" -eq 0 ] || echo "failed after $SECONDS s, in or after the wait for: $awaited"
+    [ "$code" -eq 0 ] || echo "failed after $SECONDS s at \`$command\`, in or after the wait for: $awaited"
     rm -rf "$work"
     exit "$code"
 }
@@ -85,6 +85,10 @@ leader() {
         [ "$ids" -ne 1 ] || { echo "$node"; return; }
     done
     return 1
+}
+# Leadership may move during the slow look-ups, so it is checked again.
+select_leader() {
+    victim=$(leader) && target=$(container "$victim") && before=$(address "$target") && [ "$(leader)" = "$victim" ]
 }
 
 # Writes one value after another, each until it is acknowledged, by whichever member answers.
@@ -147,13 +151,10 @@ writer=$!
 network=$(docker network ls --format '{{.Name}}' | grep "^${project}_default$")
 
 for fault in kill cut; do
-    within "a leader" leader
-    victim=$(leader)
-    target=$(container "$victim")
-    before=$(address "$target")
     within "writes" more_than "$(($(acknowledged) + 5))"
+    within "a stable leader" select_leader
     case $fault in
-        kill) compose kill "$victim" >/dev/null 2>&1 ;;
+        kill) docker kill "$target" >/dev/null ;;
         cut) docker network disconnect "$network" "$target" ;;
     esac
     started=$(date +%s%N)
@@ -189,9 +190,11 @@ echo "all containers were replaced: writes go on"
 
 touch "$work/stop"
 wait "$writer"
+save_values() { pontoon "$1" get --prefix /live/ | paste -d ' ' - - | sort >"$work/$1"; }
 for node in $nodes $replicas; do
     within "$node to be healthy" healthy "$node"
-    pontoon "$node" get --prefix /live/ | paste -d ' ' - - | sort >"$work/$node"
+    # A replica's health status may date from before the voters were replaced.
+    within "$node to serve a linearizable read" save_values "$node"
     lost=$(sort "$work/acknowledged" | comm -23 - "$work/$node")
     [ -z "$lost" ] || { echo "$node lost:"; echo "$lost"; exit 1; }
     cmp "$work/node1" "$work/$node"
