@@ -15,7 +15,7 @@ use anyhow::Context;
 
 use super::durable_fs::{cannot_write, create_dir_durably, ignore_missing, sync_dir};
 use super::layout::{self, OWN_DIR};
-use super::member_file::{MemberFile, parse_id};
+use super::member_file::{COPY, MemberFile, parse_id};
 use super::{DataDir, Recovery};
 
 /// Followed by a number.
@@ -93,7 +93,7 @@ fn move_top_level(root: &Path, aside: &Path) -> io::Result<()> {
     create_dir_durably(&root.join("member"))?;
     create_dir_durably(aside)?;
     // `member.toml` moves last, so that the next start completes an interrupted move.
-    for name in ["wal", "snapshots", "state", "running", "member.toml"] {
+    for name in ["wal", "snapshots", "state", "running", COPY, "member.toml"] {
         ignore_missing(std::fs::rename(root.join(name), aside.join(name)))?;
         sync_dir(aside)?;
         sync_dir(root)?;

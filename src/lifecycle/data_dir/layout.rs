@@ -23,7 +23,7 @@ use anyhow::{Context, bail, ensure};
 
 use super::durable_fs::{DirLock, cannot_write, create_dir_durably, ignore_missing, remove_dir, sync_dir};
 use super::etcd_fence::{self, has_etcd_data};
-use super::member_file::{MemberFile, log_without_member};
+use super::member_file::{COPY, MemberFile, log_without_member};
 use super::migration::{self, TopLevel};
 use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, restore, wal_dir};
 use crate::backup::{Backup, etcd_wal};
@@ -126,7 +126,7 @@ pub(super) fn discard(dir: &Path) -> io::Result<()> {
     }
     remove_dir(&dir.join("spool"))?;
     // Remove these last, so that the next start completes an interrupted removal.
-    for name in ["running", RESTORED_SNAPSHOT, "member.toml", RESTORE_MARKER] {
+    for name in ["running", RESTORED_SNAPSHOT, COPY, "member.toml", RESTORE_MARKER] {
         ignore_missing(std::fs::remove_file(dir.join(name)))?;
     }
     sync_dir(dir)

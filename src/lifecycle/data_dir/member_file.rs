@@ -1,12 +1,15 @@
 //! `member.toml`, which identifies the member that a data directory belongs to.
+//!
+//! No other member can replace it, so it has a checksum and, once the member has a log, a second copy. Files of
+//! 0.2.0 and earlier have neither, and get both at the next start.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::durable_fs::{cannot_write, replace_file};
+use super::durable_fs::{cannot_write, ignore_missing, replace_file};
 use super::etcd_takeover::Takeover;
 use crate::raft::identity::random_id;
 use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
@@ -17,6 +20,10 @@ const FIRST_FORMAT: u32 = 1;
 const FORMAT_WITH_STAMPS: u32 = 2;
 /// The newest format, which adds the auth revisions of users. A member rejects anything newer.
 const FORMAT: u32 = 3;
+
+pub(super) const COPY: &str = "member.copy";
+/// Begins the first line, which has the CRC-32C of all further lines.
+const CHECKSUM: &str = "# checksum ";
 
 /// The content of `member.toml`. Ids are hexadecimal, as etcdctl prints them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -113,7 +120,27 @@ impl MemberFile {
             member.write(dir).with_context(|| cannot_write(dir))?;
             tracing::warn!(old, new = name, "renamed the member in --data-dir");
         }
+        let text = member.encode()?;
+        let is_current = |path| std::fs::read_to_string(path).is_ok_and(|stored| stored == text);
+        // The member can run without the copy, for example on a full disk.
+        if member.has_log
+            && ![file(dir), dir.join(COPY)].into_iter().all(is_current)
+            && let Err(error) = member.write(dir)
+        {
+            tracing::warn!(%error, "cannot write member.toml and its copy");
+        }
         Ok(member)
+    }
+
+    /// Restores a missing file from its copy, if the member's log is still there.
+    pub fn restore_if_missing(dir: &Path) -> anyhow::Result<()> {
+        if !MemberFile::exists(dir)
+            && dir.join("wal").exists()
+            && let Ok(member) = MemberFile::read(dir)
+        {
+            member.write(dir).with_context(|| cannot_write(dir))?;
+        }
+        Ok(())
     }
 
     /// Raises the format to what the feature level needs. Older versions then refuse the directory, instead
@@ -146,16 +173,19 @@ impl MemberFile {
         self.write(dir).with_context(|| cannot_write(dir))
     }
 
+    /// Reads the file or, if that is damaged, its copy.
     pub fn read(dir: &Path) -> anyhow::Result<MemberFile> {
-        #[derive(Deserialize)]
-        struct Format {
-            format: u32,
-        }
-        let file = file(dir);
-        let text =
-            std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        let damaged = || format!("{} is damaged", file.display());
-        let Format { format } = toml::from_str(&text).with_context(damaged)?;
+        let copy = read_verified(&dir.join(COPY))
+            .ok()
+            .filter(|text| text.starts_with(CHECKSUM));
+        let text = match (read_verified(&file(dir)), copy) {
+            (Err(error), Some(copy)) => {
+                tracing::warn!(error = %error, "used {COPY} instead of member.toml");
+                copy
+            }
+            (text, _) => text?,
+        };
+        let Format { format } = toml::from_str(&text)?;
         if format > FORMAT {
             bail!(
                 "--data-dir {} has format {format}, but this version of pontoon supports up to {FORMAT}: \
@@ -163,14 +193,54 @@ impl MemberFile {
                 dir.display()
             );
         }
-        toml::from_str(&text).with_context(damaged)
+        toml::from_str(&text).with_context(|| damaged(&file(dir)))
     }
 
     /// Writes the file durably, as a member must not participate under an id that it could forget.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
-        let text = toml::to_string(self).map_err(io::Error::other)?;
+        let text = self.encode()?;
+        // The copy goes first, so that it is never the older of the two.
+        if self.has_log {
+            replace_file(&dir.join(COPY), text.as_bytes())?;
+        } else {
+            ignore_missing(std::fs::remove_file(dir.join(COPY)))?;
+        }
         replace_file(&file(dir), text.as_bytes())
     }
+
+    fn encode(&self) -> io::Result<String> {
+        let body = toml::to_string(self).map_err(io::Error::other)?;
+        Ok(format!("{CHECKSUM}{}\n{body}", checksum(&body)))
+    }
+}
+
+/// The field that every release can read.
+#[derive(Deserialize)]
+struct Format {
+    format: u32,
+}
+
+fn checksum(body: &str) -> String {
+    format!("{:08x}", crc32c::crc32c(body.as_bytes()))
+}
+
+/// Reads a file that has a format, and matches its checksum if it has one.
+fn read_verified(path: &Path) -> anyhow::Result<String> {
+    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let stored = text.strip_prefix(CHECKSUM).and_then(|rest| rest.split_once('\n'));
+    ensure!(
+        stored.is_none_or(|(stored, body)| stored == checksum(body)),
+        damaged(path)
+    );
+    toml::from_str::<Format>(&text).with_context(|| damaged(path))?;
+    Ok(text)
+}
+
+fn damaged(path: &Path) -> String {
+    format!(
+        "{} is damaged: restore that file, or move --data-dir aside to start a new member",
+        path.display()
+    )
 }
 
 pub(super) fn log_without_member(dir: &Path) -> String {

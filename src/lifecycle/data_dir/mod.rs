@@ -86,6 +86,9 @@ impl DataDir {
             )
         })?;
         let mut lock = DirLock::acquire(root)?;
+        for dir in [root, &root.join(layout::OWN_DIR)] {
+            MemberFile::restore_if_missing(dir)?;
+        }
         aside::finish_recovery(root)?;
         let path = layout::prepare(root, wal_dir)?;
         lock.add_lock_file(&path)?;
@@ -176,6 +179,14 @@ impl DataDir {
     /// The cluster's id, 0 without a cluster.
     pub fn cluster_id(&self) -> anyhow::Result<u64> {
         parse_id(&self.member().cluster_id)
+    }
+
+    /// Records that a failed start has not crashed while it read the state.
+    pub fn keep_state_trusted(&self) -> anyhow::Result<()> {
+        if self.trust_state {
+            running_marker::write(&self.path).with_context(|| cannot_write(&self.root))?;
+        }
+        Ok(())
     }
 
     /// How the last run ended.

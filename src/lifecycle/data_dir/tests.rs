@@ -79,11 +79,33 @@ fn newer_directory_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), "n1").unwrap());
     let file = dir.path().join("member/pontoon/member.toml");
-    let text = std::fs::read_to_string(&file)
-        .unwrap()
-        .replace("format = 1", "format = 9");
-    std::fs::write(&file, text).unwrap();
+    std::fs::write(&file, "format = 9").unwrap();
     assert!(refusal(open(dir.path(), "n1")).contains("has format 9"));
+}
+
+#[test]
+fn damaged_or_missing_member_file_is_restored_from_its_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = open(dir.path(), "n1").unwrap();
+    std::fs::create_dir(first.join("wal")).unwrap();
+    first.mark_opened().unwrap();
+    let file = first.join("member.toml");
+    drop(first);
+    let original = std::fs::read(&file).unwrap();
+    let assert_restored = || {
+        drop(open(dir.path(), "n1").unwrap());
+        assert_eq!(std::fs::read(&file).unwrap(), original);
+    };
+    for at in 0..original.len() {
+        let mut flipped = original.clone();
+        flipped[at] ^= 1 << (at % 8);
+        for damaged in [&flipped, &original[..at]] {
+            std::fs::write(&file, damaged).unwrap();
+            assert_restored();
+        }
+    }
+    std::fs::remove_file(&file).unwrap();
+    assert_restored();
 }
 
 #[test]

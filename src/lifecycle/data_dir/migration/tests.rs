@@ -144,7 +144,10 @@ fn copy_that_differs_in_any_file_is_kept() {
         follow_links(&root);
         let old = fs::read_to_string(root.join(name)).unwrap_or_default();
         // Keep the length, so that only a comparison of the contents finds the change.
-        fs::write(root.join(name), old.replace("1.", "2.").replace("n1", "n2")).unwrap();
+        fs::write(root.join(name), old.replace("1.", "2.")).unwrap();
+        if name == MEMBER_FILE {
+            MemberFile::read_for(&root, "n2").unwrap();
+        }
         let before = names(&root);
         let refusal = DataDir::open(&root, "n1", None).err().expect(name);
         assert!(refusal.to_string().contains("holds two members"), "{refusal}");

@@ -116,12 +116,11 @@ async fn newer_or_corrupt_directory_format_fails_startup() {
     let data_dir = cluster.members[0].data_dir();
     let file = data_dir.join("member/pontoon/member.toml");
     let text = std::fs::read_to_string(&file).unwrap();
-    let newer = text.replace("format = 3", "format = 999");
-    assert_ne!(text, newer, "the format is not where this test looks for it");
-    std::fs::write(&file, newer).unwrap();
+    std::fs::write(&file, "format = 999").unwrap();
     Standalone::new("n1", &data_dir)
         .assert_startup_fails(&["format 999", "newer version"])
         .await;
+    std::fs::remove_file(file.with_extension("copy")).unwrap();
     std::fs::write(&file, "not toml at all [").unwrap();
     Standalone::new("n1", &data_dir)
         .assert_startup_fails(&["member.toml is damaged"])
