@@ -161,6 +161,14 @@ groups:
           summary: "Calls are refused as data is corrupt"
           description: "Members differ. `pontoon alarm list` names the one that was found to differ, `pontoon endpoint hashkv` compares them. Stop it, and look at its disk and memory before it may join again."
 
+      - alert: PontoonDamagedVersions
+        expr: max by (job, instance) (pontoon_damaged_versions{job=~"pontoon.*"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has {{ $value }} damaged versions without a copy"
+          description: "Reads of these versions and backups fail. `pontoon doctor` and the member's log name each key and revision. Start any member that is down. If none has a copy, overwrite or delete the keys, and compact."
+
       - alert: PontoonDiverged
         expr: max by (job, instance) (pontoon_diverged{job=~"pontoon.*"}) > 0
         labels: {severity: critical}

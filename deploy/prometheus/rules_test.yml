@@ -31,6 +31,7 @@ tests:
       - {series: 'pontoon_alarm{job="pontoon", instance="n1", type="NOSPACE"}', values: '0x120'}
       - {series: 'pontoon_alarm{job="pontoon", instance="n1", type="CORRUPT"}', values: '0x120'}
       - {series: 'pontoon_diverged{job="pontoon", instance="n1"}', values: '0x120'}
+      - {series: 'pontoon_damaged_versions{job="pontoon", instance="n1"}', values: '0x120'}
       - {series: 'pontoon_digest_checked_index{job="pontoon", instance="n1"}', values: '0+9000x120'}
       - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="client"}', values: '1300000x120'}
       - {series: 'grpc_server_handled_total{job="pontoon", instance="n1", grpc_service="etcdserverpb.KV", grpc_method="Put", grpc_code="OK"}', values: '0+10x120'}
@@ -213,6 +214,7 @@ tests:
       - {series: 'pontoon_alarm{job="pontoon", instance="n2", type="NOSPACE"}', values: '1x120'}
       - {series: 'pontoon_alarm{job="pontoon", instance="n1", type="CORRUPT"}', values: '0x120'}
       - {series: 'pontoon_diverged{job="pontoon", instance="n1"}', values: '1x120'}
+      - {series: 'pontoon_damaged_versions{job="pontoon", instance="n1"}', values: '1x120'}
       - {series: 'pontoon_digest_checked_index{job="pontoon", instance="n1"}', values: '7x120'}
       - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="client"}', values: '1300000x120'}
       - {series: 'pontoon_certificate_expiry_timestamp_seconds{job="pontoon", instance="n1", port="peer"}', values: '1200000x120'}
@@ -240,6 +242,7 @@ tests:
           - {labels: '{alertname="PontoonWritesRefused", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonCorrupt", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonDiverged", severity="critical"}', value: 1}
+          - {labels: '{alertname="PontoonDamagedVersions", severity="critical"}', value: 1}
           - {labels: '{alertname="PontoonDigestUnchecked", severity="warning"}', value: 1}
           - {labels: '{alertname="PontoonWatchersBehind", severity="info"}', value: 1}
           - {labels: '{alertname="PontoonFilesNearlyUsed", severity="warning"}', value: 1}

@@ -5,7 +5,6 @@ use std::pin::Pin;
 use std::time::Instant;
 
 use futures::Stream;
-use pontoon_proto::ETCD_VERSION;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use pontoon_proto::pb::etcdserverpb::downgrade_request::DowngradeAction;
@@ -18,6 +17,7 @@ use pontoon_proto::pb::etcdserverpb::{
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply;
+use pontoon_proto::{ETCD_VERSION, SKIP_DAMAGED};
 use tonic::{Request, Response, Status};
 
 use super::{Api, CLUSTER_VERSION, credentials, header, read_error, status, unexpected};
@@ -196,12 +196,23 @@ impl Service for Api {
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let creds = credentials(&request);
-        let backup = self.server.backups().take().await;
+        let skips_damaged = request
+            .metadata()
+            .get(SKIP_DAMAGED)
+            .is_some_and(|value| value == "true");
+        let backup = self.server.backups().take(skips_damaged).await;
         let backup = backup.map_err(backup_error)?;
         // Checked again, as the caller may have lost the role while the backup was written.
         self.server.permit_root(&creds).await.map_err(status)?;
         let header = header(&self.server, backup.revision());
-        Ok(Response::new(Box::pin(snapshot_stream(backup, header))))
+        let skipped = backup.skipped.describe();
+        let mut response: Response<Self::SnapshotStream> =
+            Response::new(Box::pin(snapshot_stream(backup, header)));
+        if let Some(skipped) = skipped {
+            let skipped = skipped.parse().expect("the description is printable ASCII");
+            response.metadata_mut().insert(SKIP_DAMAGED, skipped);
+        }
+        Ok(response)
     }
 
     /// Only the leader accepts this. The response has no header, as in etcd.

@@ -214,6 +214,7 @@ fn credentials_in(headers: &HeaderMap, extensions: &http::Extensions) -> Credent
 /// Converts a failed read to a status. Stops this member if the local storage failed.
 fn read_error(server: &Server, error: ReadError) -> Status {
     match error {
+        ReadError::Refused(Error::VersionDamaged) => status(server.reader().damage_error()),
         ReadError::Refused(error) => status(error),
         ReadError::Local(error) => {
             server.fail(format!("cannot read the applied state: {error}"));

@@ -20,7 +20,7 @@ use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
 pub use load::{Backup, OpenError, RESTORED_LOG_INDEX, Status};
-pub use save::{BackupWriter, Origin, save};
+pub use save::{BackupWriter, Origin, save, save_skipping_damaged};
 
 use crate::mvcc::Revision;
 

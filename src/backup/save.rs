@@ -15,6 +15,8 @@ use super::{
     AUTH, AUTH_ENABLED, AUTH_REVISION, CONSISTENT_INDEX, FINISHED, KEY, LEASE, Lease, MEMBERS, META, ROLES,
     SCHEDULED, SOURCE, STAMPS, TOMBSTONE, USERS, revision_key, text,
 };
+use crate::mvcc::index::key_versions::VersionMeta;
+use crate::mvcc::versions::entry::{Entry, Placeholder};
 use crate::mvcc::{EncodedStamp, Revision, SnapshotSource, Version};
 use crate::storage::{self, keys};
 
@@ -36,14 +38,56 @@ type Pair = (Bytes, Bytes);
 /// Writes the database of a backup, without its checksum, and returns its length in bytes. `out` should be
 /// buffered, because each page is only 4 KiB. Only a few pages are in memory at a time.
 pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) -> io::Result<u64> {
+    let versions = || source.entries().map(|entry| entry?.into_version());
+    save_versions(out, source, origin, versions(), versions())
+}
+
+/// Like [`save`], but passes each damaged version to `skipped`, and records it as a deletion of its key. If it
+/// were only left out, an older value would take its place.
+pub fn save_skipping_damaged(
+    out: impl Write + Seek,
+    source: &SnapshotSource,
+    origin: &Origin,
+    mut skipped: impl FnMut(&Placeholder),
+) -> io::Result<u64> {
+    let or_deletion = |entry: storage::Result<Entry>| match entry? {
+        Entry::Intact(version) => Ok(version),
+        Entry::Damaged(Placeholder { key, meta, .. }) => Ok(Version {
+            revision: meta.revision,
+            tombstone: true,
+            kv: VersionMeta::tombstone(meta.revision).without_value(&key),
+            stamp: None,
+        }),
+    };
+    let reported = source.entries().inspect(|entry| {
+        if let Ok(Entry::Damaged(placeholder)) = entry {
+            skipped(placeholder);
+        }
+    });
+    save_versions(
+        out,
+        source,
+        origin,
+        reported.map(or_deletion),
+        source.entries().map(or_deletion),
+    )
+}
+
+fn save_versions(
+    out: impl Write + Seek,
+    source: &SnapshotSource,
+    origin: &Origin,
+    versions: impl Iterator<Item = storage::Result<Version>>,
+    second_pass: impl Iterator<Item = storage::Result<Version>>,
+) -> io::Result<u64> {
     let spaces = keys::records().into_iter();
     let records: Vec<Pair> = spaces
         .flat_map(|space| source.unversioned_records(space))
         .cloned()
         .collect();
     let mut writer = BackupWriter::new(out, &records)?;
-    writer.versions(source.versions().map(|version| version.map_err(io::Error::other)))?;
-    writer.finish(&records, source.compacted(), origin, stamps(source.versions()))
+    writer.versions(versions.map(|version| version.map_err(io::Error::other)))?;
+    writer.finish(&records, source.compacted(), origin, stamps(second_pass))
 }
 
 /// Writes the buckets of a backup. They must be written in name order, so the caller supplies the contents in

@@ -24,6 +24,9 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 pub enum Command {
     /// Save a backup from the first endpoint that responds
     Save {
+        /// Save each damaged version that has no copy as a deletion of its key, and list those versions
+        #[arg(long)]
+        skip_damaged: bool,
         /// Backup file
         file: PathBuf,
     },
@@ -79,7 +82,7 @@ pub struct RestoreArgs {
 
 pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
     match command {
-        Command::Save { file } => save(context, &file).await,
+        Command::Save { file, skip_damaged } => save(context, &file, skip_damaged).await,
         Command::Status { file } => status(context, &file),
         Command::Hashkv { rev, file } => hash_kv(context, &file, rev.unwrap_or(0)),
         Command::Restore(args) => restore(args),
@@ -87,11 +90,11 @@ pub async fn run(context: &Context, command: Command) -> Result<(), CommandError
 }
 
 /// If anything fails, FILE keeps its old content: the backup is renamed into place only once it is complete.
-async fn save(context: &Context, file: &Path) -> Result<(), CommandError> {
+async fn save(context: &Context, file: &Path, skip_damaged: bool) -> Result<(), CommandError> {
     let started = Instant::now();
     let file = &replaceable(file)?;
     let partial_file = PathBuf::from(format!("{}.part", file.display()));
-    let saved = match receive(context, &partial_file).await {
+    let saved = match receive(context, &partial_file, skip_damaged).await {
         Ok(()) => verify_and_rename(&partial_file, file)
             .map_err(|error| CommandError::other(format!("{}: {error}", file.display()))),
         Err(failed) => Err(failed),
@@ -129,10 +132,19 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
     }
 }
 
-async fn receive(context: &Context, partial_file: &Path) -> Result<(), CommandError> {
+async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> Result<(), CommandError> {
     let write_error =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", partial_file.display()));
-    let mut stream = context.client.snapshot().await?;
+    let (mut stream, skipped) = if skip_damaged {
+        context.client.snapshot_skipping_damaged().await?
+    } else {
+        (context.client.snapshot().await?, None)
+    };
+    if let Some(skipped) = skipped {
+        output::error_line(format!(
+            "warning: the backup has deletions in place of these damaged versions: {skipped}"
+        ));
+    }
     // A leftover file may be a symlink or readable by others, and the backup holds all keys and password
     // hashes. If the leftover can't be removed, `create_new` fails.
     let _ = std::fs::remove_file(partial_file);

@@ -338,7 +338,7 @@ pub fn explain(event: &Event) -> &'static str {
             "A memory fault or a bug has changed a member's data. A member that differs from the majority \
              stops serving until it has the majority's data."
         }
-        Event::Repaired { .. } => "No data was lost, but the disk or the memory may be failing: check both.",
+        Event::Repaired { .. } => "The disk or the memory may be failing: check both.",
         Event::Role { to, .. } => match to {
             Role::Learner => "A learner receives all data but does not vote.",
             Role::Follower => "A follower replicates the leader's log and votes in elections.",

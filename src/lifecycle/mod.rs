@@ -59,6 +59,7 @@ use crate::journal::event::TransferReason;
 use crate::raft::leadership::Leader;
 use crate::raft::network::peer_metrics::MeteredService;
 use crate::raft::peer_service::PeerService;
+use crate::raft::replica::repair::RepairService;
 use crate::raft::replica::{DamageKind, Replica};
 use crate::server::auth::jwt::Jwt;
 use crate::server::auth::root_password::RootPassword;
@@ -112,7 +113,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         lease_expiry,
         membership_requests,
     } = tokio::select! {
-        member = wiring::start(&config, &data_dir, &bootstrap, jwt, &certificates, &environment) => member?,
+        member = wiring::start(&config, &data_dir, &bootstrap, jwt, &certificates, &peers, &environment) => member?,
         // Rebuilding the state can be slow. An interrupted rebuild is repeated at the next start.
         () = signals.wait() => return Ok(()),
     };
@@ -171,7 +172,7 @@ pub async fn run(mut config: Config, environment: Environment) -> anyhow::Result
         }
         // After a failure nothing can be saved. The `running` marker stays, so that the next start checks the
         // state.
-        Err(failure) => (Err(failure), replica.damage()),
+        Err(failure) => (Err(failure), replica.any_damage()),
     };
     let Some(damage) = damage else { return ended };
     if damage.kind == DamageKind::State {
@@ -286,11 +287,12 @@ fn serve_peers(
 ) -> anyhow::Result<()> {
     let routes = tonic::service::Routes::new(service)
         .add_service(TakeoverService::server(replica.identity().clone(), bootstrap))
+        .add_service(RepairService::server(replica.identity().clone(), replica.clone()))
         .prepare()
         .into_axum_router();
     let service = MeteredService::new(listen::grpc_only::GrpcOnly(routes), replica.metrics().clone());
     let _on_its_runtime = environment.consensus.handle().enter();
-    let sockets = sockets.into_iter().map(Socket::on_current_runtime);
+    let sockets = sockets.iter().map(Socket::try_clone);
     listen::serve(
         sockets.collect::<std::io::Result<_>>()?,
         usize::MAX,

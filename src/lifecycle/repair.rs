@@ -7,10 +7,10 @@
 //!                                                       repair ──► no healthy copy: stop
 //! ```
 //!
-//! Repairs run only at startup, when nothing else uses the files, so a running member that finds corruption
-//! restarts. It replaces its own process image, which needs no service manager and leaves no tasks or open
-//! files behind. If the restart is interrupted, corruption is detected again. A divergence might not be, as the
-//! other members may be down, so it is recorded on disk.
+//! These repairs run at startup, when nothing else uses the files, so a member restarts for any damage that it
+//! cannot repair while it runs. It replaces its own process image, which needs no service manager and leaves no
+//! tasks or open files behind. If the restart is interrupted, corruption is detected again. A divergence might
+//! not be, as the other members may be down, so it is recorded on disk.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -18,14 +18,21 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use hyper_util::service::TowerToHyperService;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::Instant;
+use tonic::Status;
+use tonic::service::Routes;
 
 use super::bootstrap::{BootstrapConfig, StartupReporter};
-use super::data_dir::diverged;
+use super::data_dir::{DataDir, diverged};
+use super::listen;
+use super::listen::bind::Socket;
+use super::listen::grpc_only::GrpcOnly;
 use crate::config::OnDivergence;
 use crate::journal::Event;
-use crate::raft::replica::repair::{RepairError, RepairSource, repair};
+use crate::raft::replica::repair::{RepairError, RepairService, RepairSource, StartupRepair};
 use crate::raft::replica::{Divergence, OpenError, Options, Replica};
 
 /// Passes a [`Restart`] to the next run. It is not a setting, so it does not use the prefix for settings.
@@ -117,9 +124,9 @@ pub fn diverged_exit(divergence: &Divergence, reason: &str) -> anyhow::Error {
 
 /// Opens a member's replica, and repairs it first if necessary.
 pub struct Opener<'a> {
-    /// The directory of the member's own files.
-    pub dir: &'a Path,
+    pub data_dir: &'a DataDir,
     pub bootstrap: &'a BootstrapConfig,
+    pub peer_sockets: &'a [Socket],
     /// The restart that launched this run.
     pub restart: Option<&'a Restart>,
     pub on_divergence: OnDivergence,
@@ -127,7 +134,7 @@ pub struct Opener<'a> {
 
 impl Opener<'_> {
     pub async fn open(&self, options: Options) -> anyhow::Result<Replica> {
-        let Some(divergence) = diverged::read(self.dir)? else {
+        let Some(divergence) = diverged::read(self.data_dir.path())? else {
             return self.open_and_repair(options).await;
         };
         match self.on_divergence {
@@ -138,7 +145,7 @@ impl Opener<'_> {
                     what = divergence.what,
                     "serving diverged data, because --on-divergence is log"
                 );
-                diverged::clear(self.dir)?;
+                diverged::clear(self.data_dir.path())?;
                 self.open_and_repair(options).await
             }
         }
@@ -157,7 +164,7 @@ impl Opener<'_> {
                 let what = restart.damage.clone();
                 // Record the event again, because the previous run's journal is lost.
                 metrics.journal.record(Event::Damaged { what: what.clone() });
-                (replica, what, RepairSource::OwnSnapshot)
+                (replica, what, Some(RepairSource::OwnSnapshot))
             }
             (Err(OpenError::Damaged(what)), _) => {
                 metrics.journal.record(Event::Damaged { what: what.clone() });
@@ -166,7 +173,9 @@ impl Opener<'_> {
             }
             (Err(error), _) => return Err(error.into()),
         };
-        metrics.record_repair(what, source, began.elapsed());
+        if let Some(source) = source {
+            metrics.record_repair(what, source, began.elapsed());
+        }
         Ok(replica)
     }
 
@@ -181,13 +190,32 @@ impl Opener<'_> {
         let what = divergence.what.clone();
         metrics.journal.record(Event::Mismatch { what: what.clone() });
         let source = self.repair(&options, Some(divergence), &what).await?;
-        diverged::set_state_aside(self.dir, options.engines.budget.log_floor())
-            .and_then(|()| diverged::clear(self.dir))
+        diverged::set_state_aside(self.data_dir.path(), options.engines.budget.log_floor())
+            .and_then(|()| diverged::clear(self.data_dir.path()))
             .context("cannot move the diverged state aside")?;
         let replica = Replica::open(options).await?;
         metrics.agreement.record_repair();
-        metrics.record_repair(what, source, began.elapsed());
+        if let Some(source) = source {
+            metrics.record_repair(what, source, began.elapsed());
+        }
         Ok(replica)
+    }
+
+    /// Serves the intact parts of the damaged files to other members, until the result is dropped.
+    fn serve_copies(&self, options: &Options, repair: StartupRepair) -> anyhow::Result<watch::Sender<bool>> {
+        // `Unimplemented` would be mistaken for an older release.
+        let unavailable =
+            || async { Status::unavailable("it is repairing damaged data").into_http::<tonic::body::Body>() };
+        let routes = Routes::new(RepairService::server(options.identity.clone(), repair));
+        let service = TowerToHyperService::new(GrpcOnly(routes.into_axum_router().fallback(unavailable)));
+        let sockets = self
+            .peer_sockets
+            .iter()
+            .map(Socket::try_clone)
+            .collect::<Result<_, _>>()?;
+        let (stop, stopping) = watch::channel(false);
+        listen::serve(sockets, usize::MAX, listen::PEER_CONNECTIONS, service, &stopping);
+        Ok(stop)
     }
 
     async fn repair(
@@ -195,7 +223,7 @@ impl Opener<'_> {
         options: &Options,
         divergence: Option<&Divergence>,
         what: &str,
-    ) -> anyhow::Result<RepairSource> {
+    ) -> anyhow::Result<Option<RepairSource>> {
         const REPLACE: &str = "If the other members have a quorum, move --data-dir aside and start this member \
              again. If no member can start, run `pontoon recover --dry-run` on each, or restore a backup with \
              `pontoon snapshot restore`";
@@ -204,10 +232,18 @@ impl Opener<'_> {
         StartupReporter::new(&bootstrap.status).report(&format!("repairing damaged data: {what}"));
         let mut peer_urls = bootstrap.known_peer_urls();
         peer_urls.extend(self.restart.iter().flat_map(|restart| restart.peer_urls.clone()));
-        let repaired = repair(options, divergence, peer_urls, &bootstrap.peer_urls).await;
+        let repair = StartupRepair::default();
+        let _serving = self.serve_copies(options, repair.clone())?;
+        let repaired = repair
+            .run(options, divergence, peer_urls, &bootstrap.peer_urls)
+            .await;
+        if matches!(repaired, Err(RepairError::NoHealthyCopy(_))) {
+            // The next attempt may need the intact parts of the state.
+            self.data_dir.keep_state_trusted()?;
+        }
         repaired.map_err(|error| match error {
             RepairError::NoHealthyCopy(_) => {
-                anyhow!("{what}; {error}. Nothing was deleted. Start the other members, and then this one. {REPLACE}")
+                anyhow!("{what}; {error}. Nothing was deleted. Start all members together, so that they can repair each other. {REPLACE}")
             }
             RepairError::VoteLost => anyhow!("{what}; {error}. Nothing was deleted. {REPLACE}"),
             RepairError::Local(error) => anyhow::Error::new(error).context(format!("cannot repair {what}")),

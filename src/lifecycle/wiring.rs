@@ -11,6 +11,7 @@ use super::bootstrap::BootstrapConfig;
 use super::data_dir::{DataDir, RestoreOrigin, aside, force_new_cluster};
 use super::environment::Environment;
 use super::kubernetes::Pod;
+use super::listen::bind::Socket;
 use super::listen::certificates::Certificates;
 use super::repair;
 use crate::config::{self, Config};
@@ -41,6 +42,7 @@ pub async fn start(
     bootstrap: &BootstrapConfig,
     jwt: Option<Arc<Jwt>>,
     certificates: &Certificates,
+    peer_sockets: &[Socket],
     environment: &Environment,
 ) -> anyhow::Result<Components> {
     let tokens = Arc::new(TokenStore::new(config.auth_token_ttl));
@@ -66,8 +68,9 @@ pub async fn start(
         environment,
     )?;
     let opener = repair::Opener {
-        dir: data_dir.path(),
+        data_dir,
         bootstrap,
+        peer_sockets,
         restart: environment.restart.as_ref(),
         on_divergence: config.on_divergence,
     };

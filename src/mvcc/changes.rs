@@ -17,6 +17,7 @@ use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 
 use super::versions::block::{Block, Version};
+use super::versions::entry::{Entry, Placeholder};
 use super::view::KEYS_PER_LOCK;
 use super::{KeyRange, Revision, Versions, View};
 use crate::storage::{Result, keys};
@@ -30,18 +31,16 @@ pub struct Changes {
     pub last: i64,
 }
 
-impl Version {
-    fn into_event(self) -> Event {
-        let kind = if self.tombstone {
-            EventType::Delete
-        } else {
-            EventType::Put
-        };
-        Event {
-            r#type: kind as i32,
-            kv: Some(self.kv),
-            prev_kv: None,
-        }
+fn event(is_tombstone: bool, kv: KeyValue) -> Event {
+    let kind = if is_tombstone {
+        EventType::Delete
+    } else {
+        EventType::Put
+    };
+    Event {
+        r#type: kind as i32,
+        kv: Some(kv),
+        prev_kv: None,
     }
 }
 
@@ -51,29 +50,59 @@ impl View {
     pub fn changes(&self, from: i64, enough: usize) -> Result<Changes> {
         let (versions, last) = self.versions_from(from, enough)?;
         Ok(Changes {
-            events: versions.into_iter().map(Version::into_event).collect(),
+            events: versions
+                .into_iter()
+                .map(|version| event(version.tombstone, version.kv))
+                .collect(),
             last,
         })
     }
 
+    /// Like [`changes`](Self::changes), but does not fail at damaged versions. Their events are returned
+    /// separately, without values.
+    pub fn readable_changes(&self, from: i64, enough: usize) -> Result<(Changes, Vec<Event>)> {
+        let (entries, last) = self.entries_from(from, enough)?;
+        let mut events = Vec::with_capacity(entries.len());
+        let mut damaged = Vec::new();
+        for entry in entries {
+            match entry {
+                Entry::Intact(version) => events.push(event(version.tombstone, version.kv)),
+                Entry::Damaged(Placeholder { key, meta, .. }) => {
+                    damaged.push(event(meta.is_tombstone(), meta.without_value(&key)));
+                }
+            }
+        }
+        Ok((Changes { events, last }, damaged))
+    }
+
     /// Like [`changes`](Self::changes), but returns whole versions, and the last main revision covered.
     pub fn versions_from(&self, from: i64, enough: usize) -> Result<(Vec<Version>, i64)> {
-        let mut versions: Vec<Version> = Vec::new();
+        let (entries, last) = self.entries_from(from, enough)?;
+        let versions = entries.into_iter().map(Entry::into_version);
+        Ok((versions.collect::<Result<_>>()?, last))
+    }
+
+    fn entries_from(&self, from: i64, enough: usize) -> Result<(Vec<Entry>, i64)> {
+        let size = |entry: &Entry| match entry {
+            Entry::Intact(version) => version.size(),
+            Entry::Damaged(_) => entry.logical_bytes(),
+        };
+        let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
         let mut after = Revision::end_of(from.max(1) - 1);
         let mut last = self.revision;
         while let Some(more) = self.versions_after(after, KEYS_PER_LOCK)? {
-            after = more.last().map_or(after, |version| version.revision);
-            bytes += more.iter().map(Version::size).sum::<usize>();
-            versions.extend(more);
-            if bytes >= enough && versions[0].revision.main < after.main {
+            after = more.last().map_or(after, Entry::revision);
+            bytes += more.iter().map(size).sum::<usize>();
+            entries.extend(more);
+            if bytes >= enough && entries[0].revision().main < after.main {
                 // Drop the last revision, because some of its versions may not have been read yet.
-                versions.truncate(versions.partition_point(|version| version.revision.main < after.main));
+                entries.truncate(entries.partition_point(|entry| entry.revision().main < after.main));
                 last = after.main - 1;
                 break;
             }
         }
-        Ok((versions, last))
+        Ok((entries, last))
     }
 
     /// Returns the key-value pair as it was before main revision `main`. Returns `None` if the key did not
@@ -95,14 +124,14 @@ impl View {
         &self,
         mut after: Revision,
         max_in_memory: usize,
-    ) -> Result<Option<Vec<Version>>> {
+    ) -> Result<Option<Vec<Entry>>> {
         let end = Revision::end_of(self.revision);
         loop {
             let evicted = {
                 let inner = self.store.read();
                 if after >= inner.evicted {
                     let next = inner.recent.range(after, end).take(max_in_memory);
-                    let next: Vec<Version> = next.cloned().collect();
+                    let next: Vec<Entry> = next.cloned().map(Entry::Intact).collect();
                     return Ok((!next.is_empty()).then_some(next));
                 }
                 inner.evicted
@@ -118,23 +147,23 @@ impl View {
     }
 
     /// Returns the versions after `after` and up to `until` from the first engine block that contains any.
-    fn saved_versions(&self, after: Revision, until: Revision) -> Result<Vec<Version>> {
+    fn saved_versions(&self, after: Revision, until: Revision) -> Result<Vec<Entry>> {
         let engine = self.store.engine();
         let all = keys::blocks();
         let before = engine.floor(&all.start, &keys::block(after.main, after.sub))?;
         let start = before.map_or(all.start, |(key, _)| key);
         for pair in engine.scan(start..all.end) {
             let (key, bytes) = pair?;
-            let first = keys::parse_block(&key).map(|(main, sub)| Revision { main, sub });
+            let first = Revision::of_block_key(&key);
             if first.is_none_or(|first| first > until) {
                 break;
             }
-            let wanted = |version: &Result<Version>| match version {
-                Ok(version) => after < version.revision && version.revision <= until,
+            let wanted = |version: &Result<Entry>| match version {
+                Ok(version) => after < version.revision() && version.revision() <= until,
                 Err(_) => true,
             };
             let block = Block::parse(bytes)?;
-            let versions: Vec<Version> = block.versions().filter(wanted).collect::<Result<_>>()?;
+            let versions: Vec<Entry> = block.entries().filter(wanted).collect::<Result<_>>()?;
             if !versions.is_empty() {
                 return Ok(versions);
             }

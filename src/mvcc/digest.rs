@@ -65,24 +65,6 @@ impl Terms {
     }
 }
 
-impl VersionMeta {
-    /// Sets the fingerprint of a put. `stamp` is empty if the version has none.
-    pub(super) fn with_fingerprint(self, key: &[u8], stamp: &[u8], value: &[u8]) -> VersionMeta {
-        let numbers = [
-            key.len() as i64,
-            stamp.len() as i64,
-            self.revision.main,
-            i64::from(self.revision.sub),
-            self.create_revision,
-            self.version,
-            self.lease,
-        ];
-        let head = crc32c(numbers.map(i64::to_le_bytes).as_flattened());
-        let fingerprint = [key, stamp, value].into_iter().fold(head, crc32c_append);
-        VersionMeta { fingerprint, ..self }
-    }
-}
-
 /// SplitMix64's output function. A CRC is linear, so errors in a plain sum of CRCs could cancel out.
 fn mix(number: u64) -> u64 {
     let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);

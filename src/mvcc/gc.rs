@@ -16,9 +16,10 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::index::split_key::Key;
-use super::versions::block::{self, Block, Version};
+use super::versions::block::{self, Block};
+use super::versions::entry::Entry;
 use super::{Persister, Revision};
-use crate::storage::{Batch, Result, keys};
+use crate::storage::{Batch, Error, Result, keys};
 
 /// How much garbage collection may slow down other work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,7 +56,8 @@ pub(super) enum GcTask {
 }
 
 impl Persister {
-    /// Collects garbage for about `keys` keys. Returns `true` if there is more to do.
+    /// Collects garbage for about `keys` keys. Returns `true` if there is more to do. A damaged block pauses
+    /// the collection until it is repaired.
     pub fn gc_step(&self, keys: usize) -> Result<bool> {
         let mut gc = self.gc.lock().unwrap_or_else(PoisonError::into_inner);
         let step = match gc.take() {
@@ -75,7 +77,11 @@ impl Persister {
                 compacted,
                 removed,
                 next,
-            } => self.gc_blocks(compacted, removed, next)?,
+            } => {
+                let (task, is_blocked) = self.gc_blocks(compacted, removed, next)?;
+                *gc = task;
+                return Ok(gc.is_some() && !is_blocked);
+            }
         };
         Ok(gc.is_some())
     }
@@ -83,7 +89,10 @@ impl Persister {
     /// Reclaims some of the engine's disk space that deleted data occupies. Returns `true` if there may be
     /// more to reclaim.
     pub fn collect_garbage(&self) -> Result<bool> {
-        self.store.engine().collect_garbage()
+        match self.store.engine().collect_garbage() {
+            Err(Error::DamagedBlock(_)) => Ok(false),
+            collected => collected,
+        }
     }
 
     /// Returns the required pace. This is the highest pace requested since the last call, or full pace if
@@ -176,7 +185,14 @@ impl Persister {
         }
     }
 
-    fn gc_blocks(&self, compacted: i64, removed: Vec<Revision>, mut next: usize) -> Result<Option<GcTask>> {
+    /// Returns the remaining work, and whether it begins with a damaged block.
+    fn gc_blocks(
+        &self,
+        compacted: i64,
+        removed: Vec<Revision>,
+        mut next: usize,
+    ) -> Result<(Option<GcTask>, bool)> {
+        let mut is_blocked = false;
         let mut batch = Batch::default();
         let start = next;
         let mut freed = 0;
@@ -186,8 +202,12 @@ impl Persister {
             let at = self
                 .store
                 .engine()
-                .floor(&first, &keys::block(revision.main, revision.sub))?;
-            let Some((key, bytes)) = at else {
+                .floor(&first, &keys::block(revision.main, revision.sub));
+            if let Err(Error::DamagedBlock(_)) = at {
+                is_blocked = true;
+                break;
+            }
+            let Some((key, bytes)) = at? else {
                 next += 1;
                 continue;
             };
@@ -209,33 +229,35 @@ impl Persister {
         let mut inner = self.store.lock();
         inner.bytes = inner.bytes.saturating_sub(freed);
         // All of these versions have been persisted, so they can be evicted from memory.
-        removed[start..next]
-            .iter()
-            .for_each(|revision| inner.recent.remove(*revision));
+        for revision in &removed[start..next] {
+            inner.recent.remove(*revision);
+            inner.damage.remove_placeholder(*revision);
+        }
         if next < removed.len() {
-            return Ok(Some(GcTask::Blocks {
+            let rest = GcTask::Blocks {
                 compacted,
                 removed,
                 next,
-            }));
+            };
+            return Ok((Some(rest), is_blocked));
         }
         inner.gc_revision = compacted;
-        Ok(None)
+        Ok((None, false))
     }
 }
 
 /// Splits a block. Returns the versions to retain, the block's last revision, and the size of the removed
 /// versions.
-fn split_block(block: &Block, removed: &[Revision]) -> Result<(Vec<Version>, Revision, u64)> {
+fn split_block(block: &Block, removed: &[Revision]) -> Result<(Vec<Entry>, Revision, u64)> {
     let mut retained = Vec::new();
     let mut last = Revision::default();
     let mut freed = 0;
-    for version in block.versions() {
-        let version = version?;
-        last = version.revision;
-        match removed.binary_search(&version.revision) {
-            Ok(_) => freed += (version.kv.key.len() + version.kv.value.len()) as u64,
-            Err(_) => retained.push(version),
+    for entry in block.entries() {
+        let entry = entry?;
+        last = entry.revision();
+        match removed.binary_search(&last) {
+            Ok(_) => freed += entry.logical_bytes() as u64,
+            Err(_) => retained.push(entry),
         }
     }
     Ok((retained, last, freed))

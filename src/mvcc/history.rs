@@ -12,6 +12,7 @@ use std::collections::BinaryHeap;
 use std::ops::Range;
 
 use super::revision::INITIAL_REVISION;
+use super::versions::entry::Entry;
 use super::view::KEYS_PER_LOCK;
 use super::{KeyRange, Revision, Version, View};
 use crate::storage::Result;
@@ -133,8 +134,14 @@ impl View {
             .versions_after(Revision::end_of(main - 1), 1)?
             .unwrap_or_default();
         // The initial revision has no versions, and neither has one that a restore skipped.
-        let first = versions.first().filter(|version| version.revision.main == main);
-        let stamp = first.and_then(|version| version.stamp.as_ref());
+        let first = versions
+            .into_iter()
+            .next()
+            .filter(|entry| entry.revision().main == main);
+        let stamp = first
+            .map(Entry::into_version)
+            .transpose()?
+            .and_then(|version| version.stamp);
         stamp.map(|stamp| Ok(stamp.decode()?.time_ms)).transpose()
     }
 }

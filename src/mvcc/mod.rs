@@ -29,6 +29,7 @@
 //! | `read_budget` | limits on the work of one read, and how a read is sliced |
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
 //! | `digest` | a running checksum of the current state |
+//! | [`repair`] | finds damaged blocks, and restores their versions from copies |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
 //!
 //! The scripts in `testscripts/` show these semantics by example.
@@ -45,10 +46,10 @@ mod lease_index;
 mod open;
 mod persist;
 mod read_budget;
+pub mod repair;
 mod revision;
 #[cfg(test)]
 mod scripts;
-mod scrub;
 mod snapshot;
 mod version_reader;
 pub mod versions;
@@ -56,7 +57,7 @@ mod view;
 mod write;
 mod write_budget;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -79,10 +80,11 @@ pub use self::read_budget::{ReadBudget, SLICE_BYTES};
 use self::revision::INITIAL_REVISION;
 pub use self::revision::{NEVER_COMPACTED, Revision};
 pub use self::snapshot::{
-    SnapshotRecord, SnapshotSource, snapshot_records, unversioned_record, with_raft_meta,
+    SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, unversioned_record, with_raft_meta,
 };
 pub use self::versions::block::Version;
 use self::versions::cache::ClockCache;
+use self::versions::checksums::Checksums;
 use self::versions::encoded_range_cache::EncodedSegment;
 use self::versions::recent_versions::RecentVersions;
 pub use self::versions::stamp::EncodedStamp;
@@ -204,6 +206,8 @@ struct Inner {
     /// The newest version evicted from memory. It and all earlier versions are only in the engine.
     evicted: Revision,
     unsaved_bytes: usize,
+    /// The checksums of the versions after `saved`, in order. The digest and the blocks share one computation.
+    unsaved_checksums: VecDeque<Checksums>,
     /// The writer's revision; readers see `published`.
     revision: i64,
     compacted: i64,
@@ -220,6 +224,7 @@ struct Inner {
     unpublished_records: BTreeMap<Bytes, Option<Bytes>>,
     unsaved_records: BTreeMap<Bytes, Option<Bytes>>,
     published: PublishedState,
+    damage: repair::KnownDamage,
 }
 
 /// The state at a command boundary, which readers see and which is persisted.
@@ -244,6 +249,7 @@ impl Inner {
             saved: Revision::default(),
             evicted: Revision::default(),
             unsaved_bytes: 0,
+            unsaved_checksums: VecDeque::new(),
             revision: INITIAL_REVISION,
             compacted: NEVER_COMPACTED,
             bytes: 0,
@@ -257,6 +263,7 @@ impl Inner {
                 raft_meta: Bytes::new(),
                 unsaved: false,
             },
+            damage: repair::KnownDamage::default(),
         }
     }
 

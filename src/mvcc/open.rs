@@ -12,14 +12,14 @@ use bytes::Bytes;
 
 use super::digest::Terms;
 use super::index::builder::IndexBuilder;
-use super::index::key_versions::{KeyVersions, VersionMeta};
+use super::index::key_versions::KeyVersions;
 use super::lease_index::LeaseKeyIndex;
 use super::persist::decode_store_meta;
-use super::versions::block::Block;
+use super::versions::block::{Block, EntryRef};
 use super::versions::cache::ClockCache;
 use super::versions::encoded_range_cache;
-use super::versions::pair::KeyValueRef;
-use super::{Inner, Options, PublishedState, Revision, Store};
+use super::versions::entry::Placeholder;
+use super::{Inner, Options, PublishedState, Store};
 use crate::storage::{Engine, Error, Result, keys};
 
 impl Store {
@@ -64,9 +64,8 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
     for (number, block) in engine.scan(keys::blocks()).enumerate() {
         let (_, bytes) = block?;
         let length = bytes.len() as u64;
-        for version in Block::parse(bytes)?.refs() {
-            let (at, pair) = version?;
-            index_version(inner, &mut builder, at, &pair)?;
+        for entry in Block::parse(bytes)?.refs() {
+            index_version(inner, &mut builder, &entry?)?;
         }
         if number == 0 {
             // Estimate the number of blocks from the first, because blocks are of similar size.
@@ -93,29 +92,20 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
     Ok(())
 }
 
-fn index_version(
-    inner: &mut Inner,
-    builder: &mut IndexBuilder,
-    revision: Revision,
-    pair: &KeyValueRef<'_>,
-) -> Result<()> {
+fn index_version(inner: &mut Inner, builder: &mut IndexBuilder, entry: &EntryRef<'_>) -> Result<()> {
+    let revision = entry.meta.revision;
     if revision.main > inner.revision || revision <= inner.saved {
         return Err(corrupt("versions are not in revision order"));
     }
     inner.saved = revision;
     inner.evicted = revision;
-    inner.bytes += (pair.key.len() + pair.value.len()) as u64;
-    let meta = VersionMeta {
-        revision,
-        create_revision: pair.create_revision,
-        version: pair.version,
-        lease: pair.lease,
-        fingerprint: 0,
-    };
-    if meta.is_tombstone() {
-        builder.add(pair.key, meta);
-    } else {
-        builder.add(pair.key, meta.with_fingerprint(pair.key, pair.stamp, pair.value));
+    inner.bytes += (entry.pair.key.len() + entry.pair.value.len()) as u64;
+    builder.add(entry.pair.key, entry.meta);
+    if entry.is_placeholder {
+        inner.damage.add_placeholder(&Placeholder::of(entry));
+        inner
+            .damage
+            .report("some versions were damaged before this start");
     }
     Ok(())
 }

@@ -112,7 +112,7 @@ impl Persister {
             let mut count = 0;
             let after = packed.last.unwrap_or(inner.saved);
             for version in inner.recent.range(after, until).take(VERSIONS_PER_LOCK) {
-                builder.add(version);
+                builder.add_with_checksums(version, inner.unsaved_checksums[packed.count + count]);
                 packed.last = Some(version.revision);
                 packed.bytes += version.size();
                 count += 1;
@@ -135,6 +135,7 @@ impl Persister {
             let mut inner = self.store.lock();
             inner.saved = packed.last.map_or(inner.saved, |last| last.max(inner.saved));
             inner.unsaved_bytes = inner.unsaved_bytes.saturating_sub(packed.bytes);
+            inner.unsaved_checksums = inner.unsaved_checksums.split_off(packed.count);
         }
         while self.evict_some() {}
         sweep(&self.store.cache, packed.count);

@@ -1,5 +1,9 @@
 //! Revisions: the store's logical time.
 
+use bytes::Bytes;
+
+use crate::storage::keys;
+
 /// The position of a change in the store's history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Revision {
@@ -13,6 +17,26 @@ impl Revision {
     /// The position after all changes of a main revision.
     pub const fn end_of(main: i64) -> Revision {
         Revision { main, sub: u32::MAX }
+    }
+
+    /// The smallest position after this one.
+    pub(super) fn next(self) -> Revision {
+        match self.sub.checked_add(1) {
+            Some(sub) => Revision { sub, ..self },
+            None => Revision {
+                main: self.main + 1,
+                sub: 0,
+            },
+        }
+    }
+
+    /// The engine's key for a block that begins here.
+    pub(super) fn block_key(self) -> Bytes {
+        keys::block(self.main, self.sub)
+    }
+
+    pub(super) fn of_block_key(key: &[u8]) -> Option<Revision> {
+        keys::parse_block(key).map(|(main, sub)| Revision { main, sub })
     }
 
     /// A hash whose upper bits are evenly distributed, even for consecutive revisions. The multiplier is 2^64

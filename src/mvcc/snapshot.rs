@@ -17,6 +17,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::persist::{decode_store_meta, encode_store_meta, put_meta};
 use super::versions::block::{Block, BlockBuilder, Version};
+use super::versions::entry::Entry;
 use super::{Options, PublishedState, Revision, Store, View};
 use crate::storage::{Batch, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys};
 
@@ -44,6 +45,18 @@ impl Store {
         files: &BTreeMap<u32, PathBuf>,
         records: impl Iterator<Item = std::io::Result<(Bytes, Option<ValuePointer>)>>,
     ) -> Result<(Arc<Store>, Bytes)> {
+        let records = records.map(|record| record.map(|(record, place)| StoredRecord::Intact(record, place)));
+        let raft_meta = Store::load_records(&*engine, files, records)?;
+        let (store, _) = Store::open(engine, options)?;
+        Ok((store, raft_meta))
+    }
+
+    /// Fills an empty engine from a snapshot, and returns Raft's metadata. A damaged block is linked as it is.
+    pub(super) fn load_records(
+        engine: &dyn Engine,
+        files: &BTreeMap<u32, PathBuf>,
+        records: impl Iterator<Item = std::io::Result<StoredRecord>>,
+    ) -> Result<Bytes> {
         let paths: Vec<PathBuf> = files.values().cloned().collect();
         let adopted = if paths.is_empty() {
             None
@@ -56,11 +69,13 @@ impl Store {
             adopted: files.keys().copied().zip(adopted.unwrap_or_default()).collect(),
             linked: Vec::new(),
             published: None,
+            last: Revision::default(),
         };
         for record in records {
-            let (record, place) =
-                record.map_err(|error| Error::Engine(format!("cannot read the snapshot: {error}")))?;
-            loader.load(&*engine, record, place)?;
+            match record.map_err(|error| Error::Engine(format!("cannot read the snapshot: {error}")))? {
+                StoredRecord::Intact(record, place) => loader.load(engine, record, place)?,
+                StoredRecord::DamagedBlock(_, place) => loader.link_damaged(place)?,
+            }
         }
         engine.adopt_values(std::mem::take(&mut loader.linked))?;
         let published = loader
@@ -69,8 +84,7 @@ impl Store {
         // Write the metadata last, because an engine without it is treated as empty.
         put_meta(&mut loader.batch, &published);
         engine.commit(loader.batch)?;
-        let (store, _) = Store::open(engine, options)?;
-        Ok((store, published.raft_meta))
+        Ok(published.raft_meta)
     }
 
     /// Captures the published state for a snapshot. Writes and garbage collection continue while the snapshot
@@ -99,7 +113,7 @@ impl Store {
 
 const HEAD: u8 = b'h';
 const RECORD: u8 = b'r';
-const BLOCK: u8 = b'b';
+pub(super) const BLOCK: u8 = b'b';
 
 /// A snapshot record, either inline or as a reference into a value file.
 pub enum SnapshotRecord {
@@ -107,6 +121,14 @@ pub enum SnapshotRecord {
     Inline(Bytes),
     /// A record that consists of this byte and the value at this position.
     Linked(u8, ValuePointer),
+}
+
+/// A record that was read from a snapshot on the local disk.
+pub enum StoredRecord {
+    /// The record, and its position if it is linked.
+    Intact(Bytes, Option<ValuePointer>),
+    /// The remains of a linked block that does not match its checksum.
+    DamagedBlock(Bytes, ValuePointer),
 }
 
 /// A store's contents, to be written to a snapshot.
@@ -144,14 +166,14 @@ impl SnapshotSource {
 
     /// Returns the versions that can be read or watched, in revision order. The result is the same on every
     /// member, regardless of how far each has collected garbage.
-    pub fn versions(&self) -> impl Iterator<Item = Result<Version>> + '_ {
+    pub fn entries(&self) -> impl Iterator<Item = Result<Entry>> + '_ {
         let saved = self.engine.scan(self.blocks()).flat_map(|pair| {
             match pair.and_then(|(_, block)| Block::parse(block)) {
-                Ok(block) => block.versions().collect(),
+                Ok(block) => block.entries().collect(),
                 Err(error) => vec![Err(error)],
             }
         });
-        let all = saved.chain(self.unsaved.iter().cloned().map(Ok));
+        let all = saved.chain(self.unsaved.iter().cloned().map(Entry::Intact).map(Ok));
         all.filter(|version| {
             version
                 .as_ref()
@@ -287,9 +309,25 @@ struct SnapshotLoader {
     /// The blocks that are stored in the adopted files.
     linked: Vec<(Bytes, ValuePointer)>,
     published: Option<PublishedState>,
+    /// No later block begins at or before this revision.
+    last: Revision,
 }
 
 impl SnapshotLoader {
+    fn adopt(&self, place: ValuePointer) -> Option<ValuePointer> {
+        Some(place.in_file(*self.adopted.get(&place.file())?))
+    }
+
+    /// The block's first revision is unknown, so its key only keeps it in order.
+    fn link_damaged(&mut self, place: ValuePointer) -> Result<()> {
+        let adopted = self
+            .adopt(place)
+            .ok_or_else(|| corrupt("a damaged block cannot be linked"))?;
+        self.last = self.last.next();
+        self.linked.push((self.last.block_key(), adopted));
+        Ok(())
+    }
+
     fn load(&mut self, engine: &dyn Engine, record: Bytes, place: Option<ValuePointer>) -> Result<()> {
         let kind = *record
             .first()
@@ -303,10 +341,10 @@ impl SnapshotLoader {
                 self.batch.put(key, value);
             }
             BLOCK => {
-                let first = Block::parse(body.clone())?.get(0)?.revision;
-                let key = keys::block(first.main, first.sub);
-                let adopted = place.and_then(|place| Some(place.in_file(*self.adopted.get(&place.file())?)));
-                match adopted {
+                let span = Block::parse(body.clone())?.span()?;
+                let key = span.start().block_key();
+                self.last = *span.end();
+                match place.and_then(|place| self.adopt(place)) {
                     Some(adopted) => self.linked.push((key, adopted)),
                     None => self.batch.put(key, body),
                 }

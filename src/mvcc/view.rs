@@ -15,7 +15,7 @@ use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
 use super::read_budget::in_slices;
 use super::version_reader::{Caching, VERSIONS_PER_LOCK};
-use super::versions::block::Version;
+use super::versions::entry::Entry;
 use super::versions::pair;
 use super::{KeyRange, KeyVisitor, ReadBudget, Revision, Store, Versions};
 use crate::storage::{Error, Result};
@@ -230,20 +230,20 @@ impl View {
     }
 
     /// Whether a version can be read, or watched from the compacted revision on.
-    pub(super) fn is_live(&self, version: &Version) -> bool {
+    pub(super) fn is_live(&self, version: &Entry) -> bool {
         // Everything from the compacted revision on is retained: no lookup needed.
-        version.revision.main >= self.compacted || self.is_oldest_readable(version)
+        version.revision().main >= self.compacted || self.is_oldest_readable(version)
     }
 
     /// Whether `version` is the version that its key had at the compacted revision.
-    fn is_oldest_readable(&self, version: &Version) -> bool {
+    fn is_oldest_readable(&self, version: &Entry) -> bool {
         let inner = self.store.read();
-        let versions = inner.index.get(&version.kv.key);
+        let versions = inner.index.get(version.key());
         versions.is_some_and(|versions| {
             versions.readable_since(self.compacted, |readable| {
                 readable
                     .first()
-                    .is_some_and(|oldest| oldest.revision == version.revision)
+                    .is_some_and(|oldest| oldest.revision == version.revision())
             })
         })
     }

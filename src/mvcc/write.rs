@@ -13,6 +13,8 @@ use super::index::split_key::Key;
 use super::version_reader::Caching;
 use super::versions::block::Version;
 use super::versions::cache::compact_copy;
+use super::versions::checksums::Checksums;
+use super::versions::pair::KeyValueRef;
 use super::{EncodedStamp, Inner, KeyRange, KeyVisitor, Revision, Store, Versions, WriteBudget};
 use crate::storage::{Error, Result};
 
@@ -79,26 +81,24 @@ impl Write<'_> {
         }
         let main = self.main;
         let revision = self.next();
-        // The arguments are slices of a log entry, which may in turn be a slice of a message with many
-        // entries. Without a copy, one byte could keep megabytes in memory.
-        let mut pair = compact_copy(&KeyValue {
+        let given = KeyValue {
             key,
             value,
             lease,
             mod_revision: main,
             ..KeyValue::default()
-        });
+        };
+        // The arguments are slices of a log entry, which may in turn be a slice of a message with many
+        // entries. Without a copy, one byte could keep megabytes in memory.
+        let mut pair = compact_copy(&given);
         let stamp = self.stamp.as_ref().map_or(&[][..], EncodedStamp::as_bytes);
-        let before = self.inner.push(&pair.key, main, |before| {
-            let meta = VersionMeta {
-                revision,
-                create_revision: before.map_or(main, |meta| meta.create_revision),
-                version: before.map_or(1, |meta| meta.version + 1),
-                lease,
-                fingerprint: 0,
-            };
-            (pair.create_revision, pair.version) = (meta.create_revision, meta.version);
-            meta.with_fingerprint(&pair.key, stamp, &pair.value)
+        let mut checksums = Checksums::default();
+        let before = self.inner.push(&given.key, main, |before| {
+            pair.create_revision = before.map_or(main, |meta| meta.create_revision);
+            pair.version = before.map_or(1, |meta| meta.version + 1);
+            let pair = KeyValueRef::of(&pair, stamp);
+            checksums = Checksums::of(revision, &pair);
+            VersionMeta::of(revision, &pair, checksums.fingerprint)
         });
         let version = Version {
             revision,
@@ -106,7 +106,7 @@ impl Write<'_> {
             kv: pair,
             stamp: self.stamp.clone(),
         };
-        self.add(version, before.map_or(0, |meta| meta.lease));
+        self.add(checksums, version, before.map_or(0, |meta| meta.lease));
     }
 
     /// Deletes the existing keys of a range, in order, and returns how many were deleted.
@@ -139,7 +139,7 @@ impl Write<'_> {
                     ..KeyValue::default()
                 },
             };
-            self.add(version, before.lease);
+            self.add(version.checksums(), version, before.lease);
         }
         count
     }
@@ -159,7 +159,7 @@ impl Write<'_> {
     }
 
     /// Adds a version whose metadata is already in the index. `lease` is the key's previous lease.
-    fn add(&mut self, version: Version, lease: i64) {
+    fn add(&mut self, checksums: Checksums, version: Version, lease: i64) {
         let inner = &mut *self.inner;
         if lease != version.kv.lease {
             let key = Key::from(&version.kv.key[..]);
@@ -167,6 +167,7 @@ impl Write<'_> {
         }
         inner.bytes += (version.kv.key.len() + version.kv.value.len()) as u64;
         inner.unsaved_bytes += version.size();
+        inner.unsaved_checksums.push_back(checksums);
         inner.recent.push(version);
     }
 
@@ -321,6 +322,7 @@ impl Inner {
         self.live_keys = self.live_keys + usize::from(before.is_some()) - usize::from(!version.tombstone);
         self.bytes -= (key.len() + value.len()) as u64;
         self.unsaved_bytes -= version.size();
+        self.unsaved_checksums.pop_back();
     }
 }
 

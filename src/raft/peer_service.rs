@@ -332,7 +332,11 @@ impl Peer for PeerService {
         let snapshot = received?;
         let loader = self.replica.snapshot_loader();
         let snapshot = loader
-            .load_ahead(snapshot, self.replica.snapshots().clone())
+            .load_ahead(
+                snapshot,
+                self.replica.snapshots().clone(),
+                self.replica.reader().clone(),
+            )
             .await?;
         let installed = self.raft.install_full_snapshot(vote, snapshot).await;
         let reply = installed.map_err(stopping)?;

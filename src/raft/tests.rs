@@ -252,7 +252,9 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
     let (state, _) = State::open(memory(), Options::default()).unwrap();
     let mut to = StateMachine::new(state, AppliedMeta::default(), context);
     let loader = to.loader();
-    let ahead = loader.load_ahead(sent.clone(), snapshots.clone()).await;
+    let ahead = loader
+        .load_ahead(sent.clone(), snapshots.clone(), to.reader())
+        .await;
     let ahead = ahead.unwrap();
     assert_eq!(engines.load(Ordering::Relaxed), 1);
     assert!(
@@ -270,7 +272,12 @@ async fn preloaded_snapshot_is_installed_without_reloading() {
     assert_eq!(current, Some(new_log_id(1, 1, last)));
 
     // A leader that missed the response resends the snapshot. The first copy stays intact.
-    drop(loader.load_ahead(sent, snapshots.clone()).await.unwrap());
+    drop(
+        loader
+            .load_ahead(sent, snapshots.clone(), to.reader())
+            .await
+            .unwrap(),
+    );
     let found = SnapshotStore::open(fs, &dir).unwrap().current().unwrap();
     assert!(!found.snapshot.value_files().is_empty());
     assert!(found.snapshot.records().unwrap().all(|record| record.is_ok()));

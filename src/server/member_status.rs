@@ -12,6 +12,7 @@ use pontoon_proto::pb::pontoon::peer;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::maintenance::damaged_versions::DamagedVersions;
 use crate::journal::Id;
 use crate::journal::status::member::{DescribedProblem, LinkStatus, MemberStatus, TailEntry};
 use crate::metrics::peer_traffic::PeerTraffic;
@@ -92,6 +93,7 @@ impl ReportStatus for Replica {
             unavailable: health.unavailable.map(String::from),
             leader_priority: self.leader_priority(),
             mismatch: self.mismatch(),
+            damaged: DamagedVersions::for_status(reader).describe(),
             repair: counters.repair.get().cloned(),
             archives: counters.archives.all(),
             resources: self.resources(),

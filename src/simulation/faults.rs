@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pontoon_proto::pb::etcdserverpb::{DefragmentRequest, MoveLeaderRequest};
 use rand::Rng;
+use rand::seq::IteratorRandom;
 
 use super::member::Member;
 use super::operator;
@@ -96,6 +97,16 @@ impl World {
                     self.record(&format!("flipped a bit in {place:?}"));
                 }
             }
+            Fault::DamagedVersions => {
+                let pairs = self.ledger.events().filter_map(|(_, event)| event.kv.clone());
+                let pairs = pairs.choose_multiple(&mut self.rng, self.members.len());
+                for (member, pair) in pairs.iter().enumerate() {
+                    if self.members[member].damage_version(pair, &mut self.rng) > 0 {
+                        self.may_be_damaged[member] = true;
+                        self.record(&format!("damaged revision {} on m{member}", pair.mod_revision));
+                    }
+                }
+            }
             Fault::DamagedData(member) => {
                 let place = self.members[*member].damage_data(&mut self.rng);
                 self.record(&format!("flipped a bit in {place:?}"));
@@ -140,6 +151,7 @@ impl World {
             | Fault::FailedSync(..)
             | Fault::FlippedBit(_)
             | Fault::DamagedLogs
+            | Fault::DamagedVersions
             | Fault::DamagedData(_)
             | Fault::DamagedGarbage(_)
             | Fault::Replace(..)

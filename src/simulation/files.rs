@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use pontoon_proto::pb::mvccpb::KeyValue;
+use prost::Message;
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -34,13 +36,33 @@ impl Member {
 
     /// Flips a random bit of a value file or the snapshot. Returns its location.
     pub fn damage_data(&self, rng: &mut StdRng) -> Option<String> {
-        // A snapshot with a different format version is rejected, not repaired.
-        const FORMAT_FIELD: std::ops::Range<usize> = 8..12;
         let files = self.data_files(&["values", "snapshot"]);
         let (path, length) = files.choose(rng)?;
-        let offset = Some(rng.random_range(0..*length)).filter(|offset| !FORMAT_FIELD.contains(offset))?;
+        let offset = rng.random_range(0..*length);
         self.disk.flip_bit_at(path, offset, rng.random_range(0..8));
         Some(format!("{} at {offset}", path.display()))
+    }
+
+    /// Flips a random bit of the key-value pair of a version, wherever the value files have it. Returns the
+    /// number of places.
+    pub fn damage_version(&self, pair: &KeyValue, rng: &mut StdRng) -> usize {
+        let needle = pair.encode_to_vec();
+        let offset = rng.random_range(0..needle.len());
+        let mut count = 0;
+        for (path, _) in self.data_files(&["values"]) {
+            // A file with two links is damaged once, as the second search finds nothing.
+            let bytes = self
+                .disk
+                .disk()
+                .of(&path)
+                .map(|bytes| bytes.to_vec())
+                .unwrap_or_default();
+            if let Some(at) = bytes.windows(needle.len()).rposition(|window| window == needle) {
+                self.disk.flip_bit_at(&path, at + offset, rng.random_range(0..8));
+                count += 1;
+            }
+        }
+        count
     }
 
     /// Flips a random bit of a segment that the snapshot covers. Returns its location.
@@ -73,8 +95,12 @@ impl Member {
         let damaged = |error: &dyn std::fmt::Display| format!("{name} has not repaired its damage: {error}");
         replica
             .reader()
+            .store()
             .scrub(Default::default(), u64::MAX)
             .map_err(|error| damaged(&error))?;
+        if !replica.is_intact() {
+            return Err(damaged(&"the repair has not finished"));
+        }
         let mut expected = 0;
         if let Some(current) = replica.snapshots().current() {
             let read = current

@@ -139,6 +139,8 @@ pub enum Fault {
     DamagedLogs,
     /// A bit of a value file or the snapshot flips. If live data is affected, the member must repair itself.
     DamagedData(usize),
+    /// A bit flips on every member, each in a different version.
+    DamagedVersions,
     /// Bits flip in value files, but outside the values. This must have no effect.
     DamagedGarbage(usize),
     /// The member loses its disk, and restarts with an empty one.
@@ -180,7 +182,7 @@ impl Fault {
                 [member] => (member, None),
                 _ => return fault,
             },
-            Fault::Transfer | Fault::DamagedLogs => return fault,
+            Fault::Transfer | Fault::DamagedLogs | Fault::DamagedVersions => return fault,
         };
         let shift = members + target - *member;
         *member = target;
@@ -270,7 +272,11 @@ impl Plan {
                 // A second fault of this kind could destroy the last copy of an entry.
                 if matches!(
                     fault,
-                    Fault::LostDisk(_) | Fault::FlippedBit(_) | Fault::DamagedData(_) | Fault::Replace(..)
+                    Fault::LostDisk(_)
+                        | Fault::FlippedBit(_)
+                        | Fault::DamagedData(_)
+                        | Fault::DamagedVersions
+                        | Fault::Replace(..)
                 ) {
                     disks += 1;
                     if disks > 1 {
@@ -358,7 +364,8 @@ fn random_fault(members: usize, rng: &mut StdRng) -> Fault {
         19 => Fault::Defragment(member),
         20 | 21 => Fault::SlowDisk(member, rng.random_range(5..500)),
         22 => Fault::Replace(member, rng.random()),
-        23..=25 => Fault::DamagedData(member),
+        23 | 24 => Fault::DamagedData(member),
+        25 => Fault::DamagedVersions,
         26 => Fault::DamagedGarbage(member),
         27 | 28 => Fault::FallBehind(member, rng.random()),
         _ => Fault::Drift(member, rng.random_range(-50..=50)),

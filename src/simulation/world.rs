@@ -260,7 +260,7 @@ impl World {
                 }
                 let checked = self.ledger.check(self.now, number, replica);
                 // A damaged member cannot be read until it has repaired itself.
-                if !(self.may_be_damaged[number] && replica.reader().damage().is_some()) {
+                if !self.may_be_damaged[number] || replica.is_intact() {
                     checked?;
                 }
             }

@@ -6,7 +6,7 @@
 //! some transactions only on the member that received them, and members then diverge: etcd-io/etcd#18667.)
 //!
 //! There are two kinds of failure. An [`Error`](pontoon_proto::error::Error) is the command's response and
-//! is the same on every member. A [`storage::Error`] is local and stops the member.
+//! is the same on every member. A [`storage::Error`] is local, and never changes the result of a command.
 //!
 //! A [`Reader`] sees changes once they are published, together with the log position that they belong to
 //! (`raft/apply/state_machine.rs`).
@@ -24,6 +24,7 @@
 //! | `history` | stamps, and queries about them |
 //! | `clock` | the revisions at which the leader's clock went backwards |
 //! | `follow` | a cursor over all changes, for the archiver |
+//! | `damage` | rejects requests that need a damaged version |
 //! | `counts` | operation counts for metrics |
 //!
 //! The scripts in `testscripts/` show the semantics of the commands by example.
@@ -36,6 +37,7 @@ mod check;
 mod clock;
 mod cluster;
 mod counts;
+mod damage;
 pub mod feature_level;
 mod follow;
 mod history;
@@ -131,8 +133,12 @@ impl State {
     fn from_store(store: Arc<Store>) -> storage::Result<State> {
         cluster::check_records(&store)?;
         let auth = Arc::new(Auth::load(&store)?);
+        let newest_time_ms = match store.view().time_of(store.published_revision()) {
+            Err(storage::Error::DamagedVersion(_)) => None,
+            time => time?,
+        };
         Ok(State {
-            newest_time_ms: store.view().time_of(store.published_revision())?,
+            newest_time_ms,
             current: Arc::new(ArcSwap::new(store.clone())),
             current_auth: Arc::new(ArcSwap::new(auth.clone())),
             refuses_clients: Arc::default(),
@@ -144,7 +150,7 @@ impl State {
 
     /// Applies one committed command. Its effects are invisible to readers until [`State::publish`].
     ///
-    /// An error means that this member must stop.
+    /// After an error, the command has changed nothing and must not be skipped.
     pub fn apply(&mut self, position: EntryPosition, command: &Command) -> storage::Result<ApplyOutcome> {
         let outcome = self.try_apply(position, command, true, WriteBudget::unlimited())?;
         Ok(outcome.expect("an unlimited budget is never exhausted"))
@@ -191,9 +197,6 @@ impl State {
             write.roll_back();
             return Ok(None);
         }
-        if write.has_changes() {
-            self.newest_time_ms = time_ms;
-        }
         let response = match result {
             Ok(response) => Ok(response),
             Err(ApplyError::Refused(error)) => {
@@ -205,8 +208,14 @@ impl State {
                 );
                 Err(error)
             }
-            Err(ApplyError::Local(error)) => return Err(error),
+            Err(ApplyError::Local(error)) => {
+                write.roll_back();
+                return Err(error);
+            }
         };
+        if write.has_changes() {
+            self.newest_time_ms = time_ms;
+        }
         let change_count = write.change_count();
         let revision = write.finish();
         if let Some(Op::SetFeatureLevel(_) | Op::RequireFeatureLevel(_)) = command.op {

@@ -192,12 +192,14 @@ impl Reader {
         alarm::is_active(&self.current.load(), alarm)
     }
 
-    /// Rejects a command that an active alarm forbids. Called before the command is proposed.
+    /// Rejects a command that an active alarm forbids, or that needs a damaged value. Called before the
+    /// command is proposed.
     pub fn admit(&self, op: &Op) -> Result<(), Error> {
         if alarm::accesses_keys(op) {
             self.check_serving()?;
         }
-        alarm::admit_proposal(&self.current.load(), op)
+        alarm::admit_proposal(&self.current.load(), op)?;
+        self.check_needed_values(op)
     }
 
     /// Returns all members, sorted by id.
@@ -270,14 +272,9 @@ impl Reader {
         self.current.load().has_garbage()
     }
 
-    /// See [`Store::scrub`].
-    pub fn scrub(&self, from: Bytes, budget: u64) -> storage::Result<(u64, Option<Bytes>)> {
-        self.current.load().scrub(from, budget)
-    }
-
-    /// The first corruption that any read of the state has detected.
-    pub fn damage(&self) -> Option<String> {
-        self.current.load().damage()
+    /// The current store, for [repairs](crate::mvcc::repair). An installed snapshot replaces it.
+    pub fn store(&self) -> Arc<Store> {
+        self.current.load_full()
     }
 
     /// Returns the current size of each of the store's caches.

@@ -35,8 +35,8 @@ pub use self::engine::sled::sled_trees;
 pub use self::engine::tree::OpenTree;
 pub use self::engine::value_pointer::ValuePointer;
 
-/// A local failure: a disk error or unusable data. It stops the member and is never returned as the response
-/// to a request.
+/// A local failure: a disk error or unusable data. It never decides the result of a command, and it stops the
+/// member unless the variant's description allows otherwise.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum Error {
     #[error("storage engine: {0}")]
@@ -44,13 +44,38 @@ pub enum Error {
     /// The data read differs from the data written.
     #[error("corrupt state: {0}")]
     Corrupt(String),
+    /// One block of versions is corrupt. The member repairs it while it runs (`mvcc/repair/`).
+    #[error("corrupt state: {}", .0.what)]
+    DamagedBlock(Box<DamagedBlock>),
+    /// The read needs a version that was damaged, and has not been restored from a copy. Only that read fails.
+    #[error("the version at revision {0} is damaged")]
+    DamagedVersion(i64),
     /// The data was written by a newer version.
     #[error("{0}")]
     Newer(String),
-    /// A read exhausted its budget. This is the only error that does not stop the member, and only callers
-    /// that set a read budget receive it.
+    /// A read exhausted its budget. Only callers that set a read budget receive this, and only that read
+    /// fails.
     #[error("a read is over its budget")]
     OverBudget,
+}
+
+impl Error {
+    /// Whether the failure is limited to some versions, and may end when they are repaired.
+    pub fn is_repairable(&self) -> bool {
+        matches!(self, Error::DamagedBlock(_) | Error::DamagedVersion(_))
+    }
+}
+
+/// A block of versions that does not match the checksum in its pointer.
+#[derive(Debug, Clone)]
+pub struct DamagedBlock {
+    pub key: Bytes,
+    /// The file, and what is wrong with it.
+    pub what: String,
+    /// Has the length and the checksum of the original.
+    pub pointer: ValuePointer,
+    /// The bytes that are in the file now, as far as they can be read.
+    pub remains: Bytes,
 }
 
 impl From<std::io::Error> for Error {
@@ -87,7 +112,7 @@ pub trait Engine: Send + Sync {
     fn floor(&self, from: &[u8], key: &[u8]) -> Result<Option<Pair>>;
 
     /// Iterates over the key-value pairs of a range, in order. Values may share a buffer, so copy any value
-    /// that is kept for a long time.
+    /// that is kept for a long time. The iteration can continue after an [`Error::DamagedBlock`].
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_>;
 
     /// Returns the key-value pairs of a range, in order, without copying large values. The files that contain
@@ -124,8 +149,11 @@ pub trait Engine: Send + Sync {
     /// Bytes in files that [`Engine::export_linked`] links instead of copying.
     fn linkable_bytes(&self) -> u64;
 
-    /// The first corruption that any read has detected.
+    /// The first [`Error::Corrupt`] that any read has returned.
     fn damage(&self) -> Option<String>;
+
+    /// The first `limit` keys for which a read has returned [`Error::DamagedBlock`] since their last write.
+    fn damaged_blocks(&self, limit: usize) -> Vec<Bytes>;
 
     /// Removes the engine's files when the last reference to it is dropped.
     fn discard(&self);

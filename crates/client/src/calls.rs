@@ -1,5 +1,6 @@
 //! The unary calls, one method each. See [`super`] for which calls are retried.
 
+use pontoon_proto::SKIP_DAMAGED;
 use pontoon_proto::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon_proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use pontoon_proto::pb::etcdserverpb::kv_client::KvClient;
@@ -207,10 +208,32 @@ impl Client {
 
     /// Streams a backup of the endpoint, without a timeout.
     pub async fn snapshot(&self) -> Result<tonic::Streaming<SnapshotResponse>, ClientError> {
+        Ok(self.request_snapshot(false).await?.into_inner())
+    }
+
+    /// Like [`snapshot`](Self::snapshot), but accepts a backup without the versions that are damaged. Also
+    /// returns a description of those versions, if there are any.
+    pub async fn snapshot_skipping_damaged(
+        &self,
+    ) -> Result<(tonic::Streaming<SnapshotResponse>, Option<String>), ClientError> {
+        let response = self.request_snapshot(true).await?;
+        let skipped = response.metadata().get(SKIP_DAMAGED);
+        let skipped = skipped.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+        Ok((response.into_inner(), skipped))
+    }
+
+    async fn request_snapshot(
+        &self,
+        skips_damaged: bool,
+    ) -> Result<tonic::Response<tonic::Streaming<SnapshotResponse>>, ClientError> {
         let (index, channel) = self.connect().await?;
-        let message = self.request((index, &channel), SnapshotRequest {}).await?;
+        let mut message = self.request((index, &channel), SnapshotRequest {}).await?;
+        if skips_damaged {
+            let value = tonic::metadata::MetadataValue::from_static("true");
+            message.metadata_mut().insert(SKIP_DAMAGED, value);
+        }
         let mut client = MaintenanceClient::new(channel).max_decoding_message_size(usize::MAX);
-        Ok(client.snapshot(message).await?.into_inner())
+        Ok(client.snapshot(message).await?)
     }
 
     /// Waits until the lock is acquired, without a timeout.

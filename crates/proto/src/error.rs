@@ -184,6 +184,9 @@ errors! {
     /// This member has started but has not joined a cluster yet. The request was not executed. The rest of
     /// the message explains what the member is waiting for.
     NotInCluster = Unavailable "pontoon: not in a cluster yet",
+    /// The request needs data that is damaged on this member, which is fetching a copy. The request was not
+    /// executed.
+    Repairing = Unavailable "pontoon: this member is repairing damaged data",
     /// This member is shutting down: try another member.
     Stopped = Unavailable "etcdserver: server stopped",
 
@@ -196,6 +199,11 @@ errors! {
     BadLeaderTransferee = FailedPrecondition "etcdserver: bad leader transferee",
     /// Corruption was detected, so this member does not serve its data.
     Corrupt = DataLoss "etcdserver: corrupt cluster",
+    /// The request needs a version of a key that is damaged on disk, and no reachable member has a copy. The
+    /// request was not executed.
+    VersionDamaged = DataLoss "pontoon: a required version is damaged, and no reachable member has a copy",
+    /// The write was applied, but its response would contain a version of a key that is damaged on disk.
+    ResponseDamaged = DataLoss "pontoon: the write was applied, but a version in its response is damaged",
 }
 
 impl Error {
@@ -213,6 +221,7 @@ impl Error {
                 | Error::TimeoutLeaderFailure
                 | Error::TimeoutConnectionLost
                 | Error::TimeoutWaitAppliedIndex
+                | Error::ResponseDamaged
         )
     }
 }

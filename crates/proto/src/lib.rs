@@ -14,6 +14,10 @@ use bytes::Bytes;
 /// server is compatible with.
 pub const ETCD_VERSION: &str = "3.5.24";
 
+/// Metadata of `Maintenance.Snapshot`. In a request, the value `true` accepts a backup without the versions
+/// that are damaged. In the response, it names those versions.
+pub const SKIP_DAMAGED: &str = "pontoon-skip-damaged";
+
 /// Returns the `range_end` that selects all keys with this prefix. If no key follows them, the result is
 /// `\0`, which means the end of the key space.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {

@@ -221,6 +221,9 @@ async fn read_range(
             Err(ReadError::Refused(Error::ResponseTooLarge)) => {
                 size = size.next().ok_or(Error::ResponseTooLarge)?
             }
+            Err(ReadError::Refused(Error::Repairing | Error::VersionDamaged)) => {
+                return Err(Error::ResponseDamaged.into());
+            }
             // An installed snapshot removed the revision. The writes were applied, so the error must not look
             // like a rejection.
             Err(ReadError::Refused(_)) => return Err(Error::Timeout.into()),

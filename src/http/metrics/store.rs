@@ -100,6 +100,11 @@ fn alarms(page: &mut MetricsText, server: &Server) {
         let is_raised = u8::from(server.reader().has_alarm(alarm));
         page.sample("pontoon_alarm", &[("type", alarm.as_str_name())], is_raised);
     }
+    page.gauge(
+        "pontoon_damaged_versions",
+        "Versions of keys that are damaged on this member, and for which it has found no copy.",
+        server.reader().store().placeholder_count() as u64,
+    );
     let agreement = &server.metrics().agreement;
     page.gauge(
         "pontoon_diverged",

@@ -45,10 +45,12 @@ pub enum Encryption {
 }
 
 impl Socket {
-    /// Moves the socket from the runtime that bound it to the current runtime.
-    pub fn on_current_runtime(self) -> std::io::Result<Socket> {
-        let listener = self.listener.on_current_runtime()?;
-        Ok(Socket { listener, ..self })
+    /// Returns another handle to the socket, on the current runtime.
+    pub fn try_clone(&self) -> std::io::Result<Socket> {
+        Ok(Socket {
+            listener: self.listener.try_clone()?,
+            encryption: self.encryption.clone(),
+        })
     }
 }
 

@@ -2,8 +2,10 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use pontoon_transport::address::Stream;
 use rustix::net::sockopt::set_ipv6_v6only;
@@ -19,8 +21,8 @@ const BACKLOG: u32 = u32::MAX;
 pub enum Listener {
     /// A TCP port.
     Tcp(TcpListener),
-    /// A Unix socket and its file, which is removed with it.
-    Unix(UnixListener, SocketFile),
+    /// A Unix socket and its file, which is removed with its last clone.
+    Unix(UnixListener, Arc<SocketFile>),
 }
 
 /// The file of a Unix socket. It is removed on drop.
@@ -79,7 +81,7 @@ impl Listener {
             std::fs::remove_file(path)?;
         }
         let listener = UnixListener::bind(path)?;
-        Ok(Listener::Unix(listener, SocketFile(path.to_path_buf())))
+        Ok(Listener::Unix(listener, Arc::new(SocketFile(path.to_path_buf()))))
     }
 
     /// Accepts a connection.
@@ -90,12 +92,15 @@ impl Listener {
         }
     }
 
-    /// Moves the listener from the runtime that bound it to the current runtime.
-    pub fn on_current_runtime(self) -> io::Result<Listener> {
+    /// Returns another handle to the socket, on the current runtime.
+    pub fn try_clone(&self) -> io::Result<Listener> {
         Ok(match self {
-            Listener::Tcp(listener) => Listener::Tcp(TcpListener::from_std(listener.into_std()?)?),
+            Listener::Tcp(listener) => Listener::Tcp(TcpListener::from_std(
+                listener.as_fd().try_clone_to_owned()?.into(),
+            )?),
             Listener::Unix(listener, file) => {
-                Listener::Unix(UnixListener::from_std(listener.into_std()?)?, file)
+                let listener = UnixListener::from_std(listener.as_fd().try_clone_to_owned()?.into())?;
+                Listener::Unix(listener, file.clone())
             }
         })
     }
@@ -106,7 +111,7 @@ impl Listener {
             Listener::Tcp(listener) => listener
                 .local_addr()
                 .map_or_else(|error| error.to_string(), |address| address.to_string()),
-            Listener::Unix(_, SocketFile(path)) => path.display().to_string(),
+            Listener::Unix(_, file) => file.0.display().to_string(),
         }
     }
 }

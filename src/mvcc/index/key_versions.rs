@@ -19,6 +19,7 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 
 use crate::mvcc::revision::Revision;
 use crate::mvcc::versions::block::Version;
+use crate::mvcc::versions::pair::KeyValueRef;
 
 /// A version without its value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +37,19 @@ pub struct VersionMeta {
 }
 
 impl VersionMeta {
+    pub fn of(revision: Revision, pair: &KeyValueRef<'_>, fingerprint: u32) -> VersionMeta {
+        if pair.version == 0 {
+            return VersionMeta::tombstone(revision);
+        }
+        VersionMeta {
+            revision,
+            create_revision: pair.create_revision,
+            version: pair.version,
+            lease: pair.lease,
+            fingerprint,
+        }
+    }
+
     pub fn tombstone(revision: Revision) -> VersionMeta {
         VersionMeta {
             revision,
@@ -85,24 +99,11 @@ impl VersionMeta {
 
 impl From<&Version> for VersionMeta {
     fn from(version: &Version) -> VersionMeta {
-        let Version {
-            revision,
-            tombstone,
-            kv,
-            stamp,
-        } = version;
-        if *tombstone {
-            return VersionMeta::tombstone(*revision);
+        if version.tombstone {
+            return VersionMeta::tombstone(version.revision);
         }
-        let meta = VersionMeta {
-            revision: *revision,
-            create_revision: kv.create_revision,
-            version: kv.version,
-            lease: kv.lease,
-            fingerprint: 0,
-        };
-        let stamp = stamp.as_ref().map_or(&[][..], |stamp| stamp.as_bytes());
-        meta.with_fingerprint(&kv.key, stamp, &kv.value)
+        let pair = KeyValueRef::of(&version.kv, &[]);
+        VersionMeta::of(version.revision, &pair, version.checksums().fingerprint)
     }
 }
 
@@ -217,7 +218,8 @@ impl KeyVersions {
         })
     }
 
-    fn with_versions<T>(&self, visit: impl FnOnce(&[VersionMeta]) -> T) -> T {
+    /// Calls `visit` with all versions that have not been collected.
+    pub fn with_versions<T>(&self, visit: impl FnOnce(&[VersionMeta]) -> T) -> T {
         match (&self.0, self.0.single()) {
             (Repr::Many(versions), _) => visit(versions),
             (_, one) => visit(one.as_slice()),

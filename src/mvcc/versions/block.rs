@@ -6,19 +6,31 @@
 //! block is keyed by the revision of its first version.
 //!
 //! ```text
-//! block   = count u32 | offset u32 × count | version × count      (little-endian)
-//! version = main i64 | sub u32 | flags u8 | stamp, if flagged | KeyValue, protobuf, to the next offset
-//! stamp   = length varint | Stamp, protobuf
-//! offset  = distance from the first version
+//! block     = count u32 | offset u32 × count | checksums | version × count      (little-endian)
+//! offset    = distance from the end of the offsets
+//! checksums = fingerprint u32 × count | CRC-32C of (outline u32 | fingerprint u32) × count
+//! version   = main i64 | sub u32 | flags u8 | stamp, if flagged | KeyValue, protobuf, to the next offset
+//! stamp     = length varint | Stamp, protobuf
 //! ```
+//!
+//! The engine verifies each block as a whole. The [`Checksums`] are read only if that fails, to find out which
+//! versions are damaged. Releases up to 0.2.0 do not write them, and skip them because of the offsets.
+//!
+//! A [`Placeholder`] has its fingerprint in place of the stamp, and a zero byte before its `KeyValue`, so that
+//! no release can mistake it for a version.
+
+use std::ops::RangeInclusive;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_proto::pb::mvccpb::KeyValue;
 use prost::Message;
 use prost::encoding::{decode_varint, encode_varint};
 
+use super::checksums::{self, Checksums};
+use super::entry::{Entry, Placeholder};
 use super::pair::{self, KeyValueRef};
 use super::stamp::EncodedStamp;
+use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::revision::Revision;
 use crate::storage::{Error, Result};
 
@@ -29,6 +41,7 @@ const HEADER_LEN: usize = 13;
 const TOMBSTONE_FLAG: u8 = 1;
 /// Since feature level 4.
 const STAMP_FLAG: u8 = 2;
+const PLACEHOLDER_FLAG: u8 = 4;
 
 /// One state of one key.
 #[derive(Debug, Clone, PartialEq)]
@@ -51,38 +64,16 @@ impl Version {
         self.stamp.as_ref().map_or(0, |stamp| stamp.as_bytes().len())
     }
 
-    fn encode(&self, out: &mut BytesMut) {
-        out.put_i64_le(self.revision.main);
-        out.put_u32_le(self.revision.sub);
-        let flags = if self.tombstone { TOMBSTONE_FLAG } else { 0 };
-        match &self.stamp {
-            Some(stamp) => {
-                out.put_u8(flags | STAMP_FLAG);
-                encode_varint(stamp.as_bytes().len() as u64, out);
-                out.put_slice(stamp.as_bytes());
-            }
-            None => out.put_u8(flags),
-        }
-        pair::encode(&self.kv, out);
-    }
-
-    fn decode(bytes: Bytes) -> Result<Version> {
-        let parts = Parts::of(&bytes)?;
-        let kv =
-            KeyValue::decode(bytes.slice_ref(parts.pair)).map_err(|error| corrupt(&error.to_string()))?;
-        Ok(Version {
-            revision: parts.revision,
-            tombstone: parts.tombstone,
-            kv,
-            stamp: parts.stamp.map(EncodedStamp::from_bytes),
-        })
+    pub fn checksums(&self) -> Checksums {
+        let stamp = self.stamp.as_ref().map_or(&[][..], EncodedStamp::as_bytes);
+        Checksums::of(self.revision, &KeyValueRef::of(&self.kv, stamp))
     }
 }
 
 /// An encoded version, split into its parts.
 struct Parts<'a> {
     revision: Revision,
-    tombstone: bool,
+    flags: u8,
     stamp: Option<&'a [u8]>,
     pair: &'a [u8],
 }
@@ -99,19 +90,56 @@ impl<'a> Parts<'a> {
             let length = usize::try_from(length).map_err(|_| truncated())?;
             stamp = Some(rest.split_off(..length).ok_or_else(truncated)?);
         }
+        if flags & PLACEHOLDER_FLAG != 0 {
+            rest = rest.strip_prefix(&[0]).ok_or_else(truncated)?;
+        }
         Ok(Parts {
             revision: Revision { main, sub },
-            tombstone: flags & TOMBSTONE_FLAG != 0,
+            flags,
             stamp,
             pair: rest,
         })
     }
+
+    fn to_ref(&self) -> Result<EntryRef<'a>> {
+        let pair =
+            pair::decode_ref(self.pair).ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
+        let stamp = self.stamp.unwrap_or_default();
+        let pair = KeyValueRef { stamp, ..pair };
+        let is_placeholder = self.flags & PLACEHOLDER_FLAG != 0;
+        let checksums = Checksums::of(self.revision, &pair);
+        let fingerprint = if is_placeholder {
+            u32::from_le_bytes(stamp.try_into().map_err(|_| truncated())?)
+        } else {
+            checksums.fingerprint
+        };
+        Ok(EntryRef {
+            meta: VersionMeta::of(self.revision, &pair, fingerprint),
+            pair,
+            is_placeholder,
+            checksums,
+        })
+    }
 }
 
-/// Encodes versions, which are in revision order, as one block.
-pub fn encode(versions: &[Version]) -> Bytes {
+/// An entry that borrows from its block.
+pub struct EntryRef<'a> {
+    pub meta: VersionMeta,
+    pub pair: KeyValueRef<'a>,
+    pub is_placeholder: bool,
+    /// Computed from the bytes as they are now.
+    pub checksums: Checksums,
+}
+
+/// Encodes entries, which are in revision order, as one block.
+pub fn encode(entries: &[Entry]) -> Bytes {
     let mut builder = BlockBuilder::default();
-    versions.iter().for_each(|version| builder.add(version));
+    for entry in entries {
+        match entry {
+            Entry::Intact(version) => builder.add(version),
+            Entry::Damaged(placeholder) => builder.add_placeholder(placeholder),
+        }
+    }
     builder.take()
 }
 
@@ -119,15 +147,62 @@ pub fn encode(versions: &[Version]) -> Bytes {
 #[derive(Debug, Default)]
 pub struct BlockBuilder {
     offsets: Vec<u32>,
+    checksums: Vec<Checksums>,
+    omits_checksums: bool,
     body: BytesMut,
     first: Option<Revision>,
 }
 
 impl BlockBuilder {
+    /// Builds blocks as releases up to 0.2.0 did.
+    pub fn without_checksums() -> BlockBuilder {
+        BlockBuilder {
+            omits_checksums: true,
+            ..BlockBuilder::default()
+        }
+    }
+
     pub fn add(&mut self, version: &Version) {
-        self.first.get_or_insert(version.revision);
+        self.add_with_checksums(version, version.checksums());
+    }
+
+    pub fn add_with_checksums(&mut self, version: &Version, checksums: Checksums) {
+        debug_assert_eq!(checksums, version.checksums());
+        self.checksums.push(checksums);
+        let flags = if version.tombstone { TOMBSTONE_FLAG } else { 0 };
+        let stamp = version.stamp.as_ref().map(EncodedStamp::as_bytes);
+        self.push(version.revision, flags, stamp, &version.kv);
+    }
+
+    fn add_placeholder(&mut self, Placeholder { key, meta, remains }: &Placeholder) {
+        let kv = KeyValue {
+            value: remains.clone(),
+            ..meta.without_value(key)
+        };
+        let stamp = meta.fingerprint.to_le_bytes();
+        self.checksums
+            .push(Checksums::of(meta.revision, &KeyValueRef::of(&kv, &stamp)));
+        self.push(meta.revision, PLACEHOLDER_FLAG, Some(&stamp), &kv);
+    }
+
+    fn push(&mut self, revision: Revision, flags: u8, stamp: Option<&[u8]>, kv: &KeyValue) {
+        self.first.get_or_insert(revision);
         self.offsets.push(self.body.len() as u32);
-        version.encode(&mut self.body);
+        let out = &mut self.body;
+        out.put_i64_le(revision.main);
+        out.put_u32_le(revision.sub);
+        match stamp {
+            Some(stamp) => {
+                out.put_u8(flags | STAMP_FLAG);
+                encode_varint(stamp.len() as u64, out);
+                out.put_slice(stamp);
+            }
+            None => out.put_u8(flags),
+        }
+        if flags & PLACEHOLDER_FLAG != 0 {
+            out.put_u8(0);
+        }
+        pair::encode(kv, out);
     }
 
     pub fn is_full(&self) -> bool {
@@ -138,13 +213,36 @@ impl BlockBuilder {
         self.first
     }
 
+    /// The length of the block that [`BlockBuilder::take`] would return.
+    pub fn encoded_len(&self) -> usize {
+        4 + 4 * self.offsets.len() + self.checksums_len() + self.body.len()
+    }
+
+    fn checksums_len(&self) -> usize {
+        if self.omits_checksums {
+            0
+        } else {
+            4 * self.offsets.len() + 4
+        }
+    }
+
     /// Returns the finished block and resets the builder.
     pub fn take(&mut self) -> Bytes {
-        let mut out = BytesMut::with_capacity(4 + 4 * self.offsets.len() + self.body.len());
+        let mut out = BytesMut::with_capacity(self.encoded_len());
         out.put_u32_le(self.offsets.len() as u32);
-        self.offsets.iter().for_each(|offset| out.put_u32_le(*offset));
+        let start = self.checksums_len() as u32;
+        self.offsets
+            .iter()
+            .for_each(|offset| out.put_u32_le(start + offset));
+        if !self.omits_checksums {
+            self.checksums
+                .iter()
+                .for_each(|checksums| out.put_u32_le(checksums.fingerprint));
+            out.put_u32_le(checksums::of_block(&self.checksums));
+        }
         out.put_slice(&self.body);
         self.offsets.clear();
+        self.checksums.clear();
         self.body.clear();
         self.first = None;
         out.freeze()
@@ -183,12 +281,32 @@ impl Block {
         }
     }
 
-    pub fn get(&self, at: usize) -> Result<Version> {
-        Version::decode(self.encoded(at)?)
+    pub fn get(&self, at: usize) -> Result<Entry> {
+        let parts = Parts::of(self.slice(at)?)?;
+        if parts.flags & PLACEHOLDER_FLAG != 0 {
+            return Ok(Entry::Damaged(Placeholder::of(&parts.to_ref()?)));
+        }
+        let kv = KeyValue::decode(self.body.slice_ref(parts.pair));
+        Ok(Entry::Intact(Version {
+            revision: parts.revision,
+            tombstone: parts.flags & TOMBSTONE_FLAG != 0,
+            kv: kv.map_err(|error| corrupt(&error.to_string()))?,
+            stamp: parts.stamp.map(EncodedStamp::from_bytes),
+        }))
     }
 
-    fn encoded(&self, at: usize) -> Result<Bytes> {
-        Ok(self.body.slice_ref(self.slice(at)?))
+    /// The revisions of the first and the last entry.
+    pub fn span(&self) -> Result<RangeInclusive<Revision>> {
+        let revision = |at| Parts::of(self.slice(at)?).map(|parts| parts.revision);
+        Ok(revision(0)?..=revision(self.len().saturating_sub(1))?)
+    }
+
+    /// The stored fingerprints, and the checksum after them. In a block without checksums these are other
+    /// bytes, which match nothing.
+    pub fn stored_checksums(&self) -> Option<(Vec<u32>, u32)> {
+        let mut stored = self.body.get(..4 * self.len() + 4)?;
+        let fingerprints = (0..self.len()).map(|_| stored.get_u32_le()).collect();
+        Some((fingerprints, stored.get_u32_le()))
     }
 
     fn slice(&self, at: usize) -> Result<&[u8]> {
@@ -196,19 +314,13 @@ impl Block {
         found.ok_or_else(|| corrupt("a block's offsets are out of order"))
     }
 
-    pub fn versions(&self) -> impl Iterator<Item = Result<Version>> + '_ {
+    pub fn entries(&self) -> impl Iterator<Item = Result<Entry>> + '_ {
         (0..self.len()).map(|at| self.get(at))
     }
 
-    /// All versions in order, borrowed from the block.
-    pub fn refs(&self) -> impl Iterator<Item = Result<(Revision, KeyValueRef<'_>)>> {
-        (0..self.len()).map(|at| {
-            let parts = Parts::of(self.slice(at)?)?;
-            let pair = pair::decode_ref(parts.pair)
-                .ok_or_else(|| corrupt("a version has no valid key-value pair"))?;
-            let stamp = parts.stamp.unwrap_or_default();
-            Ok((parts.revision, KeyValueRef { stamp, ..pair }))
-        })
+    /// All entries in order, borrowed from the block.
+    pub fn refs(&self) -> impl Iterator<Item = Result<EntryRef<'_>>> {
+        (0..self.len()).map(|at| Parts::of(self.slice(at)?)?.to_ref())
     }
 
     pub fn find(&self, revision: Revision) -> Result<Option<Version>> {
@@ -217,7 +329,7 @@ impl Block {
         while low < high {
             let middle = low.midpoint(high);
             match Parts::of(self.slice(middle)?)?.revision.cmp(&revision) {
-                std::cmp::Ordering::Equal => return self.get(middle).map(Some),
+                std::cmp::Ordering::Equal => return self.get(middle)?.into_version().map(Some),
                 std::cmp::Ordering::Less => low = middle + 1,
                 std::cmp::Ordering::Greater => high = middle,
             }
@@ -253,17 +365,22 @@ mod tests {
         }
     }
 
+    fn encode(versions: &[Version]) -> Bytes {
+        super::encode(&versions.iter().cloned().map(Entry::Intact).collect::<Vec<_>>())
+    }
+
     #[test]
     fn versions_are_found_by_revision() {
         let versions: Vec<Version> = (2..40)
             .flat_map(|main| [version(main, 0), version(main, 1)])
             .collect();
         let block = Block::parse(encode(&versions)).unwrap();
-        assert_eq!(block.versions().collect::<Result<Vec<_>>>().unwrap(), versions);
+        let decoded = block.entries().map(|entry| entry?.into_version());
+        assert_eq!(decoded.collect::<Result<Vec<_>>>().unwrap(), versions);
         let refs = block.refs().map(|refs| refs.unwrap());
         let expected = versions.iter().map(|version| (version.revision, &version.kv));
         assert!(
-            refs.map(|(at, pair)| (at, pair.key, pair.value))
+            refs.map(|entry| (entry.meta.revision, entry.pair.key, entry.pair.value))
                 .eq(expected.map(|(at, kv)| (at, &kv.key[..], &kv.value[..])))
         );
         for version in &versions {
@@ -288,7 +405,7 @@ mod tests {
             let Ok(block) = Block::parse(Bytes::copy_from_slice(bytes)) else {
                 return;
             };
-            let _ = block.versions().filter(Result::is_ok).count();
+            let _ = block.entries().filter(Result::is_ok).count();
             let _ = block.refs().filter(Result::is_ok).count();
             let _ = block.find(Revision { main: 3, sub: 1 });
         });

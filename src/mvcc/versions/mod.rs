@@ -3,6 +3,7 @@
 //! | file | content |
 //! |---|---|
 //! | `block` | the version type and the on-disk block format |
+//! | `entry`, `checksums` | placeholders for damaged versions; the checksums that identify the damage |
 //! | `pair` | fast protobuf encoding of a key-value pair |
 //! | `recent_versions` | the newest versions, in memory |
 //! | `cache` | a bounded cache keyed by revision |
@@ -10,7 +11,9 @@
 
 pub mod block;
 pub mod cache;
+pub mod checksums;
 pub mod encoded_range_cache;
+pub mod entry;
 pub mod pair;
 pub mod recent_versions;
 pub mod stamp;

@@ -82,6 +82,19 @@ pub struct KeyValueRef<'a> {
     pub stamp: &'a [u8],
 }
 
+impl<'a> KeyValueRef<'a> {
+    pub fn of(pair: &'a KeyValue, stamp: &'a [u8]) -> Self {
+        KeyValueRef {
+            key: &pair.key,
+            value: &pair.value,
+            create_revision: pair.create_revision,
+            version: pair.version,
+            lease: pair.lease,
+            stamp,
+        }
+    }
+}
+
 /// Decodes the output of [`encode`]. Returns `None` for invalid input.
 pub fn decode_ref(mut bytes: &[u8]) -> Option<KeyValueRef<'_>> {
     let mut found = KeyValueRef::default();

@@ -24,6 +24,7 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -48,8 +49,10 @@ use crate::raft::proposals::forwarded::ForwardedProposals;
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{Entry, LogId, Reply, StoredMembership, Types};
 use crate::state::{
-    EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange, WriteBudget,
+    ApplyOutcome, EntryPosition, LeaseChange, LeaseChanges, OpCounts, SnapshotSource, State, TokenChange,
+    WriteBudget,
 };
+use crate::storage;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 /// Apply waits while more than this many applied bytes have not been written to the engine.
@@ -58,6 +61,11 @@ const MAX_UNPERSISTED_BYTES: usize = 128 << 20;
 /// The work limit for one command under a deadline, in bytes: about a thousand keys, or a millisecond. The
 /// state machine has no clock, so the deadline itself is checked only between commands.
 const ENTRY_BUDGET: usize = 128 << 10;
+
+/// How long a command waits for the repair of a version that only its response needs.
+const RESPONSE_REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a command waits for the repair of a version that decides its result. Then the member restarts.
+const RESULT_REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An instant on the runtime's clock, which a simulation controls.
 pub(super) type Deadline = tokio::time::Instant;
@@ -171,6 +179,8 @@ pub(super) struct Applier {
     new_revisions: NewRevisions,
     /// The last level that was passed to the sink, or 0.
     feature_level: u32,
+    /// When the next command first needed a damaged version.
+    blocked_since: Option<Instant>,
     persist_thread: PersistThread,
     context: StateMachineContext,
 }
@@ -218,6 +228,7 @@ impl Applier {
             members_changed: false,
             new_revisions: NewRevisions::default(),
             feature_level: 0,
+            blocked_since: None,
             persist_thread,
             context,
         }
@@ -233,8 +244,8 @@ impl Applier {
         self.state.snapshot()
     }
 
-    /// Applies a batch and responds to its proposers. With a deadline, entries may remain in `entries`;
-    /// without one, all are applied.
+    /// Applies a batch and responds to its proposers. Entries remain in `entries` if the deadline passes, or
+    /// if the first of them must wait for the repair of a version.
     ///
     /// An error means that this member must stop.
     pub fn apply(
@@ -293,7 +304,7 @@ impl Applier {
         self.persist_thread.wait_below(MAX_UNPERSISTED_BYTES);
     }
 
-    /// Returns whether the entry was applied. It always is, unless `is_limited` is set.
+    /// Returns whether the entry was applied.
     fn apply_entry(
         &mut self,
         entry: &mut CommittedEntry,
@@ -342,7 +353,7 @@ impl Applier {
         Ok(true)
     }
 
-    /// Returns the command's id and its response, or `None` if it exhausted the budget and changed nothing.
+    /// Returns the command's id and its response, or `None` if it changed nothing and must be retried.
     fn apply_command(
         &mut self,
         log_id: LogId,
@@ -356,10 +367,14 @@ impl Applier {
             index: log_id.index,
         };
         let has_responder = is_proposed_here || self.context.forwarded_proposals.is_pending(id);
-        let outcome = self.state.try_apply(position, command, has_responder, budget);
+        let outcome = match self.state.try_apply(position, command, has_responder, budget) {
+            Err(error) if error.is_repairable() => self.apply_despite_damage(position, command),
+            outcome => outcome,
+        };
         let Some(outcome) = outcome.map_err(io::Error::other)? else {
             return Ok(None);
         };
+        self.blocked_since = None;
         self.members_changed |= matches!(
             command.op,
             Some(Op::SetMember(_) | Op::UpdateMember(_) | Op::ClaimMember(_))
@@ -371,6 +386,36 @@ impl Applier {
         }
         self.new_revisions.add(outcome.revision, outcome.change_count);
         Ok(Some((id, outcome.response)))
+    }
+
+    /// Handles a command that has read a damaged version. Returns `None` while it must wait for a repair.
+    fn apply_despite_damage(
+        &mut self,
+        position: EntryPosition,
+        command: &Command,
+    ) -> storage::Result<Option<ApplyOutcome>> {
+        let waited = self.blocked_since.get_or_insert_with(Instant::now).elapsed();
+        let store = self.state.reader().store();
+        if store.is_repairing() && waited < RESPONSE_REPAIR_TIMEOUT {
+            return Ok(None);
+        }
+        match self
+            .state
+            .try_apply(position, command, false, WriteBudget::unlimited())
+        {
+            Ok(outcome) => Ok(outcome.map(|outcome| ApplyOutcome {
+                response: outcome.response.and(Err(Error::ResponseDamaged)),
+                ..outcome
+            })),
+            Err(error) if error.is_repairable() && waited < RESULT_REPAIR_TIMEOUT => Ok(None),
+            Err(error) => {
+                store.require_restart(format!(
+                    "entry {} depends on damaged data: {error}",
+                    position.index
+                ));
+                Err(error)
+            }
+        }
     }
 
     fn apply_membership(&mut self, membership: StoredMembership) -> Response {

@@ -79,7 +79,12 @@ impl Defragmenter {
     /// Copies one slice, if a defragmentation is requested. Returns whether there is more to copy.
     pub(super) fn step(&self, persister: &Persister) -> Result<bool, crate::storage::Error> {
         if persister.is_defragmenting() {
-            if let Some(done) = persister.defragment_step()? {
+            let step = persister.defragment_step();
+            if step.as_ref().is_err_and(|error| error.is_repairable()) {
+                // The copy continues when the block has been rewritten.
+                return Ok(false);
+            }
+            if let Some(done) = step? {
                 tracing::info!(
                     bytes_before = done.before,
                     bytes_after = done.after,

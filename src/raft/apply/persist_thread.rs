@@ -1,8 +1,9 @@
 //! The thread that writes applied state to the engine in the background.
 //!
-//! It alternates between three jobs: committing what was published since the last commit, collecting garbage
-//! after a compaction, and copying a slice of a running defragmentation. Only this thread modifies the
-//! engine, so the jobs need no locks against each other, and none of them blocks reads or apply.
+//! It alternates between four jobs: committing what was published since the last commit, repairing damaged
+//! blocks, collecting garbage after a compaction, and copying a slice of a running defragmentation. Only this
+//! thread modifies the engine, so the jobs need no locks against each other, and none of them blocks reads or
+//! apply.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -108,6 +109,7 @@ async fn run(
         if has_saved {
             metrics.backend_commits.observe(began.elapsed());
         }
+        persister.repair_step()?;
         let can_collect = defragmenter.can_collect_garbage();
         if has_saved && can_collect {
             // Bypass the throttle, so that collection keeps up with steady writes.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
 use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
-use crate::state::{Options, State};
+use crate::state::{Options, Reader, State};
 use crate::tasks::threads;
 
 /// Loads snapshots. See the module documentation.
@@ -56,11 +56,23 @@ impl SnapshotLoader {
         loaded.await.map_err(io::Error::other)?
     }
 
-    /// Loads a received snapshot, and returns the one to install instead.
-    pub async fn load_ahead(&self, received: Snapshot, store: Arc<SnapshotStore>) -> io::Result<Snapshot> {
+    /// Loads a received snapshot, and returns the one to install instead. `replaced` reads the state in use,
+    /// which may have the last copy of a version that the sender has lost.
+    pub async fn load_ahead(
+        &self,
+        received: Snapshot,
+        store: Arc<SnapshotStore>,
+        replaced: Reader,
+    ) -> io::Result<Snapshot> {
         let Snapshot { meta, snapshot } = received;
         let loaded = self.load(snapshot).await?;
         let written = threads::spawn_blocking(move || {
+            let filled = loaded
+                .state()
+                .reader()
+                .store()
+                .fill_placeholders_from(&replaced.store());
+            filled.map_err(io::Error::other)?;
             let linked = store.write_linked(&meta, loaded.state().snapshot())?;
             let snapshot = linked.with_loaded(loaded);
             Ok(Snapshot { meta, snapshot })

@@ -35,7 +35,7 @@ use super::snapshot_loader::SnapshotLoader;
 use crate::journal::Event;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
-use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
+use crate::raft::snapshot::{SnapshotFile, SnapshotStore, is_damage};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::state::{Reader, SnapshotSource, State};
 use crate::tasks::threads::{self, Thread};
@@ -49,8 +49,15 @@ const TURN: Duration = Duration::from_millis(5);
 /// The number of batches that may wait for the apply thread.
 const QUEUE_CAPACITY: usize = 16;
 
-/// A unit of work for the apply thread. An error means that this member must stop.
-type Task = Box<dyn FnOnce(&mut Applier) -> io::Result<()> + Send>;
+/// Delay between attempts to apply an entry that needs a damaged version.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A unit of work for the apply thread.
+enum Task {
+    /// A batch, and when it arrived.
+    Apply(VecDeque<CommittedEntry>, tokio::time::Instant),
+    Query(Box<dyn FnOnce(&mut Applier) + Send>),
+}
 
 /// The replicated state machine.
 pub struct StateMachine {
@@ -126,12 +133,7 @@ impl StateMachine {
         if batch.is_empty() {
             return Ok(());
         }
-        let apply = move |applier: &mut Applier| {
-            applier.apply(arrived_at, &mut batch, None)?;
-            applier.wait_until_persisted();
-            Ok(())
-        };
-        self.queue(Box::new(apply)).await
+        self.queue(Task::Apply(batch, arrived_at)).await
     }
 
     /// Runs `query` on the apply thread after all queued tasks, and returns its result.
@@ -143,9 +145,8 @@ impl StateMachine {
         let task = move |applier: &mut Applier| {
             // The receiver is gone if openraft is stopping.
             let _ = tx.send(query(applier));
-            Ok(())
         };
-        self.queue(Box::new(task)).await?;
+        self.queue(Task::Query(Box::new(task))).await?;
         rx.await.map_err(|_| stopped())
     }
 }
@@ -170,9 +171,17 @@ async fn run(
     failure: &FatalErrorSignal,
 ) {
     while let Some(task) = queue.recv().await {
-        let done = task(&mut lock(applier));
-        if let Err(error) = done {
-            return report(failure, &error);
+        match task {
+            Task::Query(query) => query(&mut lock(applier)),
+            Task::Apply(mut batch, arrived_at) => loop {
+                if let Err(error) = lock(applier).apply(arrived_at, &mut batch, None) {
+                    return report(failure, &error);
+                }
+                if batch.is_empty() {
+                    break lock(applier).wait_until_persisted();
+                }
+                tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
+            },
         }
         unfinished.fetch_sub(1, Ordering::AcqRel);
     }
@@ -237,6 +246,10 @@ impl RaftStateMachine<Types> for StateMachine {
     /// Writing a snapshot to a full disk would stop this member. Unless a peer needs the snapshot it is
     /// skipped, and the log is purged later.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        // The current snapshot and the log may have the only copy of a version that the state has lost.
+        if !force && self.reader.store().is_repairing() {
+            return None;
+        }
         let reader = self.reader.clone();
         let snapshots = self.snapshots.clone();
         let space = threads::spawn_blocking(move || {
@@ -260,6 +273,7 @@ impl RaftStateMachine<Types> for StateMachine {
         let source = self.run_on_apply_thread(|applier| (applier.snapshot(), applier.applied_meta().clone()));
         SnapshotBuilder {
             source: source.await.ok(),
+            reader: self.reader.clone(),
             snapshots: self.snapshots.clone(),
             metrics: self.metrics.clone(),
         }
@@ -301,6 +315,7 @@ impl RaftStateMachine<Types> for StateMachine {
 pub struct SnapshotBuilder {
     /// `None` once it is used, or if the apply thread has stopped.
     source: Option<(SnapshotSource, AppliedMeta)>,
+    reader: Reader,
     snapshots: Arc<SnapshotStore>,
     metrics: Arc<Metrics>,
 }
@@ -319,6 +334,10 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
         let built = threads::spawn_blocking(move || snapshots.build(meta, source))
             .await
             .map_err(io::Error::other)?;
+        if let Some(error) = built.as_ref().err().filter(|error| is_damage(error)) {
+            // For example, a value file is truncated. The error stops Raft, so only a restart can repair that.
+            self.reader.store().require_restart(error.to_string());
+        }
         self.metrics.snapshots_taken.observe(started_at.elapsed());
         if let Ok(built) = &built {
             self.metrics.journal.record(Event::SnapshotTaken {

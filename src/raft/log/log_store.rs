@@ -199,6 +199,13 @@ impl LogStore {
         decode_all(self.wal.read(from, to, READ_BYTES)?)
     }
 
+    /// Applies [`entries_before`](super::damaged::entries_before) to this log.
+    pub fn entries_before(&self, from: u64, before: LogId) -> io::Result<Vec<Bytes>> {
+        super::damaged::entries_before(from, before, |index| {
+            Ok(self.entries(index, index.saturating_add(1))?.pop())
+        })
+    }
+
     /// Visits all entries in order, without holding them in memory.
     pub fn for_each_entry(&self, mut visit: impl FnMut(&Entry)) -> io::Result<()> {
         let mut next = 0;

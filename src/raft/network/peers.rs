@@ -14,6 +14,7 @@ use std::time::Duration;
 use http::HeaderValue;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::peer_client::PeerClient;
+use pontoon_proto::pb::pontoon::peer::repair_client::RepairClient;
 use pontoon_transport::peer_channel::PeerChannel;
 use pontoon_transport::tls::ClientTls;
 use tokio::runtime::Handle;
@@ -50,7 +51,7 @@ pub enum ChannelKind {
     Snapshot,
     /// Client requests that are forwarded to the leader.
     Forward,
-    /// Member statuses, which are large and must not delay writes.
+    /// Member statuses and copies for repairs, which are large and must not delay writes.
     Status,
 }
 
@@ -143,6 +144,11 @@ impl Peers {
     pub fn with_dial_overrides(mut self, dial_overrides: BTreeMap<String, String>) -> Self {
         self.dial_overrides = dial_overrides;
         self
+    }
+
+    /// This member's id, and its cluster's.
+    pub fn identity(&self) -> &Identity {
+        &self.identity
     }
 
     /// Receives every response of a peer.
@@ -298,6 +304,14 @@ impl Peers {
     /// A client for `url`, whichever member is there.
     pub fn client_at(&self, url: &str, kind: ChannelKind) -> Result<PeerClient<MeteredClient>, Status> {
         Ok(self.client_over(self.channel_at(url, kind)?, None))
+    }
+
+    /// A client for the `Repair` service at `url`.
+    pub fn repair_client_at(&self, url: &str) -> Result<RepairClient<MeteredClient>, Status> {
+        let channel = self.channel_at(url, ChannelKind::Status)?;
+        let origin = channel.origin();
+        let service = MeteredClient::new(channel, self.sender.clone(), None);
+        Ok(RepairClient::with_origin(service, origin).max_decoding_message_size(MAX_MESSAGE))
     }
 
     fn client_over(

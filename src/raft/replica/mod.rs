@@ -296,7 +296,11 @@ impl Replica {
             log.clone(),
             state_machine,
         ));
-        let raft = raft.await.map_err(|error| OpenError::Raft(error.to_string()))?;
+        let raft = tokio::select! {
+            raft = raft => raft,
+            never = repair::online::fetch_during_replay(&reader, &peers) => never,
+        };
+        let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         let batcher = ProposalBatcher::start(raft.clone(), &options.consensus);
         let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience());
@@ -340,6 +344,7 @@ impl Replica {
             options.snapshot_count,
             options.purge_limits,
         ));
+        tokio::spawn(replica.clone().repair_online());
         replica.health().handle(Event::Started);
         options.consensus.spawn(supervisor::run(replica.clone()));
         Ok(replica)
@@ -353,6 +358,11 @@ impl Replica {
     /// `--leader-priority`.
     pub fn leader_priority(&self) -> i32 {
         self.inner.leader_priority
+    }
+
+    /// Whether Raft has neither failed nor been shut down.
+    fn is_running(&self) -> bool {
+        self.inner.raft.metrics().borrow_watched().running_state.is_ok()
     }
 
     /// openraft's handle.

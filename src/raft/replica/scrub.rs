@@ -1,8 +1,8 @@
 //! Finds damage in the applied state and the snapshot before a client or a peer needs the damaged bytes.
 //!
 //! Every read verifies checksums, and the engine and the snapshot each record the first damage that any
-//! reader finds. The scrubber therefore only has to read the data, slowly and continuously. The server waits
-//! for [`Replica::damage`] and then starts a [repair](super::repair). The log has [its own
+//! reader finds. The scrubber therefore only has to read the data, slowly and continuously. The
+//! [repair](super::repair) is the same as after any other read. The log has [its own
 //! scrubber](super::log_scrub).
 
 use std::io;
@@ -20,7 +20,7 @@ const SLICE_INTERVAL: Duration = Duration::from_secs(1);
 const SLICES_BETWEEN_PASSES: u32 = 10;
 const DAMAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A problem that only a restart can repair.
+/// A problem that a restart can repair.
 #[derive(Debug, Clone)]
 pub struct Damage {
     /// The file, and what is wrong with it.
@@ -40,24 +40,43 @@ pub enum DamageKind {
 }
 
 impl Replica {
-    /// The damage that a read or a comparison has found, if any.
+    /// The damage that a read or a comparison has found, if it needs a restart.
     pub fn damage(&self) -> Option<Damage> {
-        let snapshot = self.snapshots().current();
         let found = [
             (
                 self.divergence().map(|found| found.what.clone()),
                 DamageKind::Divergence,
             ),
-            (self.reader().damage(), DamageKind::State),
-            (
-                snapshot.and_then(|current| current.snapshot.damage()),
-                DamageKind::Snapshot,
-            ),
+            (self.reader().store().damage(), DamageKind::State),
             (self.inner.wal.damage(), DamageKind::Log),
         ];
         found
             .into_iter()
             .find_map(|(what, kind)| Some(Damage { what: what?, kind }))
+    }
+
+    /// Like [`Replica::damage`], but includes damage that a running member repairs.
+    pub fn any_damage(&self) -> Option<Damage> {
+        let in_state = || {
+            self.reader().store().is_repairing().then(|| Damage {
+                what: "some versions are damaged".to_string(),
+                kind: DamageKind::State,
+            })
+        };
+        let in_snapshot = || {
+            let kind = DamageKind::Snapshot;
+            self.snapshot_damage().map(|what| Damage { what, kind })
+        };
+        self.damage().or_else(in_state).or_else(in_snapshot)
+    }
+
+    /// Whether no damage is known, and no version is lost.
+    pub fn is_intact(&self) -> bool {
+        self.any_damage().is_none() && self.reader().store().placeholder_count() == 0
+    }
+
+    pub(super) fn snapshot_damage(&self) -> Option<String> {
+        self.snapshots().current()?.snapshot.damage()
     }
 
     /// Waits until a read finds damage.
@@ -113,7 +132,7 @@ impl Scrubber {
             return 0;
         }
         let from = std::mem::take(&mut self.next_key);
-        let (bytes, next) = replica.reader().scrub(from, budget).unwrap_or_default();
+        let (bytes, next) = replica.reader().store().scrub(from, budget).unwrap_or_default();
         match next {
             Some(next) => self.next_key = next,
             None => self.state_pause = SLICES_BETWEEN_PASSES,

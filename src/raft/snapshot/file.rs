@@ -13,6 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::format::{Format, FrameEncoder, FrameReader, OpenFiles, encode_head, is_damage, write};
 use super::loaded::LoadedState;
 use super::names::ReservedNames;
+use crate::mvcc::StoredRecord;
 use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
 use crate::raft::{Snapshot, Vote};
 use crate::storage::ValuePointer;
@@ -137,6 +138,14 @@ impl SnapshotFile {
         Ok(std::iter::from_fn(move || {
             let next = frames.next_placed_record();
             next.inspect_err(|error| damage.note(error)).transpose()
+        }))
+    }
+
+    /// Like `placed_records`, but continues after a damaged linked block.
+    pub fn stored_records(&self) -> io::Result<impl Iterator<Item = io::Result<StoredRecord>> + use<>> {
+        let mut frames = self.frames()?;
+        Ok(std::iter::from_fn(move || {
+            frames.next_stored_record().transpose()
         }))
     }
 
@@ -315,7 +324,7 @@ mod tests {
             let file = damaged.names[&path];
             damaged.files.insert(file, Arc::new(bytes));
             let fs: Arc<dyn Fs> = Arc::new(SimFs::with(damaged));
-            verify(&fs, &path).is_err()
+            verify(&fs, &path).is_err_and(|error| is_damage(&error))
         };
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();

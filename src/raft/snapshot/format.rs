@@ -22,6 +22,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::names::value_file_name;
+use crate::mvcc::StoredRecord;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
 use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
@@ -309,6 +310,17 @@ impl OpenFiles {
     }
 }
 
+/// The format number seeds the first checksum, which distinguishes a damaged number from a newer format.
+fn has_head_of_known_format(file: &dyn File) -> bool {
+    let Ok(mut header) = file.read_at(PREAMBLE_LEN, FRAME_HEADER_LEN) else {
+        return false;
+    };
+    let length = header.get_u32_le().min(MAX_FRAME);
+    let crc = header.get_u32_le();
+    let head = file.read_at(PREAMBLE_LEN + FRAME_HEADER_LEN as u64, length as usize);
+    head.is_ok_and(|head| (OLDEST_FORMAT..=FORMAT).any(|format| crc32c::crc32c_append(format, &head) == crc))
+}
+
 impl FrameReader {
     /// Opens the file and reads the head.
     pub fn open(fs: Arc<dyn Fs>, path: &Path) -> io::Result<Self> {
@@ -338,6 +350,9 @@ impl FrameReader {
         }
         let format = preamble.get_u32_le();
         if !(OLDEST_FORMAT..=FORMAT).contains(&format) {
+            if has_head_of_known_format(&*file) {
+                return Err(corrupt("the format number is wrong"));
+            }
             let text = format!(
                 "the snapshot has format {format}, but this version of pontoon supports up to {FORMAT}"
             );
@@ -368,11 +383,30 @@ impl FrameReader {
     /// Returns the next record, with the location of its value if it is linked. Returns `None` after the end
     /// frame.
     pub fn next_placed_record(&mut self) -> io::Result<Option<(Bytes, Option<ValuePointer>)>> {
+        Ok(match self.next_frame()? {
+            None => None,
+            Some(Frame::Inline(record)) => Some((record, None)),
+            Some(Frame::Linked(kind, pointer)) => Some((self.read_linked(kind, &pointer)?, Some(pointer))),
+        })
+    }
+
+    /// Like `next_placed_record`, but a damaged linked block is not an error.
+    pub fn next_stored_record(&mut self) -> io::Result<Option<StoredRecord>> {
         let (kind, pointer) = match self.next_frame()? {
             None => return Ok(None),
-            Some(Frame::Inline(record)) => return Ok(Some((record, None))),
+            Some(Frame::Inline(record)) => return Ok(Some(StoredRecord::Intact(record, None))),
             Some(Frame::Linked(kind, pointer)) => (kind, pointer),
         };
+        match self.read_linked(kind, &pointer) {
+            Err(error) if is_damage(&error) => {
+                let remains = pointer.read_remains(&*self.value_file(pointer.file())?.file);
+                Ok(Some(StoredRecord::DamagedBlock(remains, pointer)))
+            }
+            record => Ok(Some(StoredRecord::Intact(record?, Some(pointer)))),
+        }
+    }
+
+    fn read_linked(&mut self, kind: u8, pointer: &ValuePointer) -> io::Result<Bytes> {
         let linked = self.value_file(pointer.file())?;
         let value = pointer
             .read(&*linked.file)
@@ -380,7 +414,7 @@ impl FrameReader {
         let mut record = BytesMut::with_capacity(1 + value.len());
         record.put_u8(kind);
         record.put_slice(&value);
-        Ok(Some((record.freeze(), Some(pointer))))
+        Ok(record.freeze())
     }
 
     /// None after the end frame.

@@ -46,6 +46,8 @@ pub struct DamagedSnapshot {
     pub index: u64,
     /// The members at that entry, if its head is readable.
     pub membership: Option<StoredMembership>,
+    /// The snapshot, if at most the values that it links are damaged.
+    pub file: Option<SnapshotFile>,
 }
 
 impl SnapshotStore {
@@ -103,7 +105,12 @@ impl SnapshotStore {
                 reserved.insert(prefix.to_string());
                 let head = FrameReader::open(fs.clone(), &path).ok();
                 let membership = head.map(|frames| frames.meta.last_membership);
-                damaged = Some(DamagedSnapshot { index, membership });
+                let file = verify(&fs, &path).ok().map(|verified| verified.snapshot);
+                damaged = Some(DamagedSnapshot {
+                    index,
+                    membership,
+                    file,
+                });
             }
         }
         Ok((store, damaged))
@@ -171,6 +178,16 @@ impl SnapshotStore {
         }
         let written = self.write_linked(&meta, source)?;
         self.make_current(written, &meta)
+    }
+
+    /// Writes the current snapshot again, from a state at the same entry. Does nothing if it has been replaced.
+    pub fn rewrite(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<()> {
+        let written = self.write_linked(meta, source)?;
+        let _one_at_a_time = self.adopt_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.last_log_id() == meta.last_log_id {
+            self.replace_current(written, meta)?;
+        }
+        Ok(())
     }
 
     /// Writes a snapshot. When this returns it is durable, but not current.
@@ -413,6 +430,11 @@ impl SnapshotStore {
         if let Some(current) = self.current().filter(|_| self.is_current(meta)) {
             return Ok(current);
         }
+        self.replace_current(file, meta)
+    }
+
+    /// The caller holds `adopt_lock`.
+    fn replace_current(&self, file: SnapshotFile, meta: &SnapshotMeta) -> io::Result<Snapshot> {
         let target = self.dir.join(file_name(meta));
         self.fs.rename(&file.path, &target)?;
         self.fs.sync_dir(&self.dir)?;
@@ -425,10 +447,16 @@ impl SnapshotStore {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .replace(snapshot.clone());
-        if let Some(old) = old.filter(|old| old.snapshot.path != snapshot.snapshot.path) {
+        if let Some(old) = old {
             // If it is being sent, its open files stay readable.
-            let mut paths = std::iter::once(&old.snapshot.path).chain(old.snapshot.value_files.values());
-            paths.try_for_each(|path| self.fs.remove(path))?;
+            let paths = std::iter::once(&old.snapshot.path).chain(old.snapshot.value_files.values());
+            for path in paths.filter(|path| **path != snapshot.snapshot.path) {
+                match self.fs.remove(path) {
+                    // It may be replaced because that file is missing.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    removed => removed?,
+                }
+            }
         }
         Ok(snapshot)
     }

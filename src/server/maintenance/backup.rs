@@ -17,11 +17,13 @@ use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
+use super::damaged_versions::DamagedVersions;
 use crate::backup::{self, Origin};
 use crate::raft::identity::random_id;
 use crate::raft::replica::Replica;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
+use crate::storage;
 use crate::tasks::threads;
 
 /// The maximum number of concurrent backups, each of which takes as much disk space as the store. Further
@@ -67,8 +69,11 @@ impl Backups {
         })
     }
 
-    /// Writes a backup of this member's current applied state.
-    pub async fn take(&self) -> Result<SpooledBackup, BackupError> {
+    /// Writes a backup of this member's current applied state. A damaged version fails it, unless
+    /// `skips_damaged` is set.
+    pub async fn take(&self, skips_damaged: bool) -> Result<SpooledBackup, BackupError> {
+        // A version must not be skipped while a copy may still arrive.
+        let skips_damaged = skips_damaged && !self.replica.reader().store().is_repairing();
         self.replica.reader().check_serving()?;
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
@@ -99,13 +104,27 @@ impl Backups {
         let written = threads::spawn_blocking(move || {
             let file = create_unlinked_file(&dir)?;
             let out = BufWriter::with_capacity(WRITE_BYTES, &file);
-            let size = backup::save(out, &source, &origin)?;
-            Ok::<_, io::Error>((file, size, slot))
+            let mut skipped = DamagedVersions::default();
+            let size = if skips_damaged {
+                backup::save_skipping_damaged(out, &source, &origin, |version| skipped.add(version))?
+            } else {
+                backup::save(out, &source, &origin)?
+            };
+            Ok::<_, io::Error>((file, size, skipped, slot))
         });
-        let (file, size, slot) = written.await.map_err(|_| Error::Stopped)??;
+        let written = written.await.map_err(|_| Error::Stopped)?;
+        let (file, size, skipped, slot) = written.map_err(|error| {
+            let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+            if cause.is_some_and(storage::Error::is_repairable) {
+                BackupError::Refused(self.replica.reader().damage_error())
+            } else {
+                BackupError::Disk(error)
+            }
+        })?;
         self.replica.metrics().backups.observe(started.elapsed());
         tracing::info!(revision, bytes = size, took = ?started.elapsed(), "wrote a backup; sending it");
         Ok(SpooledBackup {
+            skipped,
             revision,
             size,
             file: Arc::new(file),
@@ -131,6 +150,8 @@ fn create_unlinked_file(dir: &Path) -> io::Result<File> {
 
 /// A backup that is ready to be sent.
 pub struct SpooledBackup {
+    /// The versions that it lacks.
+    pub skipped: DamagedVersions,
     revision: i64,
     size: u64,
     file: Arc<File>,

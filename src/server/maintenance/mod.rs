@@ -4,4 +4,5 @@
 pub mod backup;
 pub mod compactor;
 pub mod corruption;
+pub mod damaged_versions;
 pub mod feature_level;

@@ -5,6 +5,8 @@
 //! fast enough to run under the hub's lock. `encode` may read previous key-value pairs from disk, and needs
 //! no watcher data.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
@@ -105,6 +107,8 @@ pub struct FanOut<'a> {
     /// Selected, but not encoded yet.
     matches: Vec<Match>,
     deliveries: Vec<Delivery>,
+    /// The watchers that need a damaged version. Their batches are incomplete, and must not be sent.
+    pub blocked: BTreeSet<u64>,
 }
 
 impl<'a> FanOut<'a> {
@@ -114,6 +118,7 @@ impl<'a> FanOut<'a> {
             selected: 0,
             matches: Vec::new(),
             deliveries: Vec::new(),
+            blocked: BTreeSet::new(),
         }
     }
 
@@ -148,6 +153,21 @@ impl<'a> FanOut<'a> {
         }
     }
 
+    /// Blocks the watchers of an event whose version is damaged.
+    pub fn block_watchers_of<'f>(
+        &mut self,
+        event: &Event,
+        index: &WatcherIntervalTree,
+        filter: &dyn Fn(u64) -> Option<&'f WatchFilter>,
+    ) {
+        let Some(kv) = &event.kv else { return };
+        index.watchers_of(&kv.key, &mut |watcher| {
+            if filter(watcher).is_some_and(|filter| filter.wants(event, kv.mod_revision)) {
+                self.blocked.insert(watcher);
+            }
+        });
+    }
+
     /// Encodes the selected events. `previous` reads the key-value pair that an event replaced.
     pub fn encode(
         &mut self,
@@ -160,7 +180,13 @@ impl<'a> FanOut<'a> {
             let encoded = EncodedEvent::new(event);
             for found in matches {
                 let event = if found.prev_kv {
-                    encoded.with_previous(|| previous(kv))?
+                    match encoded.with_previous(|| previous(kv)) {
+                        Err(error) if error.is_repairable() => {
+                            self.blocked.insert(found.watcher);
+                            continue;
+                        }
+                        event => event?,
+                    }
                 } else {
                     encoded.plain()
                 };

@@ -168,13 +168,17 @@ async fn deliver_live(hub: Arc<Hub>, feed: ChangeFeed, tick: Duration) -> storag
     }
 }
 
+/// Delay between reads while a watcher waits for the repair of a version.
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Delivers historical events to unsynced watchers.
 async fn deliver_past(hub: Arc<Hub>) -> storage::Result<()> {
     loop {
-        if hub.catch_up(Instant::now())? {
-            tokio::task::yield_now().await
-        } else {
-            hub.catch_up_signal.notified().await
+        match hub.catch_up(Instant::now()) {
+            Ok(true) => tokio::task::yield_now().await,
+            Ok(false) => hub.catch_up_signal.notified().await,
+            Err(error) if error.is_repairable() => tokio::time::sleep(REPAIR_POLL_INTERVAL).await,
+            Err(error) => return Err(error),
         }
     }
 }

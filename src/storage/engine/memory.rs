@@ -130,5 +130,9 @@ impl Engine for MemoryEngine {
         None
     }
 
+    fn damaged_blocks(&self, _limit: usize) -> Vec<Bytes> {
+        Vec::new()
+    }
+
     fn discard(&self) {}
 }

@@ -58,6 +58,13 @@ impl ValuePointer {
         self.verify(file.read_at(self.start(), self.length as usize)?)
     }
 
+    /// Reads what is left of a damaged value. It is empty if the file cannot be read.
+    pub fn read_remains(&self, file: &dyn File) -> Bytes {
+        let end = file.length().unwrap_or(0).min(self.end());
+        let length = end.saturating_sub(self.start()) as usize;
+        file.read_at(self.start(), length).unwrap_or_default()
+    }
+
     /// Verifies a value against the pointer's checksum.
     pub(crate) fn verify(&self, value: Bytes) -> io::Result<Bytes> {
         if crc32c::crc32c(&value) != self.crc {

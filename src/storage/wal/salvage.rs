@@ -66,6 +66,8 @@ pub struct Replacement {
     /// The index and log id of the snapshot's last entry.
     pub purged: Option<(u64, Bytes)>,
     pub vote: Option<Bytes>,
+    /// Copies of lost entries, by index. They lead up to `entries`.
+    pub copies: BTreeMap<u64, Bytes>,
     /// The entries that follow the snapshot. Those that it covers are skipped.
     pub entries: Option<Part>,
     /// Whether the old segments are kept, as `*.damaged`.
@@ -167,7 +169,13 @@ impl Salvage {
     }
 
     fn write_segment(&mut self, path: &Path, new: &Replacement) -> io::Result<()> {
-        let entry_bytes = new.entries.map_or(0, |part| self.part(part).index.entry_bytes());
+        let from = new.purged.as_ref().map_or(0, |(upto, _)| upto + 1);
+        let copies = new
+            .copies
+            .range(from..)
+            .map(|(index, entry)| Record::Entry(*index, entry.clone()));
+        let entry_bytes = new.entries.map_or(0, |part| self.part(part).index.entry_bytes())
+            + copies.clone().map(|record| record.len() as u64).sum::<u64>();
         let header = SegmentHeader {
             log: self.options.log_id,
             number: self.next_segment,
@@ -186,7 +194,9 @@ impl Salvage {
         // Shows where the log ends if this segment has no entries and is read after the old ones.
         writer.put(&Record::Truncate(last_purged))?;
         if let Some(part) = new.entries {
-            let from = last_purged.map_or(0, |upto| upto + 1);
+            for record in copies {
+                writer.put(&record)?;
+            }
             let put = |index, entry| writer.put(&Record::Entry(index, entry));
             self.part_mut(part).for_each(from, put)?;
         }
@@ -203,6 +213,20 @@ impl Entries {
 
     pub fn prefix_at(&self, index: u64) -> Option<EntryPrefix> {
         self.index.prefix_at(index)
+    }
+
+    pub fn get(&mut self, index: u64) -> io::Result<Option<Bytes>> {
+        if !self.range().contains(&index) {
+            return Ok(None);
+        }
+        let read = PendingRead::new(
+            &mut self.index,
+            self.dir.clone(),
+            Arc::default(),
+            index..index + 1,
+            READ_BYTES,
+        );
+        Ok(read.finish()?.pop().map(|(_, entry)| entry))
     }
 
     /// Visits the entries from index `from` on, without holding them in memory.

@@ -21,6 +21,10 @@ async fn start(size: usize) -> Cluster {
             .put(&format!("k{number}"), &value(number))
             .await
             .unwrap();
+        // A lagging member would write several entries at once, and lose them together.
+        for member in 0..size {
+            cluster.await_serving(member).await;
+        }
     }
     assert_has_all_keys(&cluster, 0..size).await;
     cluster
@@ -107,6 +111,22 @@ async fn stopped_members_with_different_damaged_entries_all_start() {
     cluster
         .await_logged(0, "repaired damaged data from its own applied state")
         .await;
+}
+
+/// As after a power cut, no applied state can stand in for the entries.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_that_all_need_different_entries_repair_each_other() {
+    let mut cluster = start(3).await;
+    for member in 0..3 {
+        cluster.kill(member);
+        damage_entry(&cluster, member, 3 * member);
+        remove_state(&cluster, member);
+    }
+    (0..3).for_each(|member| cluster.spawn(member));
+    assert_has_all_keys(&cluster, 0..3).await;
+    for member in 0..3 {
+        cluster.await_logged(member, "repaired damaged data from n").await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

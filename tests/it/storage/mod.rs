@@ -10,3 +10,4 @@ mod rebuild;
 mod repair;
 mod rollback;
 mod space;
+mod version_damage;

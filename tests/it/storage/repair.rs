@@ -16,7 +16,7 @@ fn value() -> String {
     format!("{NEEDLE}{}", "v".repeat(2000))
 }
 
-fn value_files(cluster: &Cluster, member: usize, dir: &str) -> Vec<PathBuf> {
+pub(super) fn value_files(cluster: &Cluster, member: usize, dir: &str) -> Vec<PathBuf> {
     let own = cluster.members[member].data_dir().join("member/pontoon");
     files_below(&own.join(dir), "values")
 }
@@ -28,9 +28,8 @@ fn snapshot_file(cluster: &Cluster, member: usize) -> PathBuf {
     files_below(&dir, "snapshot").pop().unwrap()
 }
 
-/// Starts a cluster in which every member's snapshot links to the value of the key `precious`, and no log is
-/// complete.
-async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
+/// Starts a cluster in which no member can rebuild its state from its log alone.
+pub(super) async fn start_with_purged_logs(size: usize, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::start_with(size, &[&FLAGS, flags].concat()).await;
     cluster.client(0).put("first", "purged value").await.unwrap();
     cluster.client(0).put("second", "v").await.unwrap();
@@ -42,27 +41,48 @@ async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
         flip_bit_of(&segments, b"purged value").unwrap();
         cluster.restart(member).await;
     }
-    with_snapshot(cluster).await
+    cluster
 }
 
-async fn with_snapshot(cluster: Cluster) -> Cluster {
+/// Starts a cluster in which only the state and the snapshot of each member have the value of `precious`.
+async fn start_with_snapshot(size: usize, flags: &[&str]) -> Cluster {
+    with_snapshot(start_with_purged_logs(size, flags).await).await
+}
+
+async fn with_snapshot(mut cluster: Cluster) -> Cluster {
     cluster.client(0).put("precious", &value()).await.unwrap();
+    leave_only_on_disk(&mut cluster, NEEDLE).await;
+    cluster
+}
+
+/// Waits until every snapshot links the value that contains `needle`, and no member has it in memory.
+pub(super) async fn leave_only_on_disk(cluster: &mut Cluster, needle: &str) {
+    for member in 0..cluster.members.len() {
+        cluster.await_serving(member).await;
+        assert!(cluster.terminate(member).await.success());
+        cluster.restart(member).await;
+    }
+    let cluster = &*cluster;
+    let applied = cluster.status(cluster.leader().await).await.unwrap().raft_index;
     for member in 0..cluster.members.len() {
         wait_for(PATIENCE, "a snapshot that links the value", || async {
             cluster.client(0).put("filler", "v").await.unwrap();
             let holds_value = |path: PathBuf| {
                 let bytes = std::fs::read(path).unwrap_or_default();
-                String::from_utf8_lossy(&bytes).contains(NEEDLE)
+                String::from_utf8_lossy(&bytes).contains(needle)
             };
-            let is_linked = value_files(&cluster, member, "snapshots")
+            let is_linked = value_files(cluster, member, "snapshots")
                 .into_iter()
                 .any(holds_value);
             let is_writing = !files_below(&cluster.members[member].data_dir(), "new").is_empty();
-            (is_linked && !is_writing).then_some(())
+            // An earlier snapshot may link the file, but not the value.
+            let snapshots = files_below(&cluster.members[member].own_path("snapshots"), "snapshot");
+            let (_, index) = snapshots.first()?.file_stem()?.to_str()?.split_once('-')?;
+            let is_new = u64::from_str_radix(index, 16).unwrap() > applied;
+            (is_linked && is_new && !is_writing).then_some(())
         })
         .await;
     }
-    cluster
 }
 
 /// Damages the value in the file that the state and the snapshot share.
@@ -96,7 +116,7 @@ pub(super) async fn await_output(cluster: &Cluster, member: usize, subcommand: &
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
-    let mut cluster = start_with_snapshot(3, &[]).await;
+    let cluster = start_with_snapshot(3, &[]).await;
     let damaged = cluster.follower().await;
     let id = member_id(&cluster, damaged).await;
     damage_value(&cluster, damaged);
@@ -106,11 +126,7 @@ async fn scrubber_finds_damage_and_member_repairs_itself_from_a_peer() {
         .await;
     assert_serves_value(&cluster, damaged).await;
     assert_eq!(member_id(&cluster, damaged).await, id);
-    assert_eq!(
-        cluster.has_ended(damaged),
-        None,
-        "the repair must not need a restart"
-    );
+    assert!(!cluster.members[damaged].log().contains("restarting"));
     let other = (damaged + 1) % 3;
     await_output(&cluster, other, "events", "repaired damaged data from n").await;
     let finding = format!(
@@ -180,12 +196,11 @@ async fn damaged_snapshot_is_rewritten_from_the_applied_state() {
 
 #[tokio::test]
 async fn damage_after_the_snapshot_is_repaired_from_the_log() {
-    let cluster = Cluster::start(1).await;
+    let mut cluster = Cluster::start(1).await;
     cluster.client(0).put("precious", &value()).await.unwrap();
-    wait_for(PATIENCE, "the value to be persisted", || async {
-        flip_bit_of(&value_files(&cluster, 0, "state"), NEEDLE.as_bytes())
-    })
-    .await;
+    assert!(cluster.terminate(0).await.success());
+    cluster.restart(0).await;
+    damage_value(&cluster, 0);
     cluster
         .await_logged(0, "repaired damaged data from its own snapshot and log")
         .await;
@@ -203,9 +218,11 @@ async fn complete_log_replaces_a_damaged_snapshot() {
 }
 
 #[tokio::test]
-async fn member_without_a_healthy_copy_stops_and_keeps_its_files() {
+async fn member_that_has_lost_a_key_does_not_start_and_keeps_its_files() {
     let mut cluster = start_with_snapshot(1, &[]).await;
-    let damaged = damage_value(&cluster, 0);
+    assert!(cluster.terminate(0).await.success());
+    let damaged = flip_bit_of(&value_files(&cluster, 0, "snapshots"), b"precious").unwrap();
+    cluster.spawn(0);
     assert!(!cluster.ends(0).await.success());
 
     let log = cluster.members[0].log();

@@ -60,6 +60,9 @@ pub struct MemberStatus {
     /// An unresolved difference between this member's data and that of others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mismatch: Option<String>,
+    /// The versions that are damaged and have not been restored from a copy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damaged: Option<String>,
     /// The first damage that was repaired in this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repair: Option<String>,

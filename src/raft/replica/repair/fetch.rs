@@ -1,6 +1,5 @@
 //! Fetches a snapshot from another member for a repair, and serves such requests.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,14 +11,10 @@ use tonic::Status;
 
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::replica::divergence::BUILD;
-use crate::raft::replica::{Divergence, Options, Replica};
+use crate::raft::replica::{Divergence, Replica};
 use crate::raft::snapshot::SnapshotStore;
 use crate::raft::{LogId, Snapshot};
 
-/// How long a member keeps requesting a healthy copy, in addition to a few election timeouts. The other
-/// members may be starting too.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member waits to build a snapshot that another member has requested.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,70 +47,65 @@ impl Need {
 }
 
 pub(super) struct Fetcher<'a> {
-    options: &'a Options,
-    peers: Peers,
+    peers: &'a Peers,
     snapshots: Arc<SnapshotStore>,
     divergence: Option<&'a Divergence>,
+    /// The lowest last index that a confirmed leader has reported. A later one may never be applied in time.
+    leader_end: Option<u64>,
 }
 
 impl<'a> Fetcher<'a> {
     pub(super) fn new(
-        options: &'a Options,
+        peers: &'a Peers,
         snapshots: Arc<SnapshotStore>,
         divergence: Option<&'a Divergence>,
     ) -> Self {
         Fetcher {
-            options,
-            peers: options.peers(),
+            peers,
             snapshots,
             divergence,
+            leader_end: None,
         }
     }
 
     /// Fetches a snapshot from the first member that has one, and returns it with that member's name. The error
     /// explains why none could provide it.
     pub(super) async fn fetch(
-        &self,
-        urls: &BTreeSet<String>,
+        &mut self,
+        urls: &[&String],
         mut need: Need,
     ) -> Result<(String, Snapshot), String> {
         if urls.is_empty() {
             return Err("the cluster has no other member".to_string());
         }
-        let deadline = Instant::now() + FETCH_TIMEOUT + 5 * self.options.timing.patience();
-        loop {
-            let mut problems = Vec::new();
-            let members = join_all(urls.iter().map(|url| self.identify(url))).await;
-            if need.lost_before != Some(0) {
-                let responding = urls.iter().zip(&members);
-                let responding = responding.filter_map(|(url, member)| Some((url, member.as_ref().ok()?)));
-                let last = join_all(responding.map(|(url, member)| self.last_index_of_leader(url, member)));
-                last.await
-                    .into_iter()
-                    .flatten()
-                    .for_each(|last| need.limit_to(last));
-            }
-            for (url, member) in urls.iter().zip(members) {
-                let fetched = async {
-                    let member = member?;
-                    let snapshot = self.fetch_from(url, member.member_id, need).await?;
-                    Ok::<_, Status>((member.name, snapshot))
-                };
-                match fetched.await {
-                    Ok(fetched) => return Ok(fetched),
-                    Err(status) => problems.push(format!("{url}: {}", root_cause(&status))),
-                }
-            }
-            if Instant::now() >= deadline {
-                return Err(problems.join("; "));
-            }
-            sleep(RETRY_INTERVAL).await;
+        let members = join_all(urls.iter().map(|url| self.identify(url))).await;
+        if need.lost_before != Some(0) {
+            let responding = urls.iter().zip(&members);
+            let responding = responding.filter_map(|(url, member)| Some((url, member.as_ref().ok()?)));
+            let ends = join_all(responding.map(|(url, member)| self.last_index_of_leader(url, member))).await;
+            self.leader_end = ends.into_iter().flatten().chain(self.leader_end).min();
         }
+        if let Some(last) = self.leader_end {
+            need.limit_to(last);
+        }
+        let mut problems = Vec::new();
+        for (url, member) in urls.iter().zip(members) {
+            let fetched = async {
+                let member = member?;
+                let snapshot = self.fetch_from(url, member.member_id, need).await?;
+                Ok::<_, Status>((member.name, snapshot))
+            };
+            match fetched.await {
+                Ok(fetched) => return Ok(fetched),
+                Err(status) => problems.push(format!("{url}: {}", root_cause(&status))),
+            }
+        }
+        Err(problems.join("; "))
     }
 
     async fn identify(&self, url: &str) -> Result<peer::IdentifyReply, Status> {
         let request = peer::IdentifyRequest {
-            cluster_id: self.options.identity.cluster_id(),
+            cluster_id: self.peers.identity().cluster_id(),
             ..Default::default()
         };
         let mut client = self.peers.client_at(url, ChannelKind::Control)?;
@@ -195,7 +185,7 @@ impl Replica {
         let deadline = Instant::now() + BUILD_TIMEOUT;
         while Instant::now() < deadline {
             self.peers().check_may_send_snapshots()?;
-            if self.damage().is_some() {
+            if !self.is_intact() {
                 return Err(Status::data_loss("its copy is damaged too"));
             }
             let covers = |current: &Snapshot| {

@@ -3,9 +3,10 @@
 use std::io;
 
 use crate::raft::SnapshotMeta;
+use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::replica::open::open_engine;
 use crate::raft::snapshot::SnapshotStore;
-use crate::state;
+use crate::state::{self, State};
 use crate::storage::EngineDirs;
 
 /// Makes the applied state the current snapshot, if it is intact, covers `min_index` and is newer than the
@@ -30,11 +31,19 @@ pub(in crate::raft) fn snapshot_own_state(
         .applied
         .is_some_and(|applied| Some(applied.index) >= min_index)
     {
-        let meta = SnapshotMeta {
-            last_log_id: applied_meta.applied,
-            last_membership: applied_meta.membership,
-        };
-        snapshots.build(meta, state.snapshot())?;
+        snapshot_state(&state, applied_meta, snapshots)?;
     }
     Ok(())
+}
+
+pub(super) fn snapshot_state(
+    state: &State,
+    applied_meta: AppliedMeta,
+    snapshots: &SnapshotStore,
+) -> io::Result<()> {
+    let meta = SnapshotMeta {
+        last_log_id: applied_meta.applied,
+        last_membership: applied_meta.membership,
+    };
+    snapshots.build(meta, state.snapshot()).map(drop)
 }

@@ -1,13 +1,15 @@
 //! Reads historical events from the store, so that unsynced watchers can catch up.
 
+use std::collections::BTreeSet;
 use std::sync::MutexGuard;
 use std::time::Duration;
 
+use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::WatchResponse;
 use tokio::time::Instant;
 
 use super::live::Enqueued;
-use super::{Hub, canceled};
+use super::{Hub, cancel_reason, canceled};
 use crate::mvcc::Versions;
 use crate::server::watches::fan_out::{BatchesByWatcher, FanOut};
 use crate::server::watches::message::Message;
@@ -41,6 +43,9 @@ impl LivePause<'_> {
 /// The result of one read for a group of watchers.
 struct CatchUpRead {
     batches: BatchesByWatcher,
+    /// The watchers that need a damaged version. They are cancelled unless a repair is in progress.
+    blocked: BTreeSet<u64>,
+    is_repairing: bool,
     /// The last revision that was read.
     last: i64,
     /// The compacted revision. Watchers that need earlier revisions are cancelled.
@@ -48,7 +53,8 @@ struct CatchUpRead {
 }
 
 impl Hub {
-    /// Reads one slice of history for unsynced watchers. Returns whether more work may be ready.
+    /// Reads one slice of history for unsynced watchers. Returns whether more work may be ready. After a
+    /// [repairable](storage::Error::is_repairable) error, some watchers are waiting for the repair.
     pub fn catch_up(&self, now: Instant) -> storage::Result<bool> {
         let mut registry = self.lock();
         let Some(group) = registry.next_unsynced_group() else {
@@ -60,24 +66,30 @@ impl Hub {
             delivery: is_near.then(|| self.lock_delivery()),
             until: Instant::now() + MAX_PAUSE,
         };
-        let read = self.read(&group, &mut pause)?;
+        let read = self.read(&group, &mut pause);
+        let read = read.inspect_err(|_| self.lock().unsynced.extend(&group.numbers))?;
+        let waiting = (read.is_repairing && !read.blocked.is_empty()).then_some(read.last);
         let _delivery = pause.delivery.unwrap_or_else(|| self.lock_delivery());
         self.deliver_past(&mut self.lock(), group, read, now);
-        Ok(true)
+        waiting.map_or(Ok(true), |revision| Err(storage::Error::DamagedVersion(revision)))
     }
 
     fn read(&self, group: &UnsyncedGroup, pause: &mut LivePause<'_>) -> storage::Result<CatchUpRead> {
+        // A repair may begin or end during the read.
+        let was_repairing = self.reader.store().is_repairing();
         let view = self.reader.view();
         let compacted = view.compacted();
         let first = group.filters.values().map(|filter| filter.next);
         let Some(from) = first.filter(|next| *next >= compacted).min() else {
             return Ok(CatchUpRead {
                 batches: BatchesByWatcher::default(),
+                blocked: BTreeSet::new(),
+                is_repairing: was_repairing,
                 last: 0,
                 compacted,
             });
         };
-        let Changes { events, last } = view.changes(from, CATCH_UP_READ_BYTES)?;
+        let (Changes { events, last }, damaged) = view.readable_changes(from, CATCH_UP_READ_BYTES)?;
         let filter = |number| {
             group
                 .filters
@@ -85,6 +97,9 @@ impl Hub {
                 .filter(|filter| filter.next >= compacted)
         };
         let mut fan_out = FanOut::new(&events);
+        for event in &damaged {
+            fan_out.block_watchers_of(event, &group.index, &filter);
+        }
         while !fan_out.is_done() {
             pause.end_if_due();
             fan_out.select(&group.index, &filter);
@@ -94,6 +109,8 @@ impl Hub {
             })?;
         }
         Ok(CatchUpRead {
+            blocked: std::mem::take(&mut fan_out.blocked),
+            is_repairing: was_repairing || self.reader.store().is_repairing(),
             batches: fan_out.finish(),
             last,
             compacted,
@@ -114,9 +131,21 @@ impl Hub {
             let Some(watcher) = registry.watchers.get_mut(&number) else {
                 continue;
             };
+            let stream = watcher.stream;
+            let id = watcher.id;
+            if read.blocked.contains(&number) {
+                if read.is_repairing {
+                    registry.unsynced.push_back(number);
+                } else if let Some(queue) = registry.remove(stream, id) {
+                    let response = WatchResponse {
+                        cancel_reason: cancel_reason(Error::VersionDamaged),
+                        ..canceled(id)
+                    };
+                    queue.push(Message::control(0, response));
+                }
+                continue;
+            }
             if watcher.filter.next < read.compacted {
-                let stream = watcher.stream;
-                let id = watcher.id;
                 if let Some(queue) = registry.remove(stream, id) {
                     let response = WatchResponse {
                         compact_revision: read.compacted.max(1),

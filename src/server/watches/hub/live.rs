@@ -56,6 +56,12 @@ impl Hub {
             drop(registry);
             fan_out.encode(|kv| view.prev_kv(&kv.key, kv.mod_revision))?;
         }
+        if !fan_out.blocked.is_empty() {
+            // Catch-up can wait for a repair, which live delivery must not.
+            self.lock().skip_to(changes.last);
+            self.catch_up_signal.notify_one();
+            return Ok(());
+        }
         let batches = fan_out.finish();
         let mut enqueued = Enqueued::default();
         let mut registry = self.lock();

@@ -68,7 +68,7 @@ impl DiskEngine {
             if self.values.is_missed_by_injected_bug(&key, &pointer) {
                 continue;
             }
-            if let Some(value) = self.values.read(&pointer, &mut readahead)? {
+            if let Some(value) = self.values.read(&key, &pointer, &mut readahead)? {
                 bytes += value.len();
                 moved.push((key.clone(), value));
                 replaced.push((key, pointer));

@@ -45,6 +45,8 @@ pub struct DiskEngine {
     /// Progress of garbage collection. Every write to the engine holds this lock.
     gc: Mutex<Option<GcCursor>>,
     damage: OnceLock<String>,
+    /// At most one key for each block in the tree.
+    damaged_blocks: Mutex<BTreeSet<Bytes>>,
     dir: Directory,
 }
 
@@ -82,6 +84,7 @@ impl DiskEngine {
             values,
             gc: Mutex::default(),
             damage: OnceLock::new(),
+            damaged_blocks: Mutex::default(),
             dir: Directory {
                 fs,
                 path: dir.to_path_buf(),
@@ -94,10 +97,20 @@ impl DiskEngine {
         self.gc.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn lock_damaged_blocks(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
+        self.damaged_blocks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns the result of a read unchanged, and records any corruption that it reports.
     fn record_damage<T>(&self, result: Result<T>) -> Result<T> {
-        if let Err(Error::Corrupt(what)) = &result {
-            self.damage.get_or_init(|| what.clone());
+        match &result {
+            Err(Error::Corrupt(what)) => {
+                self.damage.get_or_init(|| what.clone());
+            }
+            Err(Error::DamagedBlock(block)) => {
+                self.lock_damaged_blocks().insert(block.key.clone());
+            }
+            _ => {}
         }
         result
     }
@@ -110,7 +123,7 @@ impl DiskEngine {
                 Stored::Inline(value) => return Ok(Some(value)),
                 Stored::Pointer(pointer) => pointer,
             };
-            if let Some(value) = self.values.read(&pointer, readahead)? {
+            if let Some(value) = self.values.read(key, &pointer, readahead)? {
                 return Ok(Some(value));
             }
             match self.tree.get(key)? {
@@ -211,7 +224,7 @@ impl Engine for DiskEngine {
         // No file can be removed while this lock is held.
         let no_change = self.lock_changes();
         for pair in self.tree.scan(range) {
-            let (key, stored) = pair?;
+            let (key, stored) = self.record_damage(pair)?;
             let value = match Stored::parse(&stored)? {
                 Stored::Inline(value) => ExportedValue::Inline(value),
                 Stored::Pointer(pointer) => {
@@ -253,8 +266,10 @@ impl Engine for DiskEngine {
         let mut replaced = Vec::new();
         // If the batch changes a key several times, write only the last change.
         let last: BTreeMap<Bytes, Option<Bytes>> = batch.changes.into_iter().collect();
+        let mut repaired = self.damaged_blocks(usize::MAX);
+        repaired.retain(|key| last.contains_key(key));
         for (key, value) in last {
-            if let Some(stored) = self.tree.get(&key)?
+            if let Some(stored) = self.record_damage(self.tree.get(&key))?
                 && let Stored::Pointer(pointer) = Stored::parse(&stored)?
             {
                 replaced.push((key.clone(), pointer));
@@ -265,7 +280,11 @@ impl Engine for DiskEngine {
                 None => changes.delete(key),
             }
         }
-        self.write(&large, changes, &replaced)
+        self.record_damage(self.write(&large, changes, &replaced))?;
+        for key in repaired {
+            self.lock_damaged_blocks().remove(&key);
+        }
+        Ok(())
     }
 
     fn garbage_bytes(&self) -> u64 {
@@ -291,6 +310,10 @@ impl Engine for DiskEngine {
 
     fn damage(&self) -> Option<String> {
         self.damage.get().cloned()
+    }
+
+    fn damaged_blocks(&self, limit: usize) -> Vec<Bytes> {
+        self.lock_damaged_blocks().iter().take(limit).cloned().collect()
     }
 
     fn discard(&self) {

@@ -34,7 +34,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
 use crate::storage::fs::{File, Fs};
-use crate::storage::{Error, LinkTargets, Pair, Result, keys};
+use crate::storage::{DamagedBlock, Error, LinkTargets, Pair, Result, keys};
 
 /// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
 /// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
@@ -211,16 +211,32 @@ impl ValueLog {
         self.fs.sync_dir(&self.dir)
     }
 
-    /// Reads the value at a pointer. Returns `None` if its file was removed, in which case the live values
+    /// Reads the value of `key`. Returns `None` if its file was removed, in which case the live values
     /// have moved to another file.
-    pub(crate) fn read(&self, pointer: &ValuePointer, readahead: &mut ReadAhead) -> Result<Option<Bytes>> {
+    pub(crate) fn read(
+        &self,
+        key: &[u8],
+        pointer: &ValuePointer,
+        readahead: &mut ReadAhead,
+    ) -> Result<Option<Bytes>> {
         let value = readahead.get(pointer).or_else(|| {
             let (file, length) = self.file(pointer.file)?;
             Some(readahead.read(pointer, &*file, length))
         });
-        value
-            .transpose()
-            .map_err(|error| self.damaged(pointer.file, error))
+        value.transpose().map_err(|error| {
+            if keys::parse_block(key).is_none() {
+                return self.damaged(pointer.file, error);
+            }
+            let remains = self
+                .file(pointer.file)
+                .map(|(file, _)| pointer.read_remains(&*file));
+            Error::DamagedBlock(Box::new(DamagedBlock {
+                key: Bytes::copy_from_slice(key),
+                what: format!("{}: {error}", self.path(pointer.file).display()),
+                pointer: *pointer,
+                remains: remains.unwrap_or_default(),
+            }))
+        })
     }
 
     /// Hard-links a file, or makes a durable copy if linking fails. Returns the file, which the caller must

@@ -46,7 +46,7 @@ fn append(values: &ValueLog, pair: &Pair) -> ValuePointer {
 }
 
 fn read(values: &ValueLog, pointer: &ValuePointer) -> Result<Option<Bytes>> {
-    values.read(pointer, &mut ReadAhead::default())
+    values.read(b"k", pointer, &mut ReadAhead::default())
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn sequential_reads_return_every_value() {
     for step in [1, 2, 7, 119] {
         let mut readahead = ReadAhead::default();
         for at in (0..pairs.len()).map(|at| at * step % pairs.len()) {
-            let found = values.read(&pointers[at], &mut readahead).unwrap();
+            let found = values.read(b"k", &pointers[at], &mut readahead).unwrap();
             assert_eq!(found.unwrap(), pairs[at].1, "{at} of each {step}");
         }
     }
@@ -88,7 +88,7 @@ fn sequential_reads_read_ahead() {
     let pointers: Vec<ValuePointer> = (0..9).map(|_| append(&values, &pair(7, 100))).collect();
     let mut readahead = ReadAhead::default();
     let mut buffered_after = |at: usize| {
-        let found = values.read(&pointers[at], &mut readahead).unwrap();
+        let found = values.read(b"k", &pointers[at], &mut readahead).unwrap();
         assert_eq!(found.unwrap(), [7; 100][..]);
         pointers
             .iter()

@@ -124,6 +124,7 @@ fn replacement_survives_every_crash() {
                 purged: Some((snapshot, Bytes::from_static(b"mark"))),
                 vote: salvage.votes.first().cloned(),
                 entries: Some(Part::After),
+                copies: Default::default(),
                 keeps_segments: false,
             };
             salvage.replace(new).unwrap();

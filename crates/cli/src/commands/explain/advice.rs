@@ -279,6 +279,19 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "The target of the leadership transfer is a learner, or is not a member of this cluster.",
             "Choose a voting member from pontoon member list.",
         ),
+        Error::Repairing => (
+            "A file on this member's disk does not match its checksum.",
+            "Retry, or use another member. Then check the disk of the member that pontoon doctor names.",
+        ),
+        Error::VersionDamaged => (
+            "A file does not match its checksum, and the other members are down or have lost the same version.",
+            "Start all members. If the error remains, run pontoon doctor to find the key, overwrite or delete \
+             the key, and compact. pontoon snapshot save --skip-damaged saves everything else.",
+        ),
+        Error::ResponseDamaged => (
+            "The request asked for a previous value or a range, and that data does not match its checksum.",
+            "Do not repeat the write. Run pontoon doctor to find the damaged key.",
+        ),
         Error::Corrupt => (
             "The members' data differs, and no version has a majority: memory failed, or files were edited \
              manually.",

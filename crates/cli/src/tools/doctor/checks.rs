@@ -29,7 +29,16 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
         health::read_replicas,
     ];
     let others = [
-        lag, alarms, mismatches, repairs, resources, versions, clocks, disks, files,
+        lag,
+        alarms,
+        mismatches,
+        damaged_versions,
+        repairs,
+        resources,
+        versions,
+        clocks,
+        disks,
+        files,
     ];
     let mut findings = vec![quorum(cluster)];
     findings.extend(availability.iter().filter_map(|check| check(cluster)));
@@ -249,9 +258,16 @@ fn mismatches(cluster: &ClusterView) -> Option<Finding> {
     Some(Finding::fail("data", found, next))
 }
 
+fn damaged_versions(cluster: &ClusterView) -> Option<Finding> {
+    let found = reported(cluster, |status| &status.damaged)?;
+    let next = "these versions cannot be read: start all members, as one may have a copy; if none has, \
+                overwrite or delete each key, and compact. The member's log names the keys";
+    Some(Finding::fail("damage", found, next))
+}
+
 fn repairs(cluster: &ClusterView) -> Option<Finding> {
     let found = reported(cluster, |status| &status.repair)?;
-    let next = "no data was lost, but check that member's disk and memory; a restart clears this warning";
+    let next = "check that member's disk and memory; a restart clears this warning";
     Some(Finding::warn("repair", found, next))
 }
 

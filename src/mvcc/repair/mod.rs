@@ -1,0 +1,177 @@
+//! Repairs damaged blocks, one version at a time.
+//!
+//! Versions are immutable and the same on every member, although each member packs them into different blocks.
+//! So a cluster loses nothing as long as each version has one good copy.
+//!
+//! An open store has the key and the fingerprint of every version in its index. It rewrites a damaged block at
+//! once, with a [`Placeholder`] for each version that it cannot salvage, and fills in copies as they arrive:
+//!
+//! ```text
+//! [4.0  5.░░░  6.0]   ──►   [4.0  (5.0)  6.0]   ──►   [4.0  5.0  6.0]
+//!                  rewrite                   a copy
+//! ```
+//!
+//! A block with placeholders is an ordinary block for garbage collection, defragmentation, snapshots and
+//! startup. Only a read of the version itself fails, and compaction removes it like any other version.
+//!
+//! | file | content |
+//! |---|---|
+//! | `salvage` | the versions that are left in a damaged block |
+//! | `rewrite` | the repair of an open store |
+//! | `unopened` | the repair of a store that has no index, because the damage keeps it from opening |
+//! | `copies` | reads versions for the repair of another member |
+//!
+//! This module has no network and no clock. `raft/replica/repair/` fetches the copies.
+
+mod copies;
+mod rewrite;
+mod salvage;
+#[cfg(test)]
+mod tests;
+mod unopened;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+pub use self::copies::{Span, decode_copies, encode_copies};
+pub use self::unopened::{UnopenedStore, damaged_in_snapshot};
+use super::versions::entry::Placeholder;
+use super::{KeyRange, Revision, Store, Version};
+use crate::storage::{Error, Result, keys};
+
+/// The damage in an open store.
+#[derive(Default)]
+pub(super) struct KnownDamage {
+    /// All placeholders in the engine, without their remains.
+    placeholders: BTreeMap<Revision, Placeholder>,
+    /// Verified copies that the persist thread has not written yet. Each has a placeholder.
+    copies: BTreeMap<Revision, Version>,
+    /// The first damage since the last repair began.
+    unreported: Option<String>,
+    is_repairing: bool,
+    /// Why only a restart can repair the store.
+    needs_restart: Option<String>,
+}
+
+impl KnownDamage {
+    pub(super) fn report(&mut self, what: &str) {
+        self.unreported.get_or_insert_with(|| what.to_string());
+    }
+
+    pub(super) fn add_placeholder(&mut self, placeholder: &Placeholder) {
+        let placeholder = Placeholder {
+            remains: Bytes::new(),
+            ..placeholder.clone()
+        };
+        self.placeholders.insert(placeholder.meta.revision, placeholder);
+    }
+
+    pub(super) fn remove_placeholder(&mut self, revision: Revision) {
+        self.placeholders.remove(&revision);
+        self.copies.remove(&revision);
+    }
+}
+
+impl Store {
+    /// Reads about `budget` bytes from the engine, starting at the key `from`, so that the engine records any
+    /// damage. Returns the number of bytes read and the key to resume at, or `None` at the end.
+    pub fn scrub(&self, from: Bytes, budget: u64) -> Result<(u64, Option<Bytes>)> {
+        let engine = self.engine();
+        let mut bytes = 0;
+        for pair in engine.scan(from..keys::END) {
+            let (key, length) = match pair {
+                Ok((key, value)) => (key, value.len()),
+                Err(Error::DamagedBlock(block)) => (block.key, block.pointer.length() as usize),
+                Err(error) => return Err(error),
+            };
+            if bytes >= budget {
+                return Ok((bytes, Some(key)));
+            }
+            bytes += (key.len() + length) as u64;
+        }
+        Ok((bytes, None))
+    }
+
+    /// The first damage that only a restart can repair.
+    pub fn damage(&self) -> Option<String> {
+        self.engine()
+            .damage()
+            .or_else(|| self.read().damage.needs_restart.clone())
+    }
+
+    /// Abandons the repair of single versions.
+    pub fn require_restart(&self, what: String) {
+        self.lock().damage.needs_restart.get_or_insert(what);
+    }
+
+    /// Whether there is damage for which the search for copies has not finished.
+    pub fn is_repairing(&self) -> bool {
+        // Check this first: a block is reported before it is rewritten.
+        self.has_unwritten_repairs() || {
+            let damage = &self.read().damage;
+            damage.is_repairing || damage.unreported.is_some()
+        }
+    }
+
+    /// Whether the persist thread has blocks to rewrite.
+    pub fn has_unwritten_repairs(&self) -> bool {
+        !self.engine().damaged_blocks(1).is_empty() || !self.read().damage.copies.is_empty()
+    }
+
+    /// Begins a search for copies. Returns the first damage that was found since the last call.
+    pub fn begin_repair(&self) -> Option<String> {
+        let damage = &mut self.lock().damage;
+        damage.is_repairing = true;
+        damage.unreported.take()
+    }
+
+    /// Ends the search. The remaining placeholders count as lost until a copy turns up.
+    pub fn end_repair(&self) {
+        self.lock().damage.is_repairing = false;
+    }
+
+    pub fn placeholder_count(&self) -> usize {
+        self.read().damage.placeholders.len()
+    }
+
+    /// The first `limit` placeholders after a revision.
+    pub fn placeholders(&self, after: Revision, limit: usize) -> Vec<Placeholder> {
+        let inner = self.read();
+        let later = inner.damage.placeholders.range(after.next()..);
+        later
+            .take(limit)
+            .map(|(_, placeholder)| placeholder.clone())
+            .collect()
+    }
+
+    /// Whether a placeholder has replaced the current value of a key in `range`.
+    pub fn has_damaged_value(&self, range: &KeyRange) -> bool {
+        let inner = self.read();
+        inner
+            .damage
+            .placeholders
+            .values()
+            .any(|Placeholder { key, meta, .. }| {
+                range.contains(key)
+                    && inner.index.get(key).and_then(|versions| versions.at(i64::MAX)) == Some(*meta)
+            })
+    }
+
+    /// Queues the copies that match a placeholder for the persist thread, and returns their number.
+    pub fn offer_copies(&self, copies: Vec<Version>) -> usize {
+        let mut accepted = 0;
+        for copy in copies {
+            let damage = &mut self.lock().damage;
+            if damage
+                .placeholders
+                .get(&copy.revision)
+                .is_some_and(|placeholder| placeholder.is_for(&copy))
+            {
+                damage.copies.insert(copy.revision, copy);
+                accepted += 1;
+            }
+        }
+        accepted
+    }
+}

@@ -1,0 +1,221 @@
+//! Repairs the blocks of an open store. It runs on the persist thread, which is the engine's only writer.
+
+use std::collections::BTreeMap;
+use std::ops::{Bound, Range};
+use std::sync::PoisonError;
+
+use bytes::Bytes;
+
+use super::salvage::{Remnant, remnants};
+use crate::mvcc::gc::GcTask;
+use crate::mvcc::index::split_key::Key;
+use crate::mvcc::versions::block::{self, Block};
+use crate::mvcc::versions::entry::{Entry, Placeholder};
+use crate::mvcc::view::KEYS_PER_LOCK;
+use crate::mvcc::{GcPace, Persister, Revision};
+use crate::storage::{Batch, DamagedBlock, Error, Result, keys};
+
+/// Limits for one step. Each step scans the whole index, so it handles many blocks.
+const BLOCKS_PER_STEP: usize = 4096;
+const BYTES_PER_STEP: usize = 32 << 20;
+
+/// A damaged block, and its contents according to the index.
+struct Rewrite {
+    block: DamagedBlock,
+    revisions: Range<Revision>,
+    expected: Vec<Placeholder>,
+}
+
+impl Persister {
+    /// Rewrites some of the blocks that reads have found damaged, and writes the copies that have arrived.
+    pub fn repair_step(&self) -> Result<()> {
+        self.rewrite_damaged_blocks()?;
+        match self.write_copies() {
+            // The next step rewrites that block.
+            Err(Error::DamagedBlock(_)) => Ok(()),
+            written => written,
+        }
+    }
+
+    fn rewrite_damaged_blocks(&self) -> Result<()> {
+        let mut batch = Batch::default();
+        let mut rewrites = self.read_damaged_blocks(&mut batch)?;
+        if let Some(first) = rewrites.first() {
+            self.store.lock().damage.report(&first.block.what);
+            self.store.request_gc(GcPace::Full);
+            self.retain_in_gc_order(&mut rewrites);
+        }
+        if !rewrites.is_empty() {
+            self.list_expected(&mut rewrites);
+        }
+        for Rewrite { block, expected, .. } in rewrites {
+            let entries = self.salvage(&block, expected);
+            if entries.is_empty() {
+                batch.delete(block.key);
+            } else {
+                batch.put(block.key, block::encode(&entries));
+            }
+        }
+        if batch.is_empty() {
+            Ok(())
+        } else {
+            self.commit(batch)
+        }
+    }
+
+    /// Reads the damaged blocks again. Those that are intact or gone by now go into `batch` as they are.
+    fn read_damaged_blocks(&self, batch: &mut Batch) -> Result<Vec<Rewrite>> {
+        let engine = self.store.engine();
+        let mut rewrites = Vec::new();
+        let mut bytes = 0;
+        for key in engine.damaged_blocks(BLOCKS_PER_STEP) {
+            match engine.get(&key) {
+                Ok(Some(block)) => {
+                    bytes += block.len();
+                    batch.put(key, block);
+                }
+                Ok(None) => batch.delete(key),
+                Err(Error::DamagedBlock(block)) => {
+                    bytes += block.pointer.length() as usize;
+                    rewrites.push(Rewrite {
+                        revisions: self.revisions_of(&key)?,
+                        block: *block,
+                        expected: Vec::new(),
+                    });
+                }
+                Err(error) => return Err(error),
+            }
+            if bytes >= BYTES_PER_STEP {
+                break;
+            }
+        }
+        Ok(rewrites)
+    }
+
+    /// The revisions that belong in the block with this key.
+    fn revisions_of(&self, key: &Bytes) -> Result<Range<Revision>> {
+        let engine = self.store.engine();
+        let next = match engine.scan(keys::after(key)..keys::blocks().end).next() {
+            Some(Ok((next, _))) => next,
+            Some(Err(Error::DamagedBlock(next))) => next.key,
+            Some(Err(error)) => return Err(error),
+            None => self.store.read().saved.next().block_key(),
+        };
+        let parse = |key| {
+            Revision::of_block_key(key)
+                .ok_or_else(|| Error::Corrupt("a block has an invalid key".to_string()))
+        };
+        Ok(parse(key)?..parse(&next)?)
+    }
+
+    /// A rewrite drops the versions that garbage collection has removed from the index. That must happen in
+    /// revision order: if a tombstone went before its put, a crash would bring the key back. So a block waits
+    /// until the collection has reached it.
+    fn retain_in_gc_order(&self, rewrites: &mut Vec<Rewrite>) {
+        match &*self.gc.lock().unwrap_or_else(PoisonError::into_inner) {
+            None => {}
+            Some(GcTask::Index { .. }) => rewrites.clear(),
+            Some(GcTask::Blocks { removed, next, .. }) => {
+                let mut pending = &removed[*next..];
+                rewrites.retain(|Rewrite { revisions, .. }| {
+                    let start = pending.partition_point(|revision| *revision < revisions.start);
+                    let end = pending.partition_point(|revision| *revision < revisions.end);
+                    if start == 0 {
+                        pending = &pending[end..];
+                    }
+                    start == 0 || start == end
+                });
+            }
+        }
+    }
+
+    /// Scans the index in slices, so that the writer is never blocked for long.
+    fn list_expected(&self, rewrites: &mut [Rewrite]) {
+        let mut after: Bound<Key> = Bound::Unbounded;
+        loop {
+            let inner = self.store.read();
+            let bounds = (after.as_ref().map(|key| &key[..]), Bound::Unbounded);
+            let mut last = None;
+            for (key, versions) in inner.index.range(bounds).take(KEYS_PER_LOCK) {
+                versions.with_versions(|versions| {
+                    for meta in versions {
+                        let at = rewrites.partition_point(|rewrite| rewrite.revisions.end <= meta.revision);
+                        if let Some(rewrite) = rewrites.get_mut(at)
+                            && rewrite.revisions.contains(&meta.revision)
+                        {
+                            rewrite.expected.push(Placeholder {
+                                key: key.to_bytes(),
+                                meta: *meta,
+                                remains: Bytes::new(),
+                            });
+                        }
+                    }
+                });
+                last = Some(key);
+            }
+            let Some(last) = last else { return };
+            after = Bound::Excluded(last.to_key());
+        }
+    }
+
+    /// Takes each expected version from memory or from the damaged block, or else records its placeholder.
+    fn salvage(&self, block: &DamagedBlock, mut expected: Vec<Placeholder>) -> Vec<Entry> {
+        expected.sort_unstable_by_key(|placeholder| placeholder.meta.revision);
+        let mut remnants = remnants(&block.remains);
+        // A damaged revision may equal that of an intact version, which must win.
+        remnants.sort_by_key(|remnant| remnant.is_verified);
+        let mut remnants: BTreeMap<Revision, Remnant> = remnants
+            .into_iter()
+            .map(|remnant| (remnant.entry.revision(), remnant))
+            .collect();
+        let salvage = |mut placeholder: Placeholder| {
+            let revision = placeholder.meta.revision;
+            if let Some(version) = self.store.read().recent.get(revision) {
+                return Entry::Intact(version.clone());
+            }
+            if let Some(Remnant { entry, is_verified }) = remnants.remove(&revision) {
+                placeholder.remains = match entry {
+                    // The index has no fingerprint for a tombstone.
+                    Entry::Intact(version)
+                        if placeholder.is_for(&version) && (is_verified || !version.tombstone) =>
+                    {
+                        return Entry::Intact(version);
+                    }
+                    Entry::Intact(version) => version.kv.value,
+                    Entry::Damaged(earlier) => earlier.remains,
+                };
+            }
+            self.store.lock().damage.add_placeholder(&placeholder);
+            Entry::Damaged(placeholder)
+        };
+        expected.into_iter().map(salvage).collect()
+    }
+
+    fn write_copies(&self) -> Result<()> {
+        let next = || self.store.read().damage.copies.keys().next().copied();
+        while let Some(first) = next() {
+            let mut written = vec![first];
+            if let Some((key, bytes)) = self
+                .store
+                .engine()
+                .floor(&keys::blocks().start, &first.block_key())?
+            {
+                let mut entries: Vec<Entry> = Block::parse(bytes)?.entries().collect::<Result<_>>()?;
+                for entry in &mut entries {
+                    if let Some(copy) = self.store.read().damage.copies.get(&entry.revision()) {
+                        written.push(copy.revision);
+                        *entry = Entry::Intact(copy.clone());
+                    }
+                }
+                let mut batch = Batch::default();
+                batch.put(key, block::encode(&entries));
+                self.commit(batch)?;
+            }
+            let damage = &mut self.store.lock().damage;
+            written
+                .into_iter()
+                .for_each(|revision| damage.remove_placeholder(revision));
+        }
+        Ok(())
+    }
+}

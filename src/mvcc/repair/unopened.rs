@@ -1,0 +1,178 @@
+//! Repairs a store that cannot be opened, because some of its blocks are damaged.
+//!
+//! The index is built from the blocks, so nothing lists the versions that a damaged block had. Its neighbors
+//! bound their revisions, and its pointer has its checksum. That is enough to build the original block again
+//! from copies. Without copies, the store can be opened only if the damage is limited to values.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::copies::{self, Span};
+use super::salvage::{intact_versions, reconstruct, with_placeholders};
+use crate::mvcc::snapshot::BLOCK;
+use crate::mvcc::versions::block::{self, Block};
+use crate::mvcc::versions::entry::Entry;
+use crate::mvcc::{Revision, Store, StoredRecord, Version};
+use crate::storage::{Batch, DamagedBlock, Engine, Error, Result, keys};
+
+/// Damaged blocks are held in memory. More damage than this needs a whole snapshot.
+const MAX_DAMAGED_BYTES: u64 = 128 << 20;
+
+pub struct UnopenedStore {
+    engine: Arc<dyn Engine>,
+    gaps: Vec<Gap>,
+    /// Replaces the blocks that have left `gaps`.
+    repairs: Batch,
+}
+
+/// Consecutive damaged blocks.
+struct Gap {
+    /// The last revision before the first block.
+    after: Revision,
+    /// The first revision after the last block.
+    before: Revision,
+    blocks: VecDeque<DamagedBlock>,
+}
+
+impl UnopenedStore {
+    /// Finds the damaged blocks of an engine. Fails for any other damage.
+    pub fn survey(engine: Arc<dyn Engine>) -> Result<UnopenedStore> {
+        let mut gaps: Vec<Gap> = Vec::new();
+        let mut repairs = Batch::default();
+        let mut after = Revision::default();
+        let mut bytes = 0;
+        for pair in engine.scan(keys::blocks()) {
+            let open_gap = gaps.last_mut().filter(|gap| gap.after == after);
+            match pair {
+                Ok((_, block)) => {
+                    let span = Block::parse(block)?.span()?;
+                    if let Some(gap) = open_gap {
+                        gap.before = *span.start();
+                    }
+                    after = *span.end();
+                }
+                Err(Error::DamagedBlock(block)) if bytes < MAX_DAMAGED_BYTES => {
+                    bytes += u64::from(block.pointer.length());
+                    repairs.delete(block.key.clone());
+                    match open_gap {
+                        Some(gap) => gap.blocks.push_back(*block),
+                        None => gaps.push(Gap {
+                            after,
+                            before: Revision::end_of(i64::MAX),
+                            blocks: [*block].into(),
+                        }),
+                    }
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(UnopenedStore {
+            engine,
+            gaps,
+            repairs,
+        })
+    }
+
+    /// Loads a damaged snapshot into an empty engine. `files` are the value files that it links.
+    pub fn from_snapshot(
+        engine: Arc<dyn Engine>,
+        files: &BTreeMap<u32, PathBuf>,
+        records: impl Iterator<Item = io::Result<StoredRecord>>,
+    ) -> Result<UnopenedStore> {
+        Store::load_records(&*engine, files, records)?;
+        UnopenedStore::survey(engine)
+    }
+
+    /// The revisions for which copies are needed. Empty once all blocks are repaired.
+    pub fn wanted(&self) -> Vec<Span> {
+        self.gaps
+            .iter()
+            .map(|gap| gap.after.next()..=gap.before)
+            .collect()
+    }
+
+    /// Repairs as many blocks as possible within one of the wanted spans. Returns whether there was any.
+    pub fn offer_copies(&mut self, span: &Span, copies: &[Version]) -> Result<bool> {
+        let Some(gap) = self.gaps.iter_mut().find(|gap| gap.before == *span.end()) else {
+            return Ok(false);
+        };
+        let copies: BTreeMap<Revision, &Version> = copies.iter().map(|copy| (copy.revision, copy)).collect();
+        let count = gap.blocks.len();
+        while let Some(damaged) = gap.blocks.front() {
+            let own: Vec<Version> = intact_versions(&damaged.remains).collect();
+            let mut candidates = copies.clone().split_off(&gap.after.next());
+            candidates.extend(own.iter().map(|version| (version.revision, version)));
+            let Some(original) = reconstruct(damaged, &Vec::from_iter(candidates.into_values())) else {
+                break;
+            };
+            gap.after = put_block(&mut self.repairs, original)?;
+            gap.blocks.pop_front();
+        }
+        let has_repaired = gap.blocks.len() < count;
+        self.gaps.retain(|gap| !gap.blocks.is_empty());
+        Ok(has_repaired)
+    }
+
+    /// Like [`Store::copies`].
+    pub fn copies(&self, spans: &[Span]) -> Result<Vec<Version>> {
+        copies::read(&*self.engine, spans, |_| None)
+    }
+
+    /// The versions that [`UnopenedStore::finish`] would replace with placeholders, or `None` if it would fail.
+    pub fn damaged_versions(&self) -> Option<BTreeSet<Revision>> {
+        let mut damaged = BTreeSet::new();
+        for block in self.gaps.iter().flat_map(|gap| &gap.blocks) {
+            damaged.extend(placeholders_in(&with_placeholders(&block.remains)?));
+        }
+        Some(damaged)
+    }
+
+    /// Writes the repaired blocks, with placeholders for the values that no copy has restored. Nothing is
+    /// changed if that is not enough to open the store.
+    pub fn finish(mut self) -> Result<Arc<dyn Engine>> {
+        for block in self.gaps.into_iter().flat_map(|gap| gap.blocks) {
+            let entries = with_placeholders(&block.remains).ok_or(Error::Corrupt(block.what))?;
+            put_block(&mut self.repairs, block::encode(&entries))?;
+        }
+        self.engine.commit(self.repairs)?;
+        Ok(self.engine)
+    }
+}
+
+/// The versions that a store would lack if it were rebuilt from a snapshot without any copies. Returns `None`
+/// if it could not be rebuilt.
+pub fn damaged_in_snapshot(
+    records: impl Iterator<Item = io::Result<StoredRecord>>,
+) -> Option<BTreeSet<Revision>> {
+    let mut damaged = BTreeSet::new();
+    for record in records {
+        let entries = match record.ok()? {
+            StoredRecord::Intact(record, _) if record.first() == Some(&BLOCK) => {
+                let block = Block::parse(record.slice(1..)).ok()?;
+                block.entries().collect::<Result<_>>().ok()?
+            }
+            StoredRecord::Intact(..) => continue,
+            StoredRecord::DamagedBlock(remains, _) => with_placeholders(&remains)?,
+        };
+        damaged.extend(placeholders_in(&entries));
+    }
+    Some(damaged)
+}
+
+fn placeholders_in(entries: &[Entry]) -> impl Iterator<Item = Revision> {
+    entries
+        .iter()
+        .filter(|entry| entry.is_damaged())
+        .map(Entry::revision)
+}
+
+/// Returns the block's last revision.
+fn put_block(batch: &mut Batch, block: Bytes) -> Result<Revision> {
+    let span = Block::parse(block.clone())?.span()?;
+    batch.put(span.start().block_key(), block);
+    Ok(*span.end())
+}

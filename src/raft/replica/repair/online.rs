@@ -1,0 +1,240 @@
+//! Repairs damaged versions and a damaged snapshot while the member keeps serving.
+//!
+//! 1. The persist thread replaces the damaged versions with placeholders ([`crate::mvcc::repair`]).
+//! 2. This task requests copies from all other members.
+//! 3. If some remain that the member's own snapshot and log can restore, it restarts to rebuild its state.
+//! 4. Otherwise it takes a new snapshot, because the old one links the damaged file.
+//!
+//! A member that is down may have a copy, so step 2 is repeated for as long as a placeholder exists.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::RepairSource;
+use super::copies::{MAX_SPANS, fetch_versions};
+use super::damaged_state::would_restore_any;
+use crate::journal::Event;
+use crate::mvcc::{Revision, Store};
+use crate::raft::network::Peers;
+use crate::raft::replica::Replica;
+use crate::state::Reader;
+use crate::tasks::threads;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay between searches for versions that no member has provided.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// How long the persist thread may take for the blocks that are known to be damaged.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Bytes that are read at once in the search for further damage.
+const SCAN_SLICE_BYTES: u64 = 16 << 20;
+/// The number of lost versions that one repair logs.
+const MAX_LOGGED: usize = 10_000;
+
+impl Replica {
+    /// Runs until Raft stops.
+    pub(in crate::raft::replica) async fn repair_online(self) {
+        let mut searched_at = Instant::now();
+        while self.is_running() && self.damage().is_none() {
+            let store = self.reader().store();
+            let mut repaired = Ok(());
+            if store.is_repairing() || self.snapshot_damage().is_some() {
+                repaired = self.repair_new_damage(&store).await;
+            } else if searched_at.elapsed() >= RETRY_INTERVAL {
+                repaired = self.repair_lost_versions(&store).await;
+                searched_at = Instant::now();
+            }
+            if let Err(error) = repaired {
+                store.require_restart(error.to_string());
+            }
+            drop(store);
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn repair_new_damage(&self, store: &Arc<Store>) -> io::Result<()> {
+        let began = Instant::now();
+        self.wait_until_written(store).await?;
+        let Some(what) = store.begin_repair().or_else(|| self.snapshot_damage()) else {
+            store.end_repair();
+            return Ok(());
+        };
+        self.metrics()
+            .journal
+            .record(Event::Damaged { what: what.clone() });
+        // Clients may be waiting for these versions, and the scan can take minutes.
+        let mut source = fetch_copies(self.reader(), self.peers()).await;
+        scan(store).await?;
+        loop {
+            self.wait_until_written(store).await?;
+            if store.begin_repair().is_none() {
+                break;
+            }
+            source = source.or(fetch_copies(self.reader(), self.peers()).await);
+        }
+        let lost = store.placeholders(Revision::default(), usize::MAX);
+        let revisions = lost.iter().map(|placeholder| placeholder.meta.revision).collect();
+        let replica = self.clone();
+        if !lost.is_empty()
+            && threads::spawn_blocking(move || replica.would_rebuild_restore(&revisions)).await?
+        {
+            return Err(io::Error::other(what));
+        }
+        store.end_repair();
+        for version in lost.iter().take(MAX_LOGGED) {
+            tracing::error!(
+                key = %version.key.escape_ascii(),
+                revision = version.meta.revision.main,
+                "found no copy of a damaged version: start all members, or else overwrite the key and compact"
+            );
+        }
+        self.replace_snapshot().await?;
+        if lost.is_empty() {
+            let source = source.unwrap_or(RepairSource::OwnState);
+            self.metrics().record_repair(what, source, began.elapsed());
+        }
+        Ok(())
+    }
+
+    async fn repair_lost_versions(&self, store: &Arc<Store>) -> io::Result<()> {
+        let began = Instant::now();
+        if let Some(source) = fetch_copies(self.reader(), self.peers()).await {
+            self.wait_until_written(store).await?;
+            self.replace_snapshot().await?;
+            let what = "versions for which no copy was reachable".to_string();
+            self.metrics().record_repair(what, source, began.elapsed());
+        }
+        Ok(())
+    }
+
+    async fn wait_until_written(&self, store: &Arc<Store>) -> io::Result<()> {
+        let written = async {
+            // No thread persists a store that a snapshot has replaced.
+            while store.has_unwritten_repairs() && Arc::ptr_eq(store, &self.reader().store()) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let written = timeout(REWRITE_TIMEOUT, written).await;
+        written.map_err(|_| io::Error::other("timed out rewriting the damaged blocks of the applied state"))
+    }
+
+    /// Whether rebuilding the state from the snapshot and the log would restore any of these versions.
+    fn would_rebuild_restore(&self, lost: &BTreeSet<Revision>) -> bool {
+        let Some(current) = self.snapshots().current() else {
+            return true;
+        };
+        // A start replays the whole log only instead of a damaged snapshot.
+        let has_whole_log = self.inner.wal.prefix_at(0).is_some();
+        (has_whole_log && self.snapshots().verify_values().is_err())
+            || would_restore_any(&current.snapshot, Some(lost))
+    }
+
+    /// Waits for as long as the disk has no room. Returns early after new damage, whose repair repeats this.
+    async fn replace_snapshot(&self) -> io::Result<()> {
+        let Some(old) = self.snapshots().current().map(|current| current.meta) else {
+            return Ok(());
+        };
+        let applied = *self.inner.applied.borrow();
+        let is_outdated = || {
+            let last = self.snapshots().last_log_id();
+            last == old.last_log_id || last.is_some_and(|last| last.index < applied)
+        };
+        while is_outdated() && self.is_running() && !self.reader().store().is_repairing() {
+            let (total, exclusive) = self.reader().snapshot_bytes();
+            if old
+                .last_log_id
+                .is_none_or(|last| self.has_applied(last.index + 1))
+            {
+                if self.snapshots().has_space(total, exclusive) {
+                    // An error means that Raft has stopped, which ends the loop.
+                    let _ = self.raft().trigger().snapshot().await;
+                }
+            } else if self.snapshots().has_space(total, total)
+                && let Ok((source, last)) = self.backup().await
+                && last == old.last_log_id
+            {
+                // openraft takes no second snapshot of the same entry.
+                let snapshots = self.snapshots().clone();
+                return threads::spawn_blocking(move || snapshots.rewrite(&old, source)).await?;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+/// Reads the whole state, so that the next snapshot links no damaged block.
+async fn scan(store: &Arc<Store>) -> io::Result<()> {
+    let mut next = Some(Bytes::new());
+    while let Some(from) = next {
+        let store = store.clone();
+        let read = threads::spawn_blocking(move || store.scrub(from, SCAN_SLICE_BYTES)).await?;
+        (_, next) = read.map_err(io::Error::other)?;
+    }
+    Ok(())
+}
+
+/// Fetches copies until it is cancelled. Raft replays the log before it starts, which may need them.
+pub(in crate::raft::replica) async fn fetch_during_replay(reader: &Reader, peers: &Peers) -> ! {
+    loop {
+        sleep(RETRY_INTERVAL).await;
+        fetch_copies(reader, peers).await;
+    }
+}
+
+/// Requests the version of every placeholder from all other members. Returns one that has provided any.
+async fn fetch_copies(reader: &Reader, peers: &Peers) -> Option<RepairSource> {
+    let store = &reader.store();
+    let wanted = Some(store.placeholder_count()).filter(|count| *count > 0)?;
+    let mut requests = FuturesUnordered::new();
+    for member in reader.members() {
+        if member.id == peers.identity().member_id() {
+            continue;
+        }
+        for url in peers.addresses(member.id).unwrap_or(member.peer_urls) {
+            let name = member.name.clone();
+            requests.push(async move { (name, fetch_from(store, peers, &url).await) });
+        }
+    }
+    let mut source = None;
+    while let Some((name, count)) = requests.next().await {
+        if count > 0 {
+            source = Some(RepairSource::Peer(name));
+        }
+        // Do not wait for a silent member.
+        if count >= wanted {
+            break;
+        }
+    }
+    source
+}
+
+/// Returns the number of versions that the member at `url` has provided.
+async fn fetch_from(store: &Store, peers: &Peers, url: &str) -> usize {
+    let mut count = 0;
+    let mut after = Revision::default();
+    loop {
+        let revisions = store
+            .placeholders(after, MAX_SPANS)
+            .into_iter()
+            .map(|placeholder| placeholder.meta.revision);
+        let spans: Vec<_> = revisions.map(|revision| revision..=revision).collect();
+        let (Some(first), Some(last)) = (spans.first(), spans.last()) else {
+            return count;
+        };
+        let Ok(copies) = fetch_versions(peers, url, &spans).await else {
+            return count;
+        };
+        // A reply may end early because of its size.
+        after = copies
+            .last()
+            .map_or(*last.end(), |copy| copy.revision.max(*first.end()));
+        count += store.offer_copies(copies);
+    }
+}

@@ -1,0 +1,212 @@
+//! Drives the repair of a member that cannot start. The [parent module](super) lists the steps.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use openraft::storage::RaftLogStorage;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+
+use super::copies::{CopySource, fetch_entries, fetch_versions, unreadable};
+use super::fetch::Fetcher;
+use super::files::Files;
+use super::{RepairError, RepairSource};
+use crate::mvcc::Version;
+use crate::mvcc::repair::Span;
+use crate::raft::log::damaged::vote_after_snapshot;
+use crate::raft::network::Peers;
+use crate::raft::replica::{Divergence, Options};
+use crate::raft::{LogId, Snapshot};
+use crate::tasks::threads;
+
+/// How long a member keeps requesting copies without getting any, in addition to a few election timeouts. The
+/// other members may be starting too.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The names of other members, by peer URL.
+type Members = BTreeMap<String, String>;
+
+/// One repair. Clones share its files, so that they can be served to other members meanwhile.
+#[derive(Clone, Default)]
+pub struct StartupRepair {
+    files: Arc<Mutex<Option<Files>>>,
+}
+
+impl StartupRepair {
+    /// Repairs a member after [`OpenError::Damaged`](crate::raft::replica::OpenError) or a `divergence`.
+    /// `peer_urls` are tried in addition to those of the members that the log and the snapshot name; `own_urls`
+    /// are not. Returns `None` if the member can start, but lacks some values.
+    pub async fn run(
+        &self,
+        options: &Options,
+        divergence: Option<&Divergence>,
+        peer_urls: Vec<String>,
+        own_urls: &[String],
+    ) -> Result<Option<RepairSource>, RepairError> {
+        let cloned = options.clone();
+        let diverged_at = divergence.map(|divergence| divergence.index);
+        let opened = threads::spawn_blocking(move || Files::open(cloned, diverged_at)).await;
+        *self.files.lock().unwrap_or_else(PoisonError::into_inner) = Some(opened.map_err(io::Error::other)??);
+
+        let mut source = self.with_files(Files::try_local_copies).await??;
+        if self.with_files(|files| files.has_lost_vote()).await? {
+            return Err(RepairError::VoteLost);
+        }
+        if source.is_none() {
+            let mut members: Members = peer_urls.into_iter().map(|url| (url.clone(), url)).collect();
+            for (url, name) in self.with_files(Files::members).await?? {
+                members.insert(url.clone(), if name.is_empty() { url } else { name });
+            }
+            members.retain(|url, _| !own_urls.contains(url));
+            source = self.repair_from(&members, options, divergence).await?;
+        }
+        let files = self.files.clone();
+        let finished = threads::spawn_blocking(move || {
+            let files = files.lock().unwrap_or_else(PoisonError::into_inner).take();
+            files.map_or(Ok(()), Files::finish)
+        });
+        finished.await.map_err(io::Error::other)??;
+        Ok(source)
+    }
+
+    async fn repair_from(
+        &self,
+        members: &Members,
+        options: &Options,
+        divergence: Option<&Divergence>,
+    ) -> Result<Option<RepairSource>, RepairError> {
+        self.with_files(Files::open_damaged_state).await?;
+        let peers = options.peers();
+        let snapshots = self.with_files(|files| files.snapshots.clone()).await?;
+        let mut fetcher = Fetcher::new(&peers, snapshots, divergence);
+        let patience = FETCH_TIMEOUT + 5 * options.timing.patience();
+        let mut deadline = Instant::now() + patience;
+        loop {
+            let versions = self.copy_versions(&peers, members).await?;
+            if let Some(source) = versions.or(self.copy_entries(&peers, members).await?) {
+                if self.with_files(|files| files.is_repaired()).await? {
+                    return Ok(Some(source));
+                }
+                deadline = Instant::now() + patience;
+                continue;
+            }
+            let need = self.with_files(|files| files.need()).await?;
+            let problems = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
+                Ok((name, snapshot)) => {
+                    self.install(snapshot).await?;
+                    return Ok(Some(RepairSource::Peer(name)));
+                }
+                Err(problems) => problems,
+            };
+            if members.is_empty() || Instant::now() >= deadline {
+                self.with_files(Files::accept_placeholders).await??;
+                let can_start = self.with_files(|files| files.is_repaired()).await?;
+                return can_start
+                    .then_some(None)
+                    .ok_or(RepairError::NoHealthyCopy(problems));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns a source that has repaired a block, if any has.
+    async fn copy_versions(&self, peers: &Peers, members: &Members) -> io::Result<Option<RepairSource>> {
+        let mut responding = Vec::from_iter(members);
+        let mut source = None;
+        for span in self.with_files(|files| files.wanted_versions()).await? {
+            let spans = [span.clone()];
+            let replies = join_all(
+                responding
+                    .iter()
+                    .map(|(url, _)| fetch_versions(peers, url, &spans)),
+            )
+            .await;
+            // The block may have lost nothing but its own checksums.
+            let mut attempts = vec![(RepairSource::OwnState, Vec::new())];
+            let mut all = Vec::new();
+            for (member, reply) in std::mem::take(&mut responding).into_iter().zip(replies) {
+                let Ok(copies) = reply else { continue };
+                responding.push(member);
+                // One member's copies may be wrong, or they may be incomplete.
+                all.extend(copies.iter().cloned());
+                attempts.extend(
+                    [copies, all.clone()].map(|copies| (RepairSource::Peer(member.1.clone()), copies)),
+                );
+            }
+            for (from, copies) in attempts {
+                let span = span.clone();
+                if self
+                    .with_files(move |files| files.offer_versions(&span, &copies))
+                    .await??
+                {
+                    source = Some(from);
+                }
+            }
+        }
+        Ok(source)
+    }
+
+    /// Returns a member that has provided lost entries, if any has.
+    async fn copy_entries(&self, peers: &Peers, members: &Members) -> io::Result<Option<RepairSource>> {
+        let mut source = None;
+        for (url, name) in members {
+            while let Some((from, before)) = self.with_files(|files| files.wanted_entries()).await?
+                && let Ok(entries) = fetch_entries(peers, url, from, before).await
+                && self
+                    .with_files(move |files| files.offer_entries(from, entries))
+                    .await??
+            {
+                source = Some(RepairSource::Peer(name.clone()));
+            }
+        }
+        Ok(source)
+    }
+
+    async fn install(&self, Snapshot { meta, snapshot }: Snapshot) -> io::Result<()> {
+        // After a crash, an intact log and the new snapshot would open without another repair.
+        if let Some(mut log) = self.with_files(|files| files.intact_log()).await? {
+            let vote = log.vote()?;
+            if let Some(raised) =
+                vote_after_snapshot(vote, meta.last_log_id).filter(|raised| Some(*raised) != vote)
+            {
+                log.save_vote(&raised).await?;
+            }
+        }
+        self.with_files(move |files| files.snapshots.mark_installed(&snapshot, &meta))
+            .await?
+    }
+
+    async fn with_files<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Files) -> T + Send + 'static,
+    ) -> io::Result<T> {
+        let files = self.files.clone();
+        let done = threads::spawn_blocking(move || {
+            let mut files = files.lock().unwrap_or_else(PoisonError::into_inner);
+            work(files.as_mut().expect("the files are open until the repair ends"))
+        });
+        Ok(done.await?)
+    }
+
+    /// Does not wait, as a step of the repair can take minutes. The other member repeats its request.
+    fn read_for_peer<T>(&self, read: impl FnOnce(&mut Files) -> io::Result<T>) -> Result<T, Status> {
+        let mut files = self.files.try_lock().ok();
+        let files = files.as_mut().and_then(|files| files.as_mut());
+        read(files.ok_or_else(|| Status::unavailable("it is busy with its own repair"))?).map_err(unreadable)
+    }
+}
+
+impl CopySource for StartupRepair {
+    fn versions(&self, spans: &[Span]) -> Result<Vec<Version>, Status> {
+        self.read_for_peer(|files| files.versions(spans))
+    }
+
+    fn entries(&self, from: u64, before: LogId) -> Result<Vec<Bytes>, Status> {
+        self.read_for_peer(|files| files.entries(from, before))
+    }
+}

@@ -1,0 +1,201 @@
+//! Members restore single damaged versions from each other, and keep serving without those that have no copy.
+
+use pontoon::pb::etcdserverpb::watch_client::WatchClient;
+use pontoon::pb::etcdserverpb::watch_request::RequestUnion;
+use pontoon::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use tokio_stream::StreamExt;
+
+use super::repair::{await_output, leave_only_on_disk, start_with_purged_logs, value_files};
+use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::files::flip_bit_of;
+use crate::support::rpc::channel;
+
+const NO_SCRUBBER: [&str; 2] = ["--scrub-bytes-per-second", "0"];
+const LOST: &str = "a required version is damaged";
+/// The revision of `key-0`. The other keys follow it.
+const FIRST_REVISION: usize = 4;
+
+fn key(number: usize) -> String {
+    format!("key-{number}")
+}
+
+fn value(number: usize) -> String {
+    format!("value number {number} {}", "v".repeat(600))
+}
+
+/// Three keys, which usually share one block.
+async fn start(size: usize, flags: &[&str]) -> Cluster {
+    let mut cluster = start_with_purged_logs(size, flags).await;
+    for number in 0..3 {
+        let revision = cluster.client(0).put(&key(number), &value(number)).await.unwrap();
+        assert_eq!(revision as usize, FIRST_REVISION + number);
+    }
+    leave_only_on_disk(&mut cluster, &value(2)).await;
+    cluster
+}
+
+/// Damages every copy on a member's disk.
+fn damage(cluster: &Cluster, member: usize, needle: &str) {
+    let files = ["state", "snapshots"]
+        .map(|dir| value_files(cluster, member, dir))
+        .concat();
+    assert!(std::iter::from_fn(|| flip_bit_of(&files, needle.as_bytes())).count() > 0);
+}
+
+/// Kills a member, and removes what it could not trust after a power cut.
+fn cut_power(cluster: &mut Cluster, member: usize) {
+    cluster.kill(member);
+    std::fs::remove_dir_all(cluster.members[member].own_path("state")).unwrap();
+}
+
+async fn assert_serves(cluster: &Cluster, member: usize, numbers: &[usize]) {
+    cluster.await_serving(member).await;
+    for number in numbers {
+        assert_eq!(
+            cluster.client(member).get(&key(*number)).await.unwrap(),
+            Some(value(*number))
+        );
+    }
+}
+
+/// The first response after the watch has been created.
+async fn watch_from_start(cluster: &Cluster, member: usize, number: usize) -> WatchResponse {
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
+            key: key(number).into(),
+            start_revision: 2,
+            ..Default::default()
+        })),
+    };
+    let requests = tokio_stream::once(request).chain(tokio_stream::pending());
+    let mut client = WatchClient::new(channel(&cluster.members[member].client_url));
+    let mut responses = client.watch(requests).await.unwrap().into_inner().skip(1);
+    tokio::time::timeout(PATIENCE, responses.next())
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn running_members_restore_different_versions_from_each_other() {
+    let mut cluster = start(3, &NO_SCRUBBER).await;
+    (0..3).for_each(|member| damage(&cluster, member, &value(member)));
+
+    // A read, a watch, and a command that another member has proposed each find the damage.
+    let refused = cluster.client(0).get(&key(0)).await.unwrap_err();
+    assert_eq!(refused.code(), tonic::Code::Unavailable);
+    let watched = watch_from_start(&cluster, 1, 1).await;
+    assert_eq!(watched.events[0].kv.as_ref().unwrap().value, value(1));
+    assert_eq!(
+        cluster.pontoon(1, &["put", &key(2), "--ignore-value"]).await,
+        "OK\n"
+    );
+    for member in 0..3 {
+        cluster.await_logged(member, "repaired damaged data from n").await;
+        assert_serves(&cluster, member, &[0, 1, 2]).await;
+        assert!(!cluster.members[member].log().contains("restarting"));
+    }
+
+    // The snapshots are healthy too.
+    (0..3).for_each(|member| cut_power(&mut cluster, member));
+    (0..3).for_each(|member| cluster.spawn(member));
+    for member in 0..3 {
+        assert_serves(&cluster, member, &[0, 1, 2]).await;
+        assert_eq!(cluster.metric(member, "pontoon_repaired").await, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopped_members_restore_different_versions_from_each_other() {
+    let mut cluster = start(3, &NO_SCRUBBER).await;
+    assert!(cluster.terminate(0).await.success());
+    cluster.kill(1);
+    cut_power(&mut cluster, 2);
+    // Without its keys, no member could start alone.
+    (0..3).for_each(|member| damage(&cluster, member, &key(member)));
+    (0..3).for_each(|member| cluster.spawn(member));
+    for member in 0..3 {
+        cluster.await_logged(member, "repaired damaged data from n").await;
+        assert_serves(&cluster, member, &[0, 1, 2]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn version_is_restored_when_the_member_with_its_copy_returns() {
+    let mut cluster = start(3, &[]).await;
+    cluster.kill(2);
+    (0..2).for_each(|member| damage(&cluster, member, &key(1)));
+    for member in 0..2 {
+        cluster.await_logged(member, "found no copy").await;
+        assert_serves(&cluster, member, &[0, 2]).await;
+    }
+    cluster.spawn(2);
+    for member in 0..2 {
+        cluster.await_metric(member, "pontoon_damaged_versions", 0).await;
+        assert_serves(&cluster, member, &[0, 1, 2]).await;
+        assert_eq!(cluster.metric(member, "pontoon_diverged").await, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted() {
+    let mut cluster = start(1, &[]).await;
+    cut_power(&mut cluster, 0);
+    damage(&cluster, 0, &value(1));
+    cluster.restart(0).await;
+    let name = format!("\"key-1\" at revision {}", FIRST_REVISION + 1);
+    cluster.await_logged(0, r#""key":"key-1""#).await;
+    await_output(&cluster, 0, "doctor", &name).await;
+    assert_eq!(cluster.metric(0, "pontoon_damaged_versions").await, 1);
+
+    assert_serves(&cluster, 0, &[0, 2]).await;
+    assert_eq!(watch_from_start(&cluster, 0, 2).await.events.len(), 1);
+    assert!(
+        watch_from_start(&cluster, 0, 1)
+            .await
+            .cancel_reason
+            .contains(LOST)
+    );
+    assert!(cluster.pontoon(0, &["defrag"]).await.contains("Finished"));
+    let backup = cluster.dir().join("backup.db");
+    let backup = backup.to_str().unwrap();
+    for args in [
+        &["get", "key-1"][..],
+        &["get", "key-", "--prefix"],
+        &["put", "key-1", "--ignore-value"],
+        &["snapshot", "save", backup],
+    ] {
+        let output = cluster.pontoon(0, args).await;
+        assert!(
+            output.contains(LOST) && !output.contains("number"),
+            "{args:?}: {output}"
+        );
+    }
+    let saved = cluster
+        .pontoon(0, &["snapshot", "save", "--skip-damaged", backup])
+        .await;
+    assert!(
+        saved.contains("Snapshot saved") && saved.contains(&name),
+        "{saved}"
+    );
+
+    let output = cluster.pontoon(0, &["put", "key-1", "new", "--prev-kv"]).await;
+    assert!(output.contains("the write was applied"), "{output}");
+    assert_eq!(cluster.client(0).get("key-1").await.unwrap().unwrap(), "new");
+    let revision = cluster.client(0).put("last", "v").await.unwrap();
+    cluster.client(0).compact(revision).await.unwrap();
+    cluster.await_metric(0, "pontoon_damaged_versions", 0).await;
+
+    let plan = cluster
+        .pontoon(0, &["revert", "key-", "--prefix", "--from", backup])
+        .await;
+    assert!(plan.contains("0 to create, 0 to update, 1 to delete"), "{plan}");
+    assert!(
+        cluster
+            .pontoon(0, &["snapshot", "save", backup])
+            .await
+            .contains("Snapshot saved")
+    );
+}
