@@ -91,6 +91,8 @@ fn quorum(cluster: &ClusterView) -> Finding {
                  see pontoon recover --help",
                 majority - available
             )
+        } else if error.contains(Error::Corrupt.text()) {
+            "the CORRUPT alarm blocks all reads: see the alarms check".to_string()
         } else {
             "check the members' logs: they are running but have no quorum, so they may be \
              unable to reach each other's peer URLs"
@@ -229,7 +231,8 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
     let next = if found.contains("NOSPACE") {
         "writes are refused: compact, pontoon defrag, then pontoon alarm disarm; see pontoon explain no-space"
     } else if found.contains("CORRUPT") {
-        "the members' data differs: see pontoon explain corrupt"
+        "the members' data differed: start all voters, and once no data check fails, run pontoon alarm disarm; \
+         see pontoon explain corrupt"
     } else {
         "see the members' logs"
     };
