@@ -173,6 +173,7 @@ impl Opener<'_> {
             }
             (Err(error), _) => return Err(error.into()),
         };
+        replica.set_unconfirmed_copy(matches!(source, Some(RepairSource::PeerSnapshot(_))));
         if let Some(source) = source {
             metrics.record_repair(what, source, began.elapsed());
         }
@@ -225,8 +226,8 @@ impl Opener<'_> {
         what: &str,
     ) -> anyhow::Result<Option<RepairSource>> {
         const REPLACE: &str = "If the other members have a quorum, move --data-dir aside and start this member \
-             again. If no member can start, run `pontoon recover --dry-run` on each, or restore a backup with \
-             `pontoon snapshot restore`";
+             again. If no quorum can start, stop all members and run `pontoon recover --dry-run` on each, or \
+             restore a backup with `pontoon snapshot restore`";
         let bootstrap = self.bootstrap;
         // A repair can be slow, so clients get this as an error instead of waiting.
         StartupReporter::new(&bootstrap.status).report(&format!("repairing damaged data: {what}"));
@@ -234,13 +235,17 @@ impl Opener<'_> {
         peer_urls.extend(self.restart.iter().flat_map(|restart| restart.peer_urls.clone()));
         let repair = StartupRepair::default();
         let _serving = self.serve_copies(options, repair.clone())?;
+        // If this attempt fails or is interrupted, the next one may need the intact parts of the state.
+        let on_state_read = || self.data_dir.keep_state_trusted();
         let repaired = repair
-            .run(options, divergence, peer_urls, &bootstrap.peer_urls)
+            .run(
+                options,
+                divergence,
+                peer_urls,
+                &bootstrap.peer_urls,
+                on_state_read,
+            )
             .await;
-        if matches!(repaired, Err(RepairError::NoHealthyCopy(_))) {
-            // The next attempt may need the intact parts of the state.
-            self.data_dir.keep_state_trusted()?;
-        }
         repaired.map_err(|error| match error {
             RepairError::NoHealthyCopy(_) => {
                 anyhow!("{what}; {error}. Nothing was deleted. Start all members together, so that they can repair each other. {REPLACE}")

@@ -81,6 +81,7 @@ use self::revision::INITIAL_REVISION;
 pub use self::revision::{NEVER_COMPACTED, Revision};
 pub use self::snapshot::{
     SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, unversioned_record, with_raft_meta,
+    without_checksums,
 };
 pub use self::versions::block::Version;
 use self::versions::cache::ClockCache;
@@ -133,6 +134,12 @@ pub trait Versions {
     /// Calls `visit` with the key-value pair of each of `revisions`, in the same order. The revisions must
     /// come from `find`.
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()>;
+
+    /// Whether a damaged version had this value, if that is known. Only a [`Write`] reports it, because a
+    /// committed command cannot fail as a read can.
+    fn had_value(&self, _damaged: Revision, _value: &[u8]) -> Option<bool> {
+        None
+    }
 
     /// Loads the key-value pair of a revision returned by `find`.
     fn load(&self, revision: Revision) -> Result<KeyValue> {

@@ -19,7 +19,9 @@ use super::persist::{decode_store_meta, encode_store_meta, put_meta};
 use super::versions::block::{Block, BlockBuilder, Version};
 use super::versions::entry::Entry;
 use super::{Options, PublishedState, Revision, Store, View};
-use crate::storage::{Batch, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys};
+use crate::storage::{
+    Batch, DamagedBlock, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys,
+};
 
 /// Bytes of versions per engine batch during a restore.
 const LOAD_BATCH: usize = 4 << 20;
@@ -45,17 +47,16 @@ impl Store {
         files: &BTreeMap<u32, PathBuf>,
         records: impl Iterator<Item = std::io::Result<(Bytes, Option<ValuePointer>)>>,
     ) -> Result<(Arc<Store>, Bytes)> {
-        let records = records.map(|record| record.map(|(record, place)| StoredRecord::Intact(record, place)));
         let raft_meta = Store::load_records(&*engine, files, records)?;
         let (store, _) = Store::open(engine, options)?;
         Ok((store, raft_meta))
     }
 
-    /// Fills an empty engine from a snapshot, and returns Raft's metadata. A damaged block is linked as it is.
+    /// Fills an empty engine from a snapshot, and returns Raft's metadata.
     pub(super) fn load_records(
         engine: &dyn Engine,
         files: &BTreeMap<u32, PathBuf>,
-        records: impl Iterator<Item = std::io::Result<StoredRecord>>,
+        records: impl Iterator<Item = std::io::Result<(Bytes, Option<ValuePointer>)>>,
     ) -> Result<Bytes> {
         let paths: Vec<PathBuf> = files.values().cloned().collect();
         let adopted = if paths.is_empty() {
@@ -69,13 +70,11 @@ impl Store {
             adopted: files.keys().copied().zip(adopted.unwrap_or_default()).collect(),
             linked: Vec::new(),
             published: None,
-            last: Revision::default(),
         };
         for record in records {
-            match record.map_err(|error| Error::Engine(format!("cannot read the snapshot: {error}")))? {
-                StoredRecord::Intact(record, place) => loader.load(engine, record, place)?,
-                StoredRecord::DamagedBlock(_, place) => loader.link_damaged(place)?,
-            }
+            let (record, place) =
+                record.map_err(|error| Error::Engine(format!("cannot read the snapshot: {error}")))?;
+            loader.load(engine, record, place)?;
         }
         engine.adopt_values(std::mem::take(&mut loader.linked))?;
         let published = loader
@@ -127,8 +126,8 @@ pub enum SnapshotRecord {
 pub enum StoredRecord {
     /// The record, and its position if it is linked.
     Intact(Bytes, Option<ValuePointer>),
-    /// The remains of a linked block that does not match its checksum.
-    DamagedBlock(Bytes, ValuePointer),
+    /// A record that does not match its checksum: its first byte, and the rest as if it were a block.
+    Damaged(u8, DamagedBlock),
 }
 
 /// A store's contents, to be written to a snapshot.
@@ -265,6 +264,18 @@ pub fn with_raft_meta(record: Bytes, raft_meta: &Bytes) -> Result<Bytes> {
     Ok(head(published.revision, published.compacted, raft_meta))
 }
 
+/// Returns a record as releases up to 0.2.0 encoded it.
+pub fn without_checksums(encoded: &Bytes) -> Result<Bytes> {
+    if encoded.first() != Some(&BLOCK) {
+        return Ok(encoded.clone());
+    }
+    let mut builder = BlockBuilder::without_checksums();
+    for entry in Block::parse(encoded.slice(1..))?.entries() {
+        builder.add(&entry?.into_version()?);
+    }
+    Ok(record(BLOCK, &[&builder.take()]))
+}
+
 /// Packs versions into blocks as they arrive.
 fn pack_blocks<E>(
     versions: impl Iterator<Item = std::result::Result<Version, E>>,
@@ -309,25 +320,9 @@ struct SnapshotLoader {
     /// The blocks that are stored in the adopted files.
     linked: Vec<(Bytes, ValuePointer)>,
     published: Option<PublishedState>,
-    /// No later block begins at or before this revision.
-    last: Revision,
 }
 
 impl SnapshotLoader {
-    fn adopt(&self, place: ValuePointer) -> Option<ValuePointer> {
-        Some(place.in_file(*self.adopted.get(&place.file())?))
-    }
-
-    /// The block's first revision is unknown, so its key only keeps it in order.
-    fn link_damaged(&mut self, place: ValuePointer) -> Result<()> {
-        let adopted = self
-            .adopt(place)
-            .ok_or_else(|| corrupt("a damaged block cannot be linked"))?;
-        self.last = self.last.next();
-        self.linked.push((self.last.block_key(), adopted));
-        Ok(())
-    }
-
     fn load(&mut self, engine: &dyn Engine, record: Bytes, place: Option<ValuePointer>) -> Result<()> {
         let kind = *record
             .first()
@@ -341,10 +336,9 @@ impl SnapshotLoader {
                 self.batch.put(key, value);
             }
             BLOCK => {
-                let span = Block::parse(body.clone())?.span()?;
-                let key = span.start().block_key();
-                self.last = *span.end();
-                match place.and_then(|place| self.adopt(place)) {
+                let key = Block::parse(body.clone())?.span()?.start().block_key();
+                let adopted = place.and_then(|place| Some(place.in_file(*self.adopted.get(&place.file())?)));
+                match adopted {
                     Some(adopted) => self.linked.push((key, adopted)),
                     None => self.batch.put(key, body),
                 }

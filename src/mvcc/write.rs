@@ -356,6 +356,10 @@ impl Versions for Write<'_> {
         }
     }
 
+    fn had_value(&self, damaged: Revision, value: &[u8]) -> Option<bool> {
+        self.inner.damage.placeholder(damaged)?.had_value(value)
+    }
+
     fn load_each(&self, revisions: &[Revision], visit: &mut dyn FnMut(&KeyValue)) -> Result<()> {
         if !self.budget.is_limited() {
             let caching = Caching::of(revisions);

@@ -51,10 +51,10 @@ pub fn write_initial_state(
     records: impl Iterator<Item = io::Result<Bytes>>,
 ) -> io::Result<String> {
     let mut hash = Sha256::new();
-    let hashed = records.inspect(|record| {
-        if let Ok(record) = record {
-            hash_record(&mut hash, record);
-        }
+    let hashed = records.map(|record| {
+        let record = record?;
+        hash_record(&mut hash, &record)?;
+        Ok(record)
     });
     snapshot::write(
         fs,
@@ -70,14 +70,17 @@ pub fn write_initial_state(
 pub fn hash_initial_state(records: impl Iterator<Item = io::Result<Bytes>>) -> io::Result<String> {
     let mut hash = Sha256::new();
     for record in records {
-        hash_record(&mut hash, &record?);
+        hash_record(&mut hash, &record?)?;
     }
     Ok(hexadecimal(hash))
 }
 
-fn hash_record(hash: &mut Sha256, record: &[u8]) {
+/// The hash is stored, and compared between members, so it must be the same in every release.
+fn hash_record(hash: &mut Sha256, record: &Bytes) -> io::Result<()> {
+    let record = crate::state::without_checksums(record).map_err(io::Error::other)?;
     hash.update((record.len() as u64).to_le_bytes());
     hash.update(record);
+    Ok(())
 }
 
 fn hexadecimal(hash: Sha256) -> String {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::compare::CompareTarget;
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
-use pontoon_proto::pb::etcdserverpb::{PutRequest, TxnRequest};
+use pontoon_proto::pb::etcdserverpb::{Compare, PutRequest, TxnRequest};
 use pontoon_proto::pb::pontoon::command::command::Op;
 
 use super::Reader;
@@ -59,7 +59,7 @@ impl Reader {
                 })
     }
 
-    /// A range may be the whole store, so it is checked only for damage that is already known.
+    /// A range may be the whole store, so it is checked only for known damage. See [`range_value_compares`].
     fn is_damaged(&self, key: &Bytes, range_end: &Bytes) -> bool {
         if !range_end.is_empty() {
             return self.store().has_damaged_value(&KeyRange::new(key, range_end));
@@ -67,4 +67,17 @@ impl Reader {
         let current = self.view().prev_kv(key, i64::MAX);
         current.is_err_and(|error| error.is_repairable())
     }
+}
+
+/// The compares that read the values of a range, including nested ones. The proposer must run them as reads.
+pub fn range_value_compares(txn: &TxnRequest) -> Vec<Compare> {
+    let is_selected =
+        |compare: &&Compare| compare.target() == CompareTarget::Value && !compare.range_end.is_empty();
+    let mut compares: Vec<Compare> = txn.compare.iter().filter(is_selected).cloned().collect();
+    for op in txn.success.iter().chain(&txn.failure) {
+        if let Some(Request::RequestTxn(nested)) = &op.request {
+            compares.extend(range_value_compares(nested));
+        }
+    }
+    compares
 }

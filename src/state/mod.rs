@@ -68,6 +68,7 @@ pub use self::check::{
 };
 pub use self::cluster::{MemberSpec, member_records};
 pub use self::counts::OpCounts;
+pub use self::damage::range_value_compares;
 pub use self::feature_level::{
     FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, USER_KEYS_LEVEL, USER_REVISION_LEVEL,
 };
@@ -79,10 +80,10 @@ pub use self::range::read_size::ReadSize;
 pub use self::range::{EncodedRange, ReadError};
 pub use self::reader::Reader;
 pub use self::txn::{defers_prev_kvs, has_deferred_prev_kvs};
-use crate::mvcc::Store;
 pub use crate::mvcc::{
     Changes, DIGEST_VERSION, DefragResult, GcPace, Options, Persister, ReadBudget, Revision, SLICE_BYTES,
-    SnapshotRecord, SnapshotSource, View, WriteBudget, snapshot_records, with_raft_meta,
+    SnapshotRecord, SnapshotSource, Store, StoredRecord, Version, View, WriteBudget, repair,
+    snapshot_records, with_raft_meta, without_checksums,
 };
 use crate::storage::{self, Engine, ValuePointer};
 

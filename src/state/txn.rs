@@ -173,7 +173,7 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
     }
     for meta in &metas {
         let ordering = if is_value {
-            source.load(meta.revision)?.value.cmp(&expected_value(compare))
+            value_ordering(source, meta, compare)?
         } else {
             actual_number(Some(meta), compare).cmp(&expected_number(compare))
         };
@@ -182,6 +182,23 @@ fn compare_matches(source: &impl Versions, compare: &Compare) -> storage::Result
         }
     }
     Ok(true)
+}
+
+fn value_ordering(
+    source: &impl Versions,
+    meta: &VersionMeta,
+    compare: &Compare,
+) -> storage::Result<Ordering> {
+    let expected = expected_value(compare);
+    let is_equality = matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual);
+    match source.load(meta.revision) {
+        // A rebuild replays compares of values that have been damaged since.
+        Err(error @ storage::Error::DamagedVersion(_)) if is_equality => {
+            let is_equal = source.had_value(meta.revision, &expected).ok_or(error)?;
+            Ok(if is_equal { Ordering::Equal } else { Ordering::Less })
+        }
+        pair => Ok(pair?.value.cmp(&expected)),
+    }
 }
 
 fn ordering_matches(compare: &Compare, ordering: Ordering) -> bool {

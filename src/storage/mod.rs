@@ -66,14 +66,16 @@ impl Error {
     }
 }
 
-/// A block of versions that does not match the checksum in its pointer.
+/// A block of versions that does not match its checksum.
 #[derive(Debug, Clone)]
 pub struct DamagedBlock {
+    /// Its key in the engine. Empty in a snapshot.
     pub key: Bytes,
     /// The file, and what is wrong with it.
     pub what: String,
-    /// Has the length and the checksum of the original.
-    pub pointer: ValuePointer,
+    /// The length and the CRC-32C of the original.
+    pub length: usize,
+    pub crc: u32,
     /// The bytes that are in the file now, as far as they can be read.
     pub remains: Bytes,
 }

@@ -21,8 +21,8 @@ use futures::stream::BoxStream;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::kv_server::Kv as Service;
 use pontoon_proto::pb::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
+    CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 use pontoon_proto::pb::pontoon::command::command::Op;
 use pontoon_proto::pb::pontoon::command::reply;
@@ -174,7 +174,37 @@ impl Api {
         self.read(size, read).await
     }
 
+    /// Fails if a compare needs a damaged value, which would stall apply. Other errors are left to apply.
+    async fn check_compare(&self, creds: Credentials, compare: Compare) -> Result<(), Status> {
+        let request = TxnRequest {
+            compare: vec![compare],
+            ..TxnRequest::default()
+        };
+        let size = self.server.reader().txn_size(&request);
+        let read = Read {
+            creds,
+            request,
+            permit: |auth, creds, request| auth.permit_txn(creds, request, &|_, _| None),
+            // Apply counts the compare.
+            run: |reader, request| (reader.read_txn(request).0, OpCounts::default()),
+        };
+        match self.read(size, read).await {
+            Err(status)
+                if matches!(
+                    Error::parse(status.message()),
+                    Some(Error::Repairing | Error::VersionDamaged)
+                ) =>
+            {
+                Err(status)
+            }
+            _ => Ok(()),
+        }
+    }
+
     async fn write_txn(&self, creds: &Credentials, mut request: TxnRequest) -> Result<TxnResponse, Status> {
+        for compare in state::range_value_compares(&request) {
+            Box::pin(self.check_compare(creds.clone(), compare)).await?;
+        }
         let deferred = DeferredRanges::take(self.server.reader(), &mut request);
         let reply = self.server.propose_as(creds, Op::Txn(request)).await;
         let reply::Response::Txn(mut response) = reply.map_err(status)? else {

@@ -181,10 +181,10 @@ impl DataDir {
         parse_id(&self.member().cluster_id)
     }
 
-    /// Records that a failed start has not crashed while it read the state.
-    pub fn keep_state_trusted(&self) -> anyhow::Result<()> {
+    /// Records that this start has read the state without crashing.
+    pub fn keep_state_trusted(&self) -> io::Result<()> {
         if self.trust_state {
-            running_marker::write(&self.path).with_context(|| cannot_write(&self.root))?;
+            running_marker::write(&self.path)?;
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ impl Store {
     /// Returns intact versions within ascending `spans`, in order.
     pub fn copies(&self, spans: &[Span]) -> Result<Vec<Version>> {
         // Memory covers a version that is not persisted yet, or whose block is damaged here too.
-        let in_memory = |revision| self.read().recent.get(revision).cloned();
+        let in_memory = |span: &Span| self.read().recent.get(*span.start()).cloned();
         read(&*self.engine(), spans, in_memory)
     }
 
@@ -41,10 +41,10 @@ impl Store {
     }
 }
 
-pub(super) fn read(
+pub(super) fn read<I: IntoIterator<Item = Version>>(
     engine: &dyn Engine,
     spans: &[Span],
-    in_memory: impl Fn(Revision) -> Option<Version>,
+    in_memory: impl Fn(&Span) -> I,
 ) -> Result<Vec<Version>> {
     let mut found = BTreeMap::new();
     let mut bytes = 0;
@@ -52,8 +52,8 @@ pub(super) fn read(
         .iter()
         .filter(|span| span.start().main >= 0 && !span.is_empty())
     {
-        let cached = in_memory(*span.start()).map(|version| Ok(vec![version]));
-        for versions in cached.into_iter().chain(blocks_of(engine, span)?) {
+        let cached = in_memory(span).into_iter().map(|version| Ok(vec![version]));
+        for versions in cached.chain(blocks_of(engine, span)?) {
             for version in versions?
                 .into_iter()
                 .filter(|version| span.contains(&version.revision))

@@ -67,6 +67,10 @@ impl KnownDamage {
         self.placeholders.insert(placeholder.meta.revision, placeholder);
     }
 
+    pub(super) fn placeholder(&self, revision: Revision) -> Option<&Placeholder> {
+        self.placeholders.get(&revision)
+    }
+
     pub(super) fn remove_placeholder(&mut self, revision: Revision) {
         self.placeholders.remove(&revision);
         self.copies.remove(&revision);
@@ -82,7 +86,7 @@ impl Store {
         for pair in engine.scan(from..keys::END) {
             let (key, length) = match pair {
                 Ok((key, value)) => (key, value.len()),
-                Err(Error::DamagedBlock(block)) => (block.key, block.pointer.length() as usize),
+                Err(Error::DamagedBlock(block)) => (block.key, block.length),
                 Err(error) => return Err(error),
             };
             if bytes >= budget {
@@ -168,6 +172,10 @@ impl Store {
                 .get(&copy.revision)
                 .is_some_and(|placeholder| placeholder.is_for(&copy))
             {
+                if !damage.is_repairing {
+                    // The repair replaces the snapshot, which has the placeholder too.
+                    damage.report("versions for which no copy was reachable");
+                }
                 damage.copies.insert(copy.revision, copy);
                 accepted += 1;
             }

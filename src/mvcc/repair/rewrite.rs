@@ -6,7 +6,7 @@ use std::sync::PoisonError;
 
 use bytes::Bytes;
 
-use super::salvage::{Remnant, remnants};
+use super::salvage::{Remnant, remnants, with_placeholders};
 use crate::mvcc::gc::GcTask;
 use crate::mvcc::index::split_key::Key;
 use crate::mvcc::versions::block::{self, Block};
@@ -76,7 +76,7 @@ impl Persister {
                 }
                 Ok(None) => batch.delete(key),
                 Err(Error::DamagedBlock(block)) => {
-                    bytes += block.pointer.length() as usize;
+                    bytes += block.length;
                     rewrites.push(Rewrite {
                         revisions: self.revisions_of(&key)?,
                         block: *block,
@@ -146,6 +146,7 @@ impl Persister {
                             rewrite.expected.push(Placeholder {
                                 key: key.to_bytes(),
                                 meta: *meta,
+                                outline: None,
                                 remains: Bytes::new(),
                             });
                         }
@@ -161,7 +162,14 @@ impl Persister {
     /// Takes each expected version from memory or from the damaged block, or else records its placeholder.
     fn salvage(&self, block: &DamagedBlock, mut expected: Vec<Placeholder>) -> Vec<Entry> {
         expected.sort_unstable_by_key(|placeholder| placeholder.meta.revision);
-        let mut remnants = remnants(&block.remains);
+        let verified = |entry| Remnant {
+            entry,
+            is_verified: true,
+        };
+        let mut remnants = match with_placeholders(&block.remains) {
+            Some(entries) => entries.into_iter().map(verified).collect(),
+            None => remnants(&block.remains),
+        };
         // A damaged revision may equal that of an intact version, which must win.
         remnants.sort_by_key(|remnant| remnant.is_verified);
         let mut remnants: BTreeMap<Revision, Remnant> = remnants
@@ -182,7 +190,10 @@ impl Persister {
                         return Entry::Intact(version);
                     }
                     Entry::Intact(version) => version.kv.value,
-                    Entry::Damaged(earlier) => earlier.remains,
+                    Entry::Damaged(found) => {
+                        placeholder.outline = found.outline.filter(|_| is_verified);
+                        found.remains
+                    }
                 };
             }
             self.store.lock().damage.add_placeholder(&placeholder);

@@ -68,7 +68,7 @@ pub fn with_placeholders(remains: &Bytes) -> Option<Vec<Entry>> {
 }
 
 /// Builds the original block from some of the `candidates`, which are in revision order and follow the
-/// previous block. The checksum in the block's pointer proves that no version is missing, added or changed.
+/// previous block. The original's checksum proves that no version is missing, added or changed.
 pub fn reconstruct(damaged: &DamagedBlock, candidates: &[&Version]) -> Option<Bytes> {
     // Another member may still have versions that this one has collected.
     let block = Block::parse(damaged.remains.clone()).ok();
@@ -85,7 +85,7 @@ pub fn reconstruct(damaged: &DamagedBlock, candidates: &[&Version]) -> Option<By
         &|version| revisions.contains(&version.revision),
         &|version| fingerprints.contains(&version.checksums().fingerprint),
     ];
-    let length = damaged.pointer.length() as usize;
+    let length = damaged.length;
     for is_selected in selections {
         for mut builder in [BlockBuilder::default(), BlockBuilder::without_checksums()] {
             let mut selected = candidates.iter().filter(|version| is_selected(version));
@@ -94,10 +94,9 @@ pub fn reconstruct(damaged: &DamagedBlock, candidates: &[&Version]) -> Option<By
             {
                 builder.add(version);
             }
-            if builder.encoded_len() == length
-                && let Ok(original) = damaged.pointer.verify(builder.take())
-            {
-                return Some(original);
+            let block = builder.take();
+            if block.len() == length && crc32c::crc32c(&block) == damaged.crc {
+                return Some(block);
             }
         }
     }

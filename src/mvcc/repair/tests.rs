@@ -10,7 +10,7 @@ use super::{UnopenedStore, encode_copies};
 use crate::mvcc::versions::block::{self, Block, BlockBuilder};
 use crate::mvcc::versions::entry::Entry;
 use crate::mvcc::{EncodedStamp, KeyRange, Options, Revision, Store, Version, Versions, Write};
-use crate::storage::{DamagedBlock, Engine, Error, Result, ValuePointer, open_engine};
+use crate::storage::{DamagedBlock, Engine, Error, Result, open_engine};
 
 fn versions() -> Vec<Version> {
     let version = |main: i64| {
@@ -43,7 +43,8 @@ fn with_each_bit_flipped(block: &Bytes) -> impl Iterator<Item = DamagedBlock> {
         DamagedBlock {
             key: Bytes::new(),
             what: format!("bit {bit}"),
-            pointer: ValuePointer::new(1, 0, block).unwrap(),
+            length: block.len(),
+            crc: crc32c::crc32c(block),
             remains: remains.into(),
         }
     })
@@ -227,6 +228,9 @@ fn overwrite_and_compaction_remove_a_placeholder() {
     member.rewrite();
     let key = KeyRange::new(&"k7".into(), &Bytes::new());
     assert!(member.store.has_damaged_value(&key));
+    let restarted = open(&member.engine).unwrap();
+    let had = |value| restarted.write().had_value(Revision { main: 7, sub: 0 }, value);
+    assert_eq!([had(b"value 7."), had(b"\0alue 7.")], [Some(true), Some(false)]);
     member.apply(|write| write.put("k7".into(), "new".into(), 0));
     assert!(!member.store.has_damaged_value(&key));
     assert_eq!(member.store.placeholder_count(), 1);

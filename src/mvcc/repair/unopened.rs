@@ -1,7 +1,7 @@
 //! Repairs a store that cannot be opened, because some of its blocks are damaged.
 //!
 //! The index is built from the blocks, so nothing lists the versions that a damaged block had. Its neighbors
-//! bound their revisions, and its pointer has its checksum. That is enough to build the original block again
+//! bound their revisions, and its checksum is stored separately. That is enough to build the original block again
 //! from copies. Without copies, the store can be opened only if the damage is limited to values.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -20,13 +20,18 @@ use crate::mvcc::{Revision, Store, StoredRecord, Version};
 use crate::storage::{Batch, DamagedBlock, Engine, Error, Result, keys};
 
 /// Damaged blocks are held in memory. More damage than this needs a whole snapshot.
-const MAX_DAMAGED_BYTES: u64 = 128 << 20;
+const MAX_DAMAGED_BYTES: usize = 128 << 20;
 
 pub struct UnopenedStore {
     engine: Arc<dyn Engine>,
     gaps: Vec<Gap>,
     /// Replaces the blocks that have left `gaps`.
     repairs: Batch,
+    /// The intact versions of the damaged blocks.
+    salvaged: BTreeMap<Revision, Version>,
+    /// The last revision of the last intact block.
+    last: Revision,
+    damaged_bytes: usize,
 }
 
 /// Consecutive damaged blocks.
@@ -39,52 +44,79 @@ struct Gap {
 }
 
 impl UnopenedStore {
-    /// Finds the damaged blocks of an engine. Fails for any other damage.
-    pub fn survey(engine: Arc<dyn Engine>) -> Result<UnopenedStore> {
-        let mut gaps: Vec<Gap> = Vec::new();
-        let mut repairs = Batch::default();
-        let mut after = Revision::default();
-        let mut bytes = 0;
-        for pair in engine.scan(keys::blocks()) {
-            let open_gap = gaps.last_mut().filter(|gap| gap.after == after);
-            match pair {
-                Ok((_, block)) => {
-                    let span = Block::parse(block)?.span()?;
-                    if let Some(gap) = open_gap {
-                        gap.before = *span.start();
-                    }
-                    after = *span.end();
-                }
-                Err(Error::DamagedBlock(block)) if bytes < MAX_DAMAGED_BYTES => {
-                    bytes += u64::from(block.pointer.length());
-                    repairs.delete(block.key.clone());
-                    match open_gap {
-                        Some(gap) => gap.blocks.push_back(*block),
-                        None => gaps.push(Gap {
-                            after,
-                            before: Revision::end_of(i64::MAX),
-                            blocks: [*block].into(),
-                        }),
-                    }
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(UnopenedStore {
+    fn new(engine: Arc<dyn Engine>) -> UnopenedStore {
+        UnopenedStore {
             engine,
-            gaps,
-            repairs,
-        })
+            gaps: Vec::new(),
+            repairs: Batch::default(),
+            salvaged: BTreeMap::new(),
+            last: Revision::default(),
+            damaged_bytes: 0,
+        }
     }
 
-    /// Loads a damaged snapshot into an empty engine. `files` are the value files that it links.
+    /// Finds the damaged blocks of an engine. Fails for any other damage.
+    pub fn survey(engine: Arc<dyn Engine>) -> Result<UnopenedStore> {
+        let mut store = UnopenedStore::new(engine.clone());
+        for pair in engine.scan(keys::blocks()) {
+            match pair {
+                Err(Error::DamagedBlock(block)) => {
+                    store.repairs.delete(block.key.clone());
+                    store.add_damaged(*block)?;
+                }
+                pair => store.add_intact(pair?.1)?,
+            }
+        }
+        Ok(store)
+    }
+
+    /// Loads the intact part of a snapshot into an empty engine. `files` are the value files that it links.
     pub fn from_snapshot(
         engine: Arc<dyn Engine>,
         files: &BTreeMap<u32, PathBuf>,
         records: impl Iterator<Item = io::Result<StoredRecord>>,
     ) -> Result<UnopenedStore> {
-        Store::load_records(&*engine, files, records)?;
-        UnopenedStore::survey(engine)
+        let mut store = UnopenedStore::new(engine.clone());
+        let mut keep_intact = |record: io::Result<StoredRecord>| match record? {
+            StoredRecord::Intact(record, place) => {
+                if record.first() == Some(&BLOCK) {
+                    store.add_intact(record.slice(1..))?;
+                }
+                Ok(Some((record, place)))
+            }
+            StoredRecord::Damaged(BLOCK, block) => store.add_damaged(block).map(|()| None),
+            StoredRecord::Damaged(_, other) => Err(Error::Corrupt(other.what)),
+        };
+        let intact = records.filter_map(|record| keep_intact(record).map_err(io::Error::other).transpose());
+        Store::load_records(&*engine, files, intact)?;
+        Ok(store)
+    }
+
+    fn add_intact(&mut self, block: Bytes) -> Result<()> {
+        let span = Block::parse(block)?.span()?;
+        if let Some(gap) = self.gaps.last_mut().filter(|gap| gap.after == self.last) {
+            gap.before = *span.start();
+        }
+        self.last = *span.end();
+        Ok(())
+    }
+
+    fn add_damaged(&mut self, block: DamagedBlock) -> Result<()> {
+        self.damaged_bytes += block.length;
+        if self.damaged_bytes > MAX_DAMAGED_BYTES {
+            return Err(Error::Corrupt(block.what));
+        }
+        self.salvaged
+            .extend(intact_versions(&block.remains).map(|version| (version.revision, version)));
+        match self.gaps.last_mut().filter(|gap| gap.after == self.last) {
+            Some(gap) => gap.blocks.push_back(block),
+            None => self.gaps.push(Gap {
+                after: self.last,
+                before: Revision::end_of(i64::MAX),
+                blocks: [block].into(),
+            }),
+        }
+        Ok(())
     }
 
     /// The revisions for which copies are needed. Empty once all blocks are repaired.
@@ -100,13 +132,16 @@ impl UnopenedStore {
         let Some(gap) = self.gaps.iter_mut().find(|gap| gap.before == *span.end()) else {
             return Ok(false);
         };
-        let copies: BTreeMap<Revision, &Version> = copies.iter().map(|copy| (copy.revision, copy)).collect();
+        let own = self.salvaged.range(span.clone()).map(|(_, version)| version);
+        let mut candidates: BTreeMap<Revision, &Version> = copies
+            .iter()
+            .chain(own)
+            .map(|version| (version.revision, version))
+            .collect();
         let count = gap.blocks.len();
         while let Some(damaged) = gap.blocks.front() {
-            let own: Vec<Version> = intact_versions(&damaged.remains).collect();
-            let mut candidates = copies.clone().split_off(&gap.after.next());
-            candidates.extend(own.iter().map(|version| (version.revision, version)));
-            let Some(original) = reconstruct(damaged, &Vec::from_iter(candidates.into_values())) else {
+            candidates = candidates.split_off(&gap.after.next());
+            let Some(original) = reconstruct(damaged, &Vec::from_iter(candidates.values().copied())) else {
                 break;
             };
             gap.after = put_block(&mut self.repairs, original)?;
@@ -119,7 +154,12 @@ impl UnopenedStore {
 
     /// Like [`Store::copies`].
     pub fn copies(&self, spans: &[Span]) -> Result<Vec<Version>> {
-        copies::read(&*self.engine, spans, |_| None)
+        let salvaged = |span: &Span| {
+            self.salvaged
+                .range(span.clone())
+                .map(|(_, version)| version.clone())
+        };
+        copies::read(&*self.engine, spans, salvaged)
     }
 
     /// The versions that [`UnopenedStore::finish`] would replace with placeholders, or `None` if it would fail.
@@ -156,7 +196,8 @@ pub fn damaged_in_snapshot(
                 block.entries().collect::<Result<_>>().ok()?
             }
             StoredRecord::Intact(..) => continue,
-            StoredRecord::DamagedBlock(remains, _) => with_placeholders(&remains)?,
+            StoredRecord::Damaged(BLOCK, block) => with_placeholders(&block.remains)?,
+            StoredRecord::Damaged(..) => return None,
         };
         damaged.extend(placeholders_in(&entries));
     }

@@ -16,8 +16,8 @@
 //! The engine verifies each block as a whole. The [`Checksums`] are read only if that fails, to find out which
 //! versions are damaged. Releases up to 0.2.0 do not write them, and skip them because of the offsets.
 //!
-//! A [`Placeholder`] has its fingerprint in place of the stamp, and a zero byte before its `KeyValue`, so that
-//! no release can mistake it for a version.
+//! A [`Placeholder`] has its fingerprint and its outline in place of the stamp. A zero byte precedes its
+//! `KeyValue`, so that no release can mistake it for a version.
 
 use std::ops::RangeInclusive;
 
@@ -109,7 +109,7 @@ impl<'a> Parts<'a> {
         let is_placeholder = self.flags & PLACEHOLDER_FLAG != 0;
         let checksums = Checksums::of(self.revision, &pair);
         let fingerprint = if is_placeholder {
-            u32::from_le_bytes(stamp.try_into().map_err(|_| truncated())?)
+            u32::from_le_bytes(*stamp.first_chunk().ok_or_else(truncated)?)
         } else {
             checksums.fingerprint
         };
@@ -129,6 +129,17 @@ pub struct EntryRef<'a> {
     pub is_placeholder: bool,
     /// Computed from the bytes as they are now.
     pub checksums: Checksums,
+}
+
+impl EntryRef<'_> {
+    /// The outline of the version that this entry is, or stands for.
+    pub(super) fn original_outline(&self) -> Option<u32> {
+        if self.is_placeholder {
+            self.pair.stamp.get(4..)?.try_get_u32_le().ok()
+        } else {
+            Some(self.checksums.outline)
+        }
+    }
 }
 
 /// Encodes entries, which are in revision order, as one block.
@@ -174,12 +185,16 @@ impl BlockBuilder {
         self.push(version.revision, flags, stamp, &version.kv);
     }
 
-    fn add_placeholder(&mut self, Placeholder { key, meta, remains }: &Placeholder) {
+    fn add_placeholder(&mut self, placeholder: &Placeholder) {
+        let Placeholder {
+            key, meta, remains, ..
+        } = placeholder;
         let kv = KeyValue {
             value: remains.clone(),
             ..meta.without_value(key)
         };
-        let stamp = meta.fingerprint.to_le_bytes();
+        let checksums = std::iter::once(meta.fingerprint).chain(placeholder.outline);
+        let stamp: Vec<u8> = checksums.flat_map(u32::to_le_bytes).collect();
         self.checksums
             .push(Checksums::of(meta.revision, &KeyValueRef::of(&kv, &stamp)));
         self.push(meta.revision, PLACEHOLDER_FLAG, Some(&stamp), &kv);

@@ -20,6 +20,8 @@ pub enum Entry {
 pub struct Placeholder {
     pub key: Bytes,
     pub meta: VersionMeta,
+    /// The checksum of everything but the value, if only the value was damaged.
+    pub outline: Option<u32>,
     /// The damaged value, if it could be read. It is never served, but may be the last trace of the data.
     pub remains: Bytes,
 }
@@ -64,8 +66,14 @@ impl Placeholder {
         Placeholder {
             key: Bytes::copy_from_slice(entry.pair.key),
             meta: entry.meta,
+            outline: entry.original_outline(),
             remains: Bytes::copy_from_slice(entry.pair.value),
         }
+    }
+
+    /// Whether the lost value was `value`, if the checksums can show that.
+    pub fn had_value(&self, value: &[u8]) -> Option<bool> {
+        Some(crc32c::crc32c_append(self.outline?, value) == self.meta.fingerprint)
     }
 
     /// Whether `copy` is the version that was lost. The fingerprint rules out the copy of a diverged member.

@@ -410,7 +410,7 @@ impl Applier {
             Err(error) if error.is_repairable() && waited < RESULT_REPAIR_TIMEOUT => Ok(None),
             Err(error) => {
                 store.require_restart(format!(
-                    "entry {} depends on damaged data: {error}",
+                    "cannot apply entry {}: {error}; start a member that has a copy, or restore a backup",
                     position.index
                 ));
                 Err(error)

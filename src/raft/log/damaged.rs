@@ -71,6 +71,8 @@ impl DamagedLog {
             if !precedes || self.copied_bytes >= MAX_COPIED_BYTES {
                 break;
             }
+            // The other member may have diverged, so take only what is lost here.
+            let bytes = self.own_entry(log_id).unwrap_or(bytes);
             self.copied_bytes += bytes.len();
             self.copies.insert(log_id.index, (log_id, bytes));
         }
@@ -79,8 +81,7 @@ impl DamagedLog {
 
     /// Applies [`entries_before`] to the readable parts. Each of them was once contiguous in the log.
     pub fn entries_before(&mut self, from: u64, before: LogId) -> io::Result<Vec<Bytes>> {
-        for part in [Part::Before, Part::After] {
-            let entries = self.salvage.part_mut(part);
+        for entries in self.salvage.runs() {
             let found = entries_before(from, before, |index| {
                 entries.get(index)?.map(Entry::decode).transpose()
             })?;
@@ -89,6 +90,13 @@ impl DamagedLog {
             }
         }
         Ok(Vec::new())
+    }
+
+    fn own_entry(&mut self, log_id: LogId) -> Option<Bytes> {
+        self.salvage.runs().find_map(|run| {
+            let found = log_id_from_prefix(log_id.index, run.prefix_at(log_id.index)?);
+            run.get(log_id.index).ok()?.filter(|_| found == log_id)
+        })
     }
 
     fn log_id_at(&self, part: Part, index: u64) -> Option<LogId> {

@@ -2,6 +2,7 @@
 //! (`server/maintenance/corruption`).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -49,6 +50,7 @@ pub(super) struct Agreement {
     /// By the name of the check that found it.
     mismatches: Mutex<BTreeMap<&'static str, Mismatch>>,
     divergence: OnceLock<Divergence>,
+    is_unconfirmed_copy: AtomicBool,
 }
 
 impl Replica {
@@ -76,7 +78,20 @@ impl Replica {
             digest: digest.filter(|_| is_same_entry),
             version: DIGEST_VERSION,
             build: BUILD.to_string(),
+            is_unconfirmed_copy: self.is_unconfirmed_copy(),
         }
+    }
+
+    /// Whether this run has copied its state from one member, and the other voters have not confirmed it yet.
+    pub fn is_unconfirmed_copy(&self) -> bool {
+        self.inner.agreement.is_unconfirmed_copy.load(Ordering::Relaxed)
+    }
+
+    pub fn set_unconfirmed_copy(&self, is_copy: bool) {
+        self.inner
+            .agreement
+            .is_unconfirmed_copy
+            .store(is_copy, Ordering::Relaxed);
     }
 
     /// The term of an entry, or 0 if it is not in the log.

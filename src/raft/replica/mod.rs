@@ -301,7 +301,8 @@ impl Replica {
             never = repair::online::fetch_during_replay(&reader, &peers) => never,
         };
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
-        let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
+        let raft =
+            raft.map_err(|error| OpenError::Raft(reader.store().damage().unwrap_or(error.to_string())))?;
         let batcher = ProposalBatcher::start(raft.clone(), &options.consensus);
         let read_indexes = ReadIndexBatcher::start(raft.clone(), peers.clone(), options.timing.patience());
         tokio::spawn(watch_core(raft.clone(), failure.clone()));

@@ -11,24 +11,27 @@
 //! * it has the log's history id (the caller checks this too),
 //! * the engine opens,
 //! * the state is not older than the snapshot, and
-//! * its last entry is in the log, or is the last entry of the snapshot.
+//! * its last entry is in the log or after it, or is the last entry of the snapshot.
 //!
 //! If the log or the snapshot is damaged, opening fails with [`OpenError::Damaged`] and removes nothing; see
 //! [`repair`](super::repair).
 //!
 //! The last entry may be missing from the log: entries that a majority of other members has on disk are
 //! applied before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
+//! Damage to the end of the log does too, and the state may then be the only copy of acknowledged writes. Applied
+//! entries are committed, so such a state becomes the snapshot, as if a leader had sent it.
 //!
 //! ```text
 //!   the snapshot ends at 40, the log at 60; the last entry in the engine is
 //!     38   rebuild: the state is older than the snapshot
 //!     58   use it if the log has the same entry at 58; apply from 59 on
-//!     63   rebuild: the log ends before 63
+//!     63   use it, and take a snapshot: the log ends before 63
 //! ```
 
 use std::io;
 use std::sync::Arc;
 
+use super::repair::snapshot_state;
 use super::{FatalErrorSignal, OpenError, Options};
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::{Defragmenter, numbered_engines};
@@ -136,8 +139,7 @@ pub(crate) fn open_state(
     snapshots: &SnapshotStore,
     defragmenter: &Defragmenter,
 ) -> Result<(State, AppliedMeta), OpenError> {
-    let snapshot = snapshots.last_log_id();
-    if let Some(opened) = open_existing(options, log, snapshot)? {
+    if let Some(opened) = open_existing(options, log, snapshots)? {
         return Ok(opened);
     }
     // Keep the old engines in case the snapshot turns out to be damaged, unless the new engine needs their
@@ -160,12 +162,11 @@ pub(crate) fn open_state(
     }
 }
 
-/// Opens the state in the engine if it can be trusted, and otherwise logs the reason. `snapshot` is the
-/// snapshot's last entry.
+/// Opens the state in the engine if it can be trusted, and otherwise logs the reason.
 fn open_existing(
     options: &Options,
     log: &LogStore,
-    snapshot: Option<LogId>,
+    snapshots: &SnapshotStore,
 ) -> Result<Option<(State, AppliedMeta)>, OpenError> {
     let numbers = options.engines.numbers()?;
     if numbers.is_empty() {
@@ -180,7 +181,8 @@ fn open_existing(
     // Use the newest complete engine. After a crash during defragmentation, the newest one is incomplete.
     for number in numbers.iter().rev() {
         let opened = open_engine(&options.engines, &options.store, *number).and_then(|opened| {
-            check_last_entry(opened.1.applied, log, snapshot)?;
+            snapshot_if_ahead(&opened.0, &opened.1, log, snapshots).map_err(|error| error.to_string())?;
+            check_last_entry(opened.1.applied, log, snapshots.last_log_id())?;
             Ok(opened)
         });
         match opened {
@@ -211,6 +213,28 @@ pub(super) fn open_engine(
     let applied_meta = applied_meta.ok_or("it is incomplete")?;
     let applied_meta = AppliedMeta::decode(&applied_meta).map_err(|error| error.to_string())?;
     Ok((state, applied_meta))
+}
+
+/// Makes a state that is ahead of the log the current snapshot, unless the log has also lost the vote for its leader.
+fn snapshot_if_ahead(
+    state: &State,
+    meta: &AppliedMeta,
+    log: &LogStore,
+    snapshots: &SnapshotStore,
+) -> io::Result<()> {
+    let Some(applied) = meta.applied.filter(|_| meta.applied > snapshots.last_log_id()) else {
+        return Ok(());
+    };
+    if log.log_id_at(applied.index)?.is_none()
+        && log
+            .vote()?
+            .is_some_and(|vote| vote.leader_id >= applied.leader_id)
+    {
+        tracing::warn!(%applied, "the log ends before the applied state: taking a snapshot of that state");
+        snapshot_state(state, meta.clone(), snapshots)?;
+        log.reconcile_with_snapshot(&applied)?;
+    }
+    Ok(())
 }
 
 /// Checks that the log or the snapshot has the entry `applied`.

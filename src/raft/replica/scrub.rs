@@ -71,6 +71,7 @@ impl Replica {
     }
 
     /// Whether no damage is known, and no version is lost.
+    #[cfg(test)]
     pub fn is_intact(&self) -> bool {
         self.any_damage().is_none() && self.reader().store().placeholder_count() == 0
     }

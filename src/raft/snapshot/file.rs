@@ -10,12 +10,12 @@ use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead, Target};
 use tokio::sync::mpsc::Sender;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::format::{Format, FrameEncoder, FrameReader, OpenFiles, encode_head, is_damage, write};
+use super::format::{Format, Frame, FrameEncoder, FrameReader, OpenFiles, encode_head, is_damage, write};
 use super::loaded::LoadedState;
 use super::names::ReservedNames;
-use crate::mvcc::StoredRecord;
 use crate::raft::entry::{encode_stored_membership, to_wire_log_id, to_wire_vote};
 use crate::raft::{Snapshot, Vote};
+use crate::state::StoredRecord;
 use crate::storage::ValuePointer;
 use crate::storage::fs::Fs;
 use crate::tasks::threads::Thread;
@@ -141,7 +141,7 @@ impl SnapshotFile {
         }))
     }
 
-    /// Like `placed_records`, but continues after a damaged linked block.
+    /// Like `placed_records`, but continues after a damaged record.
     pub fn stored_records(&self) -> io::Result<impl Iterator<Item = io::Result<StoredRecord>> + use<>> {
         let mut frames = self.frames()?;
         Ok(std::iter::from_fn(move || {
@@ -258,8 +258,22 @@ async fn send_chunks(files: OpenFiles, head: SnapshotHead, to: &Sender<SnapshotC
 /// Opens a snapshot and verifies its whole file. Linked value files must exist; their contents are verified
 /// when they are read.
 pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
+    let opened = open_despite_damage(fs, path)?;
+    match opened.snapshot.damage() {
+        Some(what) => Err(io::Error::new(io::ErrorKind::InvalidData, what)),
+        None => Ok(opened),
+    }
+}
+
+/// Like [`verify`], but only records the damage to single records.
+pub(super) fn open_despite_damage(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
     let mut frames = FrameReader::open(fs.clone(), path)?;
-    while frames.next_frame()?.is_some() {}
+    let damage = DamageNote::default();
+    while let Some(frame) = frames.next_frame()? {
+        if let Frame::Damaged(_, block) = frame {
+            damage.0.get_or_init(|| block.what);
+        }
+    }
     let value_files = frames
         .value_files
         .into_iter()
@@ -271,7 +285,7 @@ pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
         value_files: Arc::new(value_files.collect()),
         temp_file: None,
         loaded: Arc::default(),
-        damage: DamageNote::default(),
+        damage,
     };
     Ok(Snapshot {
         meta: frames.meta,

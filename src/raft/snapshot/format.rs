@@ -22,12 +22,11 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::names::value_file_name;
-use crate::mvcc::StoredRecord;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
-use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
-use crate::storage::ValuePointer;
+use crate::state::{HISTORY_LEVEL, StoredRecord, USER_REVISION_LEVEL};
 use crate::storage::fs::{File, Fs};
+use crate::storage::{DamagedBlock, ValuePointer};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
 /// The newest format. It differs from format 3 only in that it has the auth revisions of users.
@@ -245,6 +244,22 @@ pub enum Frame {
     Inline(Bytes),
     /// A record that begins with this byte and continues in a value file.
     Linked(u8, ValuePointer),
+    /// An inline record that does not match its checksum: its first byte, and the rest.
+    Damaged(u8, DamagedBlock),
+}
+
+/// A CRC is linear, so the checksum of the block alone is the frame's, less the share of what precedes the block.
+fn damaged_frame(payload: &Bytes, seed: u32, crc: u32, what: String) -> Frame {
+    let length = payload.len() - 1;
+    let before = crc32c::crc32c_append(seed, &payload[..1]);
+    let block = DamagedBlock {
+        key: Bytes::new(),
+        what,
+        length,
+        crc: crc ^ crc32c::crc32c_combine(before, 0, length),
+        remains: payload.slice(1..),
+    };
+    Frame::Damaged(payload[0], block)
 }
 
 /// Reads frames, and verifies each.
@@ -375,7 +390,7 @@ impl FrameReader {
         };
         match frames.read_frame()? {
             Some(Frame::Inline(head)) => frames.meta = decode_head(&head)?,
-            _ => return Err(corrupt("the head is missing")),
+            _ => return Err(corrupt("the head is damaged or missing")),
         }
         Ok(frames)
     }
@@ -383,24 +398,28 @@ impl FrameReader {
     /// Returns the next record, with the location of its value if it is linked. Returns `None` after the end
     /// frame.
     pub fn next_placed_record(&mut self) -> io::Result<Option<(Bytes, Option<ValuePointer>)>> {
-        Ok(match self.next_frame()? {
-            None => None,
-            Some(Frame::Inline(record)) => Some((record, None)),
-            Some(Frame::Linked(kind, pointer)) => Some((self.read_linked(kind, &pointer)?, Some(pointer))),
-        })
+        match self.next_stored_record()? {
+            None => Ok(None),
+            Some(StoredRecord::Intact(record, place)) => Ok(Some((record, place))),
+            Some(StoredRecord::Damaged(_, block)) => {
+                Err(io::Error::new(io::ErrorKind::InvalidData, block.what))
+            }
+        }
     }
 
-    /// Like `next_placed_record`, but a damaged linked block is not an error.
+    /// Like `next_placed_record`, but a damaged record is not an error as long as the next one can be found.
     pub fn next_stored_record(&mut self) -> io::Result<Option<StoredRecord>> {
         let (kind, pointer) = match self.next_frame()? {
             None => return Ok(None),
             Some(Frame::Inline(record)) => return Ok(Some(StoredRecord::Intact(record, None))),
+            Some(Frame::Damaged(kind, block)) => return Ok(Some(StoredRecord::Damaged(kind, block))),
             Some(Frame::Linked(kind, pointer)) => (kind, pointer),
         };
         match self.read_linked(kind, &pointer) {
             Err(error) if is_damage(&error) => {
-                let remains = pointer.read_remains(&*self.value_file(pointer.file())?.file);
-                Ok(Some(StoredRecord::DamagedBlock(remains, pointer)))
+                let file = &*self.value_file(pointer.file())?.file;
+                let block = pointer.damaged_block(Some(file), Bytes::new(), error.to_string());
+                Ok(Some(StoredRecord::Damaged(kind, block)))
             }
             record => Ok(Some(StoredRecord::Intact(record?, Some(pointer)))),
         }
@@ -437,18 +456,21 @@ impl FrameReader {
             return Err(self.corrupt_here("a frame is too long"));
         }
         let payload = self.read(length as usize)?;
-        self.chain = crc32c::crc32c_append(self.chain, &payload);
-        if self.chain != crc {
-            return Err(self.corrupt_here("a checksum is wrong"));
-        }
+        let seed = std::mem::replace(&mut self.chain, crc);
         self.count += 1;
-        let frame = if is_linked {
+        let frame = if crc32c::crc32c_append(seed, &payload) != crc {
+            let error = self.corrupt_here("a checksum is wrong");
+            if is_linked || payload.is_empty() {
+                return Err(error);
+            }
+            damaged_frame(&payload, seed, crc, in_file(&self.path, &error).to_string())
+        } else if is_linked {
             self.linked(&payload)?
         } else {
             Frame::Inline(payload)
         };
         let inline_length = match &frame {
-            Frame::Inline(payload) => payload.len() as u64,
+            Frame::Inline(_) | Frame::Damaged(..) => u64::from(length),
             Frame::Linked(_, pointer) => 1 + u64::from(pointer.length()),
         };
         self.inline_size += FRAME_HEADER_LEN as u64 + inline_length;

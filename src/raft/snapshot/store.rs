@@ -10,7 +10,7 @@ use bytes::Bytes;
 use pontoon_proto::pb::pontoon::peer::{SnapshotChunk, SnapshotHead};
 use tonic::{Status, Streaming};
 
-use super::file::{SnapshotFile, TempFile, verify};
+use super::file::{SnapshotFile, TempFile, open_despite_damage, verify};
 use super::format::{Format, FrameReader, SnapshotWriter, is_damage, write};
 use super::names::{
     ReservedNames, SNAPSHOT_EXTENSION, TEMP_EXTENSION, file_name, is_value_file, parse_file_name, prefix,
@@ -46,7 +46,7 @@ pub struct DamagedSnapshot {
     pub index: u64,
     /// The members at that entry, if its head is readable.
     pub membership: Option<StoredMembership>,
-    /// The snapshot, if at most the values that it links are damaged.
+    /// The snapshot, if the damage is limited to single records.
     pub file: Option<SnapshotFile>,
 }
 
@@ -105,7 +105,7 @@ impl SnapshotStore {
                 reserved.insert(prefix.to_string());
                 let head = FrameReader::open(fs.clone(), &path).ok();
                 let membership = head.map(|frames| frames.meta.last_membership);
-                let file = verify(&fs, &path).ok().map(|verified| verified.snapshot);
+                let file = open_despite_damage(&fs, &path).ok().map(|opened| opened.snapshot);
                 damaged = Some(DamagedSnapshot {
                     index,
                     membership,
@@ -192,6 +192,13 @@ impl SnapshotStore {
 
     /// Writes a snapshot. When this returns it is durable, but not current.
     pub fn write_linked(&self, meta: &SnapshotMeta, source: SnapshotSource) -> io::Result<SnapshotFile> {
+        if self
+            .fs
+            .list(&self.dir)
+            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        {
+            self.fs.create_dir_all(&self.dir)?;
+        }
         let Some(names) = self.reserve_names(meta) else {
             let records = source.records().map(|record| record.map_err(io::Error::other));
             return Ok(self.prepare(format_of(&source), meta.clone(), records)?.snapshot);

@@ -8,6 +8,7 @@ use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
 
+use crate::storage::DamagedBlock;
 use crate::storage::fs::File;
 
 /// The position of a value in the value log.
@@ -58,11 +59,19 @@ impl ValuePointer {
         self.verify(file.read_at(self.start(), self.length as usize)?)
     }
 
-    /// Reads what is left of a damaged value. It is empty if the file cannot be read.
-    pub fn read_remains(&self, file: &dyn File) -> Bytes {
-        let end = file.length().unwrap_or(0).min(self.end());
-        let length = end.saturating_sub(self.start()) as usize;
-        file.read_at(self.start(), length).unwrap_or_default()
+    /// Describes the block at this position after a read has failed.
+    pub fn damaged_block(&self, file: Option<&dyn File>, key: Bytes, what: String) -> DamagedBlock {
+        let read = |file: &dyn File| {
+            let length = file.length().ok()?.min(self.end()).checked_sub(self.start())?;
+            file.read_at(self.start(), length as usize).ok()
+        };
+        DamagedBlock {
+            key,
+            what,
+            length: self.length as usize,
+            crc: self.crc,
+            remains: file.and_then(read).unwrap_or_default(),
+        }
     }
 
     /// Verifies a value against the pointer's checksum.

@@ -49,6 +49,8 @@ pub struct Salvage {
     pub is_vote_known: bool,
     /// The log as it was before the first gap.
     pub before: Entries,
+    /// The runs of entries between two gaps.
+    between: Vec<Entries>,
     /// The entries after the last gap.
     pub after: Entries,
     /// Whether the log ends with `after`. If that is empty, the log ends before its first index.
@@ -124,6 +126,7 @@ impl Salvage {
                 .chain(copy.and_then(|copy| copy.vote))
                 .collect(),
             before: entries(scan.before.unwrap_or_default()),
+            between: scan.between.into_iter().map(entries).collect(),
             after: entries(scan.index),
             is_end_known: is_complete && scan.has_position,
             // The skipped number makes the log fail to open until all old segments are gone.
@@ -133,6 +136,13 @@ impl Salvage {
             dir,
             options,
         })
+    }
+
+    /// All runs of consecutive entries.
+    pub fn runs(&mut self) -> impl Iterator<Item = &mut Entries> {
+        [&mut self.before, &mut self.after]
+            .into_iter()
+            .chain(&mut self.between)
     }
 
     pub fn part(&self, part: Part) -> &Entries {
@@ -259,6 +269,7 @@ struct Scan {
     /// Whether the last segment has its full length and continues the chain.
     is_last_segment_whole: bool,
     before: Option<Index>,
+    between: Vec<Index>,
     /// The entries since the last gap.
     index: Index,
     /// Whether a record since the last gap has shown the log's last index.
@@ -323,7 +334,10 @@ impl Scan {
 
     fn skip_gap(&mut self) {
         let entries = std::mem::take(&mut self.index);
-        self.before.get_or_insert(entries);
+        match self.before {
+            None => self.before = Some(entries),
+            Some(_) => self.between.push(entries),
+        }
         self.has_position = false;
         self.has_vote = false;
     }

@@ -8,13 +8,13 @@ use pontoon_proto::pb::pontoon::peer;
 use pontoon_proto::pb::pontoon::peer::repair_server::{self, RepairServer};
 use tonic::{Request, Response, Status};
 
-use crate::mvcc::repair::{Span, decode_copies, encode_copies};
-use crate::mvcc::{Revision, Version};
 use crate::raft::LogId;
 use crate::raft::entry::{from_wire_log_id, to_wire_log_id};
 use crate::raft::identity::Identity;
 use crate::raft::network::{Peers, with_timeout};
 use crate::raft::replica::Replica;
+use crate::state::repair::{Span, decode_copies, encode_copies};
+use crate::state::{Revision, Version};
 use crate::tasks::threads;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);

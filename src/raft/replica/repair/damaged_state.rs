@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::own_state::snapshot_state;
-use crate::mvcc::Revision;
-use crate::mvcc::repair::{UnopenedStore, damaged_in_snapshot};
+use crate::raft::LogId;
 use crate::raft::apply::applied_meta::AppliedMeta;
 use crate::raft::apply::defragmenter::numbered_engines;
 use crate::raft::replica::Options;
 use crate::raft::snapshot::{SnapshotFile, SnapshotStore};
-use crate::state::State;
-use crate::storage::keys;
+use crate::state::repair::{UnopenedStore, damaged_in_snapshot};
+use crate::state::{Revision, State};
+use crate::storage::{self, Engine, keys};
 
 pub(super) struct DamagedState {
     pub store: UnopenedStore,
+    pub applied: Option<LogId>,
 }
 
 impl DamagedState {
@@ -22,28 +23,41 @@ impl DamagedState {
     pub fn of_engine(options: &Options, min_index: Option<u64>) -> Option<DamagedState> {
         let open = |number| {
             let engine = options.engines.open(number).ok()?;
-            let applied = AppliedMeta::decode(&engine.get(keys::RAFT_META).ok()??)
-                .ok()?
-                .applied?;
-            (Some(applied.index) >= min_index).then(|| UnopenedStore::survey(engine).ok())?
+            let applied = last_applied(&*engine).filter(|applied| Some(applied.index) >= min_index)?;
+            let store = UnopenedStore::survey(engine).ok()?;
+            Some(DamagedState {
+                store,
+                applied: Some(applied),
+            })
         };
         let numbers = options.engines.numbers().ok().filter(|_| options.trust_state)?;
-        numbers
-            .into_iter()
-            .rev()
-            .find_map(open)
-            .map(|store| DamagedState { store })
+        numbers.into_iter().rev().find_map(open)
     }
 
     /// Loads a snapshot into a temporary engine.
     pub fn of_snapshot(options: &Options, file: &SnapshotFile) -> Option<DamagedState> {
-        let load = || {
+        let load = || -> storage::Result<DamagedState> {
             let engine = numbered_engines(options.engines.clone())()?;
             engine.discard();
-            UnopenedStore::from_snapshot(engine, file.value_files(), file.stored_records()?)
+            let store =
+                UnopenedStore::from_snapshot(engine.clone(), file.value_files(), file.stored_records()?)?;
+            Ok(DamagedState {
+                store,
+                applied: last_applied(&*engine),
+            })
         };
-        let loaded = load().inspect_err(|error| tracing::warn!(%error, "cannot load the damaged snapshot"));
-        loaded.ok().map(|store| DamagedState { store })
+        load()
+            .inspect_err(|error| tracing::warn!(%error, "cannot load the snapshot for a repair"))
+            .ok()
+    }
+
+    /// Repairs as many blocks as possible with the versions of `other`.
+    pub fn copy_from(&mut self, other: &DamagedState) -> storage::Result<()> {
+        for span in self.store.wanted() {
+            let copies = other.store.copies(std::slice::from_ref(&span))?;
+            self.store.offer_copies(&span, &copies)?;
+        }
+        Ok(())
     }
 
     /// Makes the repaired state the current snapshot.
@@ -61,9 +75,15 @@ impl DamagedState {
     }
 }
 
+fn last_applied(engine: &dyn Engine) -> Option<LogId> {
+    AppliedMeta::decode(&engine.get(keys::RAFT_META).ok()??)
+        .ok()?
+        .applied
+}
+
 /// Whether a state that is rebuilt from `snapshot` and the log would have any of the `lost` versions. `None`
 /// stands for a state that cannot be opened at all.
-pub(super) fn would_restore_any(snapshot: &SnapshotFile, lost: Option<&BTreeSet<Revision>>) -> bool {
+pub(in crate::raft) fn would_restore_any(snapshot: &SnapshotFile, lost: Option<&BTreeSet<Revision>>) -> bool {
     let damaged = snapshot.stored_records().ok().and_then(damaged_in_snapshot);
     damaged.is_some_and(|damaged| lost.is_none_or(|lost| !lost.is_subset(&damaged)))
 }

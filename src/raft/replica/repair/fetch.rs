@@ -9,6 +9,7 @@ use pontoon_transport::root_cause::root_cause;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
+use super::online::fetch_copies;
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::replica::divergence::BUILD;
 use crate::raft::replica::{Divergence, Replica};
@@ -182,10 +183,15 @@ impl Replica {
             let text = format!("it has not applied entry {min_index} yet");
             return Err(Status::failed_precondition(text));
         }
+        // The requesting member may have the last copy of a version that this one has lost. If so, a repair
+        // begins here, and the request is repeated.
+        if fetch_copies(self.reader(), self.peers()).await.is_some() {
+            return Err(Status::unavailable("it is repairing damaged data"));
+        }
         let deadline = Instant::now() + BUILD_TIMEOUT;
         while Instant::now() < deadline {
             self.peers().check_may_send_snapshots()?;
-            if !self.is_intact() {
+            if self.any_damage().is_some() {
                 return Err(Status::data_loss("its copy is damaged too"));
             }
             let covers = |current: &Snapshot| {

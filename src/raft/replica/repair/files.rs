@@ -12,15 +12,15 @@ use super::damaged_state::{DamagedState, would_restore_any};
 use super::fetch::Need;
 use super::own_state::snapshot_own_state;
 use super::{RepairError, RepairSource};
-use crate::mvcc::Version;
-use crate::mvcc::repair::Span;
 use crate::raft::entry::encode_log_id;
 use crate::raft::log::damaged::DamagedLog;
 use crate::raft::log::log_store::LogStore;
 use crate::raft::replica::open::{open_wal, wal_options};
 use crate::raft::replica::{FatalErrorSignal, OpenError, Options};
-use crate::raft::snapshot::{DamagedSnapshot, SnapshotStore};
+use crate::raft::snapshot::{DamagedSnapshot, SnapshotFile, SnapshotStore};
 use crate::raft::{Entry, LogId};
+use crate::state::Version;
+use crate::state::repair::Span;
 use crate::storage::wal::{Part, Salvage, Wal, WalError};
 
 enum Log {
@@ -37,6 +37,8 @@ pub(super) struct Files {
     unusable: Option<DamagedSnapshot>,
     /// Set if no local copy is healthy.
     state: Option<DamagedState>,
+    /// If so, a damaged log is kept, because it may have the last copy of a value.
+    has_placeholders: bool,
     diverged_at: Option<u64>,
 }
 
@@ -61,6 +63,7 @@ impl Files {
             log,
             unusable,
             state: None,
+            has_placeholders: false,
             diverged_at,
         })
     }
@@ -162,8 +165,7 @@ impl Files {
     /// members may have compacted what an older state needs.
     pub fn open_damaged_state(&mut self) {
         if self.diverged_at.is_none() {
-            let from_snapshot =
-                || DamagedState::of_snapshot(&self.options, self.unusable.as_ref()?.file.as_ref()?);
+            let from_snapshot = || DamagedState::of_snapshot(&self.options, &self.snapshot_file()?);
             self.state = DamagedState::of_engine(&self.options, self.need().committed).or_else(from_snapshot);
         }
     }
@@ -195,16 +197,28 @@ impl Files {
         let Some(mut state) = self.state.take().filter(|state| !state.store.wanted().is_empty()) else {
             return Ok(());
         };
-        if let (Log::Intact(_), Some(DamagedSnapshot { file: Some(file), .. })) = (&self.log, &self.unusable)
-            && would_restore_any(file, state.store.damaged_versions().as_ref())
+        let need = self.need();
+        if let Some(file) = self.snapshot_file()
+            && would_restore_any(&file, state.store.damaged_versions().as_ref())
+            && let Some(snapshot) = DamagedState::of_snapshot(&self.options, &file)
         {
-            state = DamagedState::of_snapshot(&self.options, file).unwrap_or(state);
+            if need.is_met_by(snapshot.applied) {
+                state = snapshot;
+            } else {
+                state.copy_from(&snapshot).map_err(io::Error::other)?;
+            }
         }
-        // A healthy snapshot has the versions that the state has lost, and must not be replaced.
-        if self.unusable.is_some() && state.store.damaged_versions().is_some() {
+        if need.is_met_by(state.applied) && state.store.damaged_versions().is_some() {
+            self.has_placeholders = true;
             state.finish(&self.options, &self.snapshots)?;
         }
         Ok(())
+    }
+
+    /// The newest snapshot, whether or not it is healthy.
+    fn snapshot_file(&self) -> Option<SnapshotFile> {
+        let current = self.snapshots.current().map(|current| current.snapshot);
+        current.or_else(|| self.unusable.as_ref()?.file.clone())
     }
 
     /// The first index that is needed between the snapshot and the intact end of the log, and that end's first
@@ -267,7 +281,7 @@ impl Files {
             }
             Log::Damaged(log) => {
                 let is_usable = log.intact_from().is_some() && log.continues(Part::After, snapshot);
-                log.replace(snapshot, is_usable.then_some(Part::After), false)
+                log.replace(snapshot, is_usable.then_some(Part::After), self.has_placeholders)
             }
         }
     }

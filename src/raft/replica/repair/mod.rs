@@ -41,7 +41,8 @@ mod startup;
 use std::io;
 
 pub use self::copies::RepairService;
-pub(in crate::raft) use self::own_state::snapshot_own_state;
+pub(in crate::raft) use self::damaged_state::would_restore_any;
+pub(in crate::raft) use self::own_state::{snapshot_own_state, snapshot_state};
 pub use self::startup::StartupRepair;
 use super::OpenError;
 
@@ -51,8 +52,10 @@ pub enum RepairSource {
     OwnSnapshot,
     OwnState,
     OwnLog,
-    /// The member with this name.
+    /// Versions or entries of the member with this name.
     Peer(String),
+    /// The whole state of the member with this name.
+    PeerSnapshot(String),
 }
 
 impl std::fmt::Display for RepairSource {
@@ -61,7 +64,7 @@ impl std::fmt::Display for RepairSource {
             RepairSource::OwnSnapshot => "its own snapshot and log",
             RepairSource::OwnState => "its own applied state",
             RepairSource::OwnLog => "its own log",
-            RepairSource::Peer(name) => name,
+            RepairSource::Peer(name) | RepairSource::PeerSnapshot(name) => name,
         })
     }
 }

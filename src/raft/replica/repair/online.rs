@@ -21,10 +21,9 @@ use super::RepairSource;
 use super::copies::{MAX_SPANS, fetch_versions};
 use super::damaged_state::would_restore_any;
 use crate::journal::Event;
-use crate::mvcc::{Revision, Store};
 use crate::raft::network::Peers;
 use crate::raft::replica::Replica;
-use crate::state::Reader;
+use crate::state::{Reader, Revision, Store};
 use crate::tasks::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,14 +42,14 @@ impl Replica {
         let mut searched_at = Instant::now();
         while self.is_running() && self.damage().is_none() {
             let store = self.reader().store();
-            let mut repaired = Ok(());
-            if store.is_repairing() || self.snapshot_damage().is_some() {
-                repaired = self.repair_new_damage(&store).await;
-            } else if searched_at.elapsed() >= RETRY_INTERVAL {
-                repaired = self.repair_lost_versions(&store).await;
+            let mut source = None;
+            if !store.is_repairing() && searched_at.elapsed() >= RETRY_INTERVAL {
+                source = fetch_copies(self.reader(), self.peers()).await;
                 searched_at = Instant::now();
             }
-            if let Err(error) = repaired {
+            if (store.is_repairing() || self.snapshot_damage().is_some())
+                && let Err(error) = self.repair_damage(&store, source).await
+            {
                 store.require_restart(error.to_string());
             }
             drop(store);
@@ -58,7 +57,8 @@ impl Replica {
         }
     }
 
-    async fn repair_new_damage(&self, store: &Arc<Store>) -> io::Result<()> {
+    /// `source` is a member that has already provided copies.
+    async fn repair_damage(&self, store: &Arc<Store>, mut source: Option<RepairSource>) -> io::Result<()> {
         let began = Instant::now();
         self.wait_until_written(store).await?;
         let Some(what) = store.begin_repair().or_else(|| self.snapshot_damage()) else {
@@ -69,7 +69,7 @@ impl Replica {
             .journal
             .record(Event::Damaged { what: what.clone() });
         // Clients may be waiting for these versions, and the scan can take minutes.
-        let mut source = fetch_copies(self.reader(), self.peers()).await;
+        source = source.or(fetch_copies(self.reader(), self.peers()).await);
         scan(store).await?;
         loop {
             self.wait_until_written(store).await?;
@@ -97,17 +97,6 @@ impl Replica {
         self.replace_snapshot().await?;
         if lost.is_empty() {
             let source = source.unwrap_or(RepairSource::OwnState);
-            self.metrics().record_repair(what, source, began.elapsed());
-        }
-        Ok(())
-    }
-
-    async fn repair_lost_versions(&self, store: &Arc<Store>) -> io::Result<()> {
-        let began = Instant::now();
-        if let Some(source) = fetch_copies(self.reader(), self.peers()).await {
-            self.wait_until_written(store).await?;
-            self.replace_snapshot().await?;
-            let what = "versions for which no copy was reachable".to_string();
             self.metrics().record_repair(what, source, began.elapsed());
         }
         Ok(())
@@ -189,7 +178,7 @@ pub(in crate::raft::replica) async fn fetch_during_replay(reader: &Reader, peers
 }
 
 /// Requests the version of every placeholder from all other members. Returns one that has provided any.
-async fn fetch_copies(reader: &Reader, peers: &Peers) -> Option<RepairSource> {
+pub(super) async fn fetch_copies(reader: &Reader, peers: &Peers) -> Option<RepairSource> {
     let store = &reader.store();
     let wanted = Some(store.placeholder_count()).filter(|count| *count > 0)?;
     let mut requests = FuturesUnordered::new();

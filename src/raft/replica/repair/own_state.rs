@@ -36,7 +36,7 @@ pub(in crate::raft) fn snapshot_own_state(
     Ok(())
 }
 
-pub(super) fn snapshot_state(
+pub(in crate::raft) fn snapshot_state(
     state: &State,
     applied_meta: AppliedMeta,
     snapshots: &SnapshotStore,

@@ -15,12 +15,12 @@ use super::copies::{CopySource, fetch_entries, fetch_versions, unreadable};
 use super::fetch::Fetcher;
 use super::files::Files;
 use super::{RepairError, RepairSource};
-use crate::mvcc::Version;
-use crate::mvcc::repair::Span;
 use crate::raft::log::damaged::vote_after_snapshot;
 use crate::raft::network::Peers;
 use crate::raft::replica::{Divergence, Options};
 use crate::raft::{LogId, Snapshot};
+use crate::state::Version;
+use crate::state::repair::Span;
 use crate::tasks::threads;
 
 /// How long a member keeps requesting copies without getting any, in addition to a few election timeouts. The
@@ -40,13 +40,15 @@ pub struct StartupRepair {
 impl StartupRepair {
     /// Repairs a member after [`OpenError::Damaged`](crate::raft::replica::OpenError) or a `divergence`.
     /// `peer_urls` are tried in addition to those of the members that the log and the snapshot name; `own_urls`
-    /// are not. Returns `None` if the member can start, but lacks some values.
+    /// are not. `on_state_read` runs before the wait for other members. Returns `None` if the member can start,
+    /// but lacks some values.
     pub async fn run(
         &self,
         options: &Options,
         divergence: Option<&Divergence>,
         peer_urls: Vec<String>,
         own_urls: &[String],
+        on_state_read: impl FnOnce() -> io::Result<()>,
     ) -> Result<Option<RepairSource>, RepairError> {
         let cloned = options.clone();
         let diverged_at = divergence.map(|divergence| divergence.index);
@@ -63,6 +65,8 @@ impl StartupRepair {
                 members.insert(url.clone(), if name.is_empty() { url } else { name });
             }
             members.retain(|url, _| !own_urls.contains(url));
+            self.with_files(Files::open_damaged_state).await?;
+            on_state_read()?;
             source = self.repair_from(&members, options, divergence).await?;
         }
         let files = self.files.clone();
@@ -80,7 +84,6 @@ impl StartupRepair {
         options: &Options,
         divergence: Option<&Divergence>,
     ) -> Result<Option<RepairSource>, RepairError> {
-        self.with_files(Files::open_damaged_state).await?;
         let peers = options.peers();
         let snapshots = self.with_files(|files| files.snapshots.clone()).await?;
         let mut fetcher = Fetcher::new(&peers, snapshots, divergence);
@@ -99,7 +102,7 @@ impl StartupRepair {
             let problems = match fetcher.fetch(&Vec::from_iter(members.keys()), need).await {
                 Ok((name, snapshot)) => {
                     self.install(snapshot).await?;
-                    return Ok(Some(RepairSource::Peer(name)));
+                    return Ok(Some(RepairSource::PeerSnapshot(name)));
                 }
                 Err(problems) => problems,
             };

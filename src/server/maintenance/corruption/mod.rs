@@ -65,6 +65,8 @@ struct Sample {
     position: String,
     /// By member, including this one.
     hashes: BTreeMap<u64, u64>,
+    /// See [`compare`].
+    copies: BTreeSet<u64>,
 }
 
 /// Runs one kind of check.
@@ -111,7 +113,7 @@ impl Checker {
         };
         let Some(sample) = sample else { return };
         let me = self.server.member_id();
-        let verdict = compare(&sample.hashes, me, &membership.voter_sets);
+        let verdict = compare(&sample.hashes, &sample.copies, me, &membership.voter_sets);
         let is_alarm_due = self.stalemate.observe(&verdict, Instant::now());
         let what = self.describe(&verdict, &sample, &membership);
         if verdict != Verdict::Inconclusive
@@ -127,6 +129,7 @@ impl Checker {
                 replica.set_mismatch(self.check.name(), None);
                 if self.check == Check::Digest {
                     replica.metrics().agreement.set_checked_index(sample.index);
+                    replica.set_unconfirmed_copy(false);
                 }
             }
             (verdict, Some(what)) => {
@@ -260,18 +263,24 @@ async fn sample_digests(
 ) -> Option<Sample> {
     let (index, own) = replica.digest().filter(|(index, _)| Some(*index) != confirmed)?;
     let request = |id, node| async move {
-        replica
+        let reply = replica
             .request_digest(id, node, index, DIGEST_TIMEOUT)
             .await
-            .ok()?
-            .digest
+            .ok()?;
+        Some((reply.digest?, reply.is_unconfirmed_copy))
     };
-    let mut hashes = from_voters(replica, membership, request).await;
-    hashes.insert(replica.identity().member_id(), own);
+    let mut replies = from_voters(replica, membership, request).await;
+    replies.insert(
+        replica.identity().member_id(),
+        (own, replica.is_unconfirmed_copy()),
+    );
+    let hashes = replies.iter().map(|(id, (digest, _))| (*id, *digest)).collect();
+    replies.retain(|_, (_, is_copy)| *is_copy);
     Some(Sample {
         index,
         position: format!("entry {index}"),
         hashes,
+        copies: replies.into_keys().collect(),
     })
 }
 
@@ -293,6 +302,7 @@ async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> O
         index,
         position: format!("revision {}", own.revision),
         hashes,
+        copies: BTreeSet::new(),
     })
 }
 

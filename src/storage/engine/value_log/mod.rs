@@ -34,7 +34,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
 use crate::storage::fs::{File, Fs};
-use crate::storage::{DamagedBlock, Error, LinkTargets, Pair, Result, keys};
+use crate::storage::{Error, LinkTargets, Pair, Result, keys};
 
 /// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
 /// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
@@ -227,15 +227,10 @@ impl ValueLog {
             if keys::parse_block(key).is_none() {
                 return self.damaged(pointer.file, error);
             }
-            let remains = self
-                .file(pointer.file)
-                .map(|(file, _)| pointer.read_remains(&*file));
-            Error::DamagedBlock(Box::new(DamagedBlock {
-                key: Bytes::copy_from_slice(key),
-                what: format!("{}: {error}", self.path(pointer.file).display()),
-                pointer: *pointer,
-                remains: remains.unwrap_or_default(),
-            }))
+            let file = self.file(pointer.file).map(|(file, _)| file);
+            let what = format!("{}: {error}", self.path(pointer.file).display());
+            let block = pointer.damaged_block(file.as_deref(), Bytes::copy_from_slice(key), what);
+            Error::DamagedBlock(Box::new(block))
         })
     }
 
