@@ -73,13 +73,28 @@ fn summary(report: &Report) -> String {
         lines.push(format!("damage:       {}", damage.what));
         lines.push(match (found.loss(), report.new_cluster_id) {
             (None, _) => "destroyed:    no entries".to_string(),
+            (Some(loss), None) if !report.is_state_trusted => format!(
+                "destroyed:    {loss}; the applied state is missing, or cannot be trusted after a crash"
+            ),
             (Some(loss), None) => {
                 format!(
                     "destroyed:    {loss}, unless the applied state has them, which a dry run does not open"
                 )
             }
-            (Some(loss), Some(_)) => format!("destroyed:    {loss}; the old log was kept as wal/*.damaged"),
+            (Some(loss), Some(_)) => {
+                format!("destroyed:    {loss}; the old files were kept as wal/*.damaged and state.damaged")
+            }
         });
+    }
+    if let Some(damage) = &report.unusable_snapshot {
+        lines.push(format!(
+            "damage:       {damage}; the recovery fails unless the applied state is intact"
+        ));
+    }
+    if let Some(divergence) = &report.divergence {
+        lines.push(format!(
+            "warning:      {divergence}; recover a member of that majority if one has survived"
+        ));
     }
     if report.was_removed {
         lines.push(

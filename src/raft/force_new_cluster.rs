@@ -32,7 +32,7 @@ use super::entry::{encode_vote, new_log_id};
 use super::log::damaged::DamagedLog;
 use super::log::log_store::LogStore;
 use super::replica::OpenError;
-use super::replica::repair::snapshot_own_state;
+use super::replica::repair::{snapshot_own_state, would_restore_any};
 use super::snapshot::SnapshotStore;
 use super::{Entry, LogId, Node, Role, Vote};
 use crate::storage::EngineDirs;
@@ -121,6 +121,18 @@ pub fn inspect(storage: &MemberStorage) -> Result<LogSummary, OpenError> {
         Err(OpenError::Wal(WalError::Corrupt(what))) => Ok(Salvaged::read(storage, what)?.summary),
         Err(error) => Err(error),
     }
+}
+
+/// Describes damage to the snapshot that a start cannot repair without the applied state or another member.
+pub fn unusable_snapshot(storage: &MemberStorage) -> Result<Option<String>, OpenError> {
+    let snapshots = SnapshotStore::open(storage.fs.clone(), &storage.snapshot_dir)?;
+    let (Err(damage), Some(current)) = (snapshots.verify_values(), snapshots.current()) else {
+        return Ok(None);
+    };
+    let wal = Wal::open(storage.fs.clone(), &storage.wal_dir, storage.wal_options())?;
+    let can_start = wal.prefix_at(0).is_some() || would_restore_any(&current.snapshot, None);
+    wal.close()?;
+    Ok((!can_start).then(|| damage.to_string()))
 }
 
 /// Makes the applied state the current snapshot, if it is intact and newer.

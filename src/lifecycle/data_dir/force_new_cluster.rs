@@ -18,10 +18,11 @@ use std::sync::Arc;
 use anyhow::Context;
 
 use super::aside::OldMember;
+use super::durable_fs::{remove_dir, sync_dir};
 use super::member_file::{MemberFile, parse_id};
 use super::{DataDir, Recovery, aside, diverged, history_id, running_marker};
 use crate::raft::force_new_cluster::{
-    LogSummary, MemberStorage, force_single_voter, inspect, snapshot_state,
+    LogSummary, MemberStorage, force_single_voter, inspect, snapshot_state, unusable_snapshot,
 };
 use crate::raft::identity::random_id;
 use crate::storage::fs::{Fs, ReadOnlyFs, RealFs};
@@ -42,6 +43,12 @@ pub struct Report {
     pub new_cluster_id: Option<u64>,
     /// Whether the cluster had removed the member, or was about to.
     pub was_removed: bool,
+    /// How the member's data differs from that of the majority, if it was outvoted.
+    pub divergence: Option<String>,
+    /// Whether the applied state may stand in for damaged files. A power loss rules that out.
+    pub is_state_trusted: bool,
+    /// After a dry run, damage that makes the recovery fail unless the applied state is intact.
+    pub unusable_snapshot: Option<String>,
     /// A summary of the member's log.
     pub findings: LogSummary,
 }
@@ -51,12 +58,20 @@ pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
     let data_dir = DataDir::open_offline(path, dry_run)?;
     let dir = newest_data(&data_dir)?;
     let member = MemberFile::read(&dir)?;
+    let divergence = match diverged::read(&dir) {
+        Ok(found) => found.map(|divergence| divergence.what),
+        Err(error) => Some(error.to_string()),
+    };
+    let (_, is_trusted) = running_marker::last_run(&dir);
+    let is_state_trusted = is_trusted && history_id::matches(&dir);
+    let mut unusable = None;
     let (findings, new_cluster_id) = if dry_run {
         let disk = disk(&dir, Arc::new(ReadOnlyFs))?;
-        (inspect(&disk).context("cannot read the log")?, None)
+        let findings = inspect(&disk).context("cannot read the log")?;
+        unusable = unusable_snapshot(&disk)?;
+        (findings, None)
     } else {
-        let (_, is_trusted) = running_marker::last_run(&dir);
-        if is_trusted && history_id::matches(&dir) {
+        if is_state_trusted {
             preserve_state(&dir)?;
         }
         let cluster_id = begin(&data_dir, true)?;
@@ -71,6 +86,9 @@ pub fn recover(path: &Path, dry_run: bool) -> anyhow::Result<Report> {
         old_cluster_id: parse_id(&member.cluster_id)?,
         new_cluster_id,
         was_removed: member.removed || findings.is_removed,
+        divergence,
+        is_state_trusted,
+        unusable_snapshot: unusable,
         name: member.name,
         findings,
     })
@@ -128,6 +146,15 @@ pub fn begin(data_dir: &DataDir, allow_removed: bool) -> anyhow::Result<u64> {
         "this member was removed from its cluster, or was about to be: if it is the last one, use `pontoon \
          recover`"
     );
+    // With a new cluster id, no other member could repair this one any more.
+    if let Some(damage) = unusable_snapshot(&disk).context(CANNOT_RECOVER)? {
+        anyhow::bail!(
+            "{damage}; this member could not start alone: recover another member, or restore a backup"
+        );
+    }
+    if found.loss().is_some() {
+        keep_state(&dir).context("cannot move the applied state aside")?;
+    }
     let cluster_id = random_id();
     // The operator has chosen this member's data over the majority's.
     diverged::clear(&dir)?;
@@ -157,10 +184,23 @@ fn newest_data(data_dir: &DataDir) -> anyhow::Result<PathBuf> {
     Ok(old.map_or_else(|| own.to_path_buf(), |old| old.path))
 }
 
-/// If the log in `dir` is corrupt, writes a snapshot of the applied state, which must be trustworthy.
+/// The next start would delete the applied state, which may have the last traces of lost entries.
+fn keep_state(dir: &Path) -> std::io::Result<()> {
+    let [state, kept] = ["state", "state.damaged"].map(|name| dir.join(name));
+    if state.exists() {
+        remove_dir(&kept)?;
+        std::fs::rename(state, kept)?;
+    }
+    sync_dir(dir)
+}
+
+/// If the log or the snapshot in `dir` is corrupt, writes a snapshot of the applied state, which must be
+/// trustworthy.
 fn preserve_state(dir: &Path) -> anyhow::Result<()> {
-    let found = inspect(&disk(dir, Arc::new(ReadOnlyFs))?);
-    if found.is_ok_and(|found| found.damage.is_none()) {
+    let read_only = disk(dir, Arc::new(ReadOnlyFs))?;
+    if inspect(&read_only).is_ok_and(|found| found.damage.is_none())
+        && unusable_snapshot(&read_only)?.is_none()
+    {
         return Ok(());
     }
     let engines = EngineDirs {
