@@ -2,9 +2,9 @@
 
 use pontoon::internals::{Batch, keys, open_engine};
 
-use super::repair::{await_output, member_id};
-use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::files::{edit_segment, engines};
+use super::repair::{await_output, leave_only_on_disk, member_id, start_with_purged_logs};
+use crate::support::cluster::{BINARY, Cluster, PATIENCE};
+use crate::support::files::{edit_segment, engines, files_below, flip_bit_of};
 use crate::support::process::wait_for;
 
 const GOOD: &str = "balance=1000000";
@@ -214,6 +214,12 @@ async fn repair_resumes_after_a_kill_at_each_step() {
         ["diverged", "state", "diverged-state"].map(|name| cluster.members[2].own_path(name));
     let recorded = std::fs::read(&marker).unwrap();
     assert!(!kept.exists());
+    let mut recover = std::process::Command::new(BINARY);
+    let report = recover
+        .args(["recover", "--dry-run", "--data-dir"])
+        .arg(cluster.members[2].data_dir())
+        .output();
+    assert!(String::from_utf8_lossy(&report.unwrap().stdout).contains("differs from that of the majority"));
 
     // Without its peers, the member does not serve.
     cluster.set_flags(&[]);
@@ -288,4 +294,58 @@ async fn lasting_mismatch_without_a_majority_raises_the_alarm() {
             (tonic::Code::DataLoss, "etcdserver: corrupt cluster")
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn diverged_member_and_its_copy_do_not_outvote_the_healthy_member() {
+    let mut cluster = start_with_purged_logs(3, &[]).await;
+    cluster.client(0).put("account", &GOOD.repeat(100)).await.unwrap();
+    leave_only_on_disk(&mut cluster, GOOD).await;
+    cluster.await_serving(2).await;
+    (0..2).for_each(|member| cluster.kill(member));
+    edit_state(&mut cluster, 2, Some(BAD)).await;
+    // Member 2 takes a snapshot of its wrong state, and member 1 needs a whole snapshot.
+    for (member, dir) in [(2, "snapshots"), (1, "snapshots"), (1, "state")] {
+        std::fs::remove_dir_all(cluster.members[member].own_path(dir)).unwrap();
+    }
+    (1..3).for_each(|member| cluster.spawn(member));
+    cluster.await_serving(1).await;
+    assert!(
+        cluster
+            .client(1)
+            .get("account")
+            .await
+            .unwrap()
+            .unwrap()
+            .contains(BAD)
+    );
+
+    cluster.restart(0).await;
+    cluster.await_logged(0, "no version has a majority").await;
+    assert_eq!(
+        cluster.client(0).get("account").await.unwrap(),
+        Some(GOOD.repeat(100))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_repair_takes_only_the_lost_entries_from_a_diverged_member() {
+    let mut cluster = start(3, &[]).await;
+    for value in ["before", "damaged entry", "after", "last"] {
+        cluster.client(1).put("other", value).await.unwrap();
+    }
+    cluster.await_serving(2).await;
+    (0..2).for_each(|member| cluster.kill(member));
+    edit_value(&mut cluster, 2).await;
+    flip_bit_of(
+        &files_below(&cluster.members[1].own_path("wal"), "wal"),
+        b"damaged entry",
+    )
+    .unwrap();
+    std::fs::remove_dir_all(cluster.members[1].own_path("state")).unwrap();
+    cluster.spawn(2);
+    wait_for(PATIENCE, "a status", || cluster.status(2)).await;
+    cluster.spawn(1);
+    assert_serves_good_value(&cluster, 1).await;
 }

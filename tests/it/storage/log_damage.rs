@@ -6,7 +6,7 @@ use super::repair::member_id;
 use crate::support::cluster::{BINARY, Cluster};
 use crate::support::files::{files_below, flip_bit_of};
 
-const KEYS: usize = 10;
+const KEYS: usize = 20;
 
 fn value(number: usize) -> String {
     format!("value of entry number {number}")
@@ -120,6 +120,7 @@ async fn members_that_all_need_different_entries_repair_each_other() {
     for member in 0..3 {
         cluster.kill(member);
         damage_entry(&cluster, member, 3 * member);
+        damage_entry(&cluster, member, 3 * member + 9);
         remove_state(&cluster, member);
     }
     (0..3).for_each(|member| cluster.spawn(member));
@@ -193,7 +194,7 @@ async fn recover_keeps_the_entries_before_the_damage_and_names_the_rest() {
     let last = cluster.status(0).await.unwrap().raft_index;
     assert!(cluster.terminate(0).await.success());
     damage_entry(&cluster, 0, KEYS - 3);
-    remove_state(&cluster, 0);
+    std::fs::write(cluster.members[0].own_path("running"), "another boot").unwrap();
     assert!(failed_start(&mut cluster, 0).await.contains("no healthy copy"));
 
     let loss = format!("destroyed:    entries {} to {last}", last - 2);
@@ -206,8 +207,53 @@ async fn recover_keeps_the_entries_before_the_damage_and_names_the_rest() {
         1
     );
     cluster.restart(0).await;
+    assert!(cluster.members[0].own_path("state.damaged").exists());
     for number in 0..KEYS {
         let found = cluster.client(0).get(&format!("k{number}")).await.unwrap();
         assert_eq!(found.is_some(), number < KEYS - 3, "k{number}");
     }
+}
+
+#[tokio::test]
+async fn single_member_with_a_damaged_entry_and_a_damaged_value_loses_only_that_value() {
+    let mut cluster = start(1).await;
+    cluster
+        .client(0)
+        .put("large", &"large value".repeat(100))
+        .await
+        .unwrap();
+    assert!(cluster.terminate(0).await.success());
+    damage_entry(&cluster, 0, 5);
+    flip_bit_of(
+        &files_below(&cluster.members[0].own_path("state"), "values"),
+        b"large value",
+    )
+    .unwrap();
+    cluster.spawn(0);
+    assert_has_all_keys(&cluster, [0]).await;
+    cluster.await_metric(0, "pontoon_damaged_versions", 1).await;
+    assert!(!files_below(&cluster.members[0].own_path("wal"), "damaged").is_empty());
+}
+
+#[tokio::test]
+async fn applied_state_replaces_the_end_of_the_log_after_a_crash() {
+    let mut cluster = start(1).await;
+    // The files of a member that was killed after it had persisted its state.
+    assert!(cluster.terminate(0).await.success());
+    std::fs::remove_file(cluster.members[0].own_path("wal/closed")).unwrap();
+    let segment = cluster.members[0].own_path("wal/0000000000000001.wal");
+    let mut bytes = std::fs::read(&segment).unwrap();
+    let lost = value(KEYS - 5);
+    let at = bytes
+        .windows(lost.len())
+        .position(|window| window == lost.as_bytes());
+    bytes[at.unwrap()..].fill(0);
+    std::fs::write(segment, bytes).unwrap();
+    cluster.spawn(0);
+    assert_has_all_keys(&cluster, [0]).await;
+
+    cluster.kill(0);
+    remove_state(&cluster, 0);
+    cluster.spawn(0);
+    assert_has_all_keys(&cluster, [0]).await;
 }

@@ -234,5 +234,31 @@ async fn member_that_has_lost_a_key_does_not_start_and_keeps_its_files() {
         error.contains("no healthy copy") && error.contains("pontoon snapshot restore"),
         "{error}"
     );
+    let dir = cluster.members[0].data_dir();
+    let refusal = Command::new(BINARY)
+        .arg("recover")
+        .arg("--data-dir")
+        .arg(dir)
+        .output()
+        .unwrap();
+    assert!(
+        String::from_utf8_lossy(&refusal.stderr).contains("could not start alone"),
+        "{refusal:?}"
+    );
     assert!(damaged.exists());
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn running_member_replaces_its_missing_snapshot_directory() {
+    let mut cluster = start_with_snapshot(1, &[]).await;
+    std::fs::remove_dir_all(cluster.members[0].own_path("snapshots")).unwrap();
+    wait_for(PATIENCE, "a new snapshot", || async {
+        files_below(&cluster.members[0].own_path("snapshots"), "snapshot").pop()
+    })
+    .await;
+    cluster.kill(0);
+    std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
+    cluster.spawn(0);
+    assert_serves_value(&cluster, 0).await;
 }

@@ -1,14 +1,17 @@
 //! Members restore single damaged versions from each other, and keep serving without those that have no copy.
 
+use pontoon::pb::etcdserverpb::compare::{CompareResult, CompareTarget};
+use pontoon::pb::etcdserverpb::kv_client::KvClient;
+use pontoon::pb::etcdserverpb::request_op::Request;
 use pontoon::pb::etcdserverpb::watch_client::WatchClient;
 use pontoon::pb::etcdserverpb::watch_request::RequestUnion;
-use pontoon::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use pontoon::pb::etcdserverpb::{Compare, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use tokio_stream::StreamExt;
 
 use super::repair::{await_output, leave_only_on_disk, start_with_purged_logs, value_files};
 use crate::support::cluster::{Cluster, PATIENCE};
-use crate::support::files::flip_bit_of;
-use crate::support::rpc::channel;
+use crate::support::files::{files_below, flip_bit_of};
+use crate::support::rpc::{channel, op, put_request};
 
 const NO_SCRUBBER: [&str; 2] = ["--scrub-bytes-per-second", "0"];
 const LOST: &str = "a required version is damaged";
@@ -198,4 +201,73 @@ async fn version_without_a_copy_fails_only_its_own_reads_until_it_is_compacted()
             .await
             .contains("Snapshot saved")
     );
+}
+
+/// Small blocks are in the snapshot file itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_restore_small_versions_of_their_snapshots_from_each_other() {
+    let mut cluster = start_with_purged_logs(3, &NO_SCRUBBER).await;
+    for number in 0..3 {
+        cluster.client(0).put(&key(number), "small").await.unwrap();
+    }
+    for member in 0..3 {
+        // A shutdown ends the block.
+        cluster.await_serving(member).await;
+        assert!(cluster.terminate(member).await.success());
+        cluster.restart(member).await;
+    }
+    cluster.client(0).put("large", &value(0)).await.unwrap();
+    leave_only_on_disk(&mut cluster, &value(0)).await;
+    for member in 0..3 {
+        cut_power(&mut cluster, member);
+        let mut snapshots = files_below(&cluster.members[member].own_path("snapshots"), "snapshot");
+        snapshots.reverse();
+        flip_bit_of(&snapshots, key(member).as_bytes()).unwrap();
+    }
+    (0..3).for_each(|member| cluster.spawn(member));
+    for member in 0..3 {
+        cluster.await_serving(member).await;
+        assert_eq!(
+            cluster.client(member).get(&key(member)).await.unwrap().unwrap(),
+            "small"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compare_that_finds_damage_in_a_range_is_not_proposed() {
+    let cluster = start(1, &NO_SCRUBBER).await;
+    damage(&cluster, 0, &value(1));
+    let txn = TxnRequest {
+        compare: vec![Compare {
+            key: "key-".into(),
+            range_end: "key.".into(),
+            target: CompareTarget::Value.into(),
+            result: CompareResult::NotEqual.into(),
+            target_union: None,
+        }],
+        success: vec![op(Request::RequestPut(put_request(b"k", b"v")))],
+        failure: Vec::new(),
+    };
+    let refused = KvClient::new(channel(&cluster.members[0].client_url))
+        .txn(txn)
+        .await
+        .unwrap_err();
+    assert!(refused.message().contains("damaged"), "{refused}");
+    assert_eq!(cluster.client(0).get("k").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn version_that_all_members_have_lost_does_not_prevent_another_repair() {
+    let mut cluster = start(3, &[]).await;
+    cut_power(&mut cluster, 2);
+    std::fs::remove_dir_all(cluster.members[2].own_path("snapshots")).unwrap();
+    (0..2).for_each(|member| damage(&cluster, member, &value(1)));
+    for member in 0..2 {
+        cluster.await_logged(member, "found no copy").await;
+    }
+    cluster.spawn(2);
+    assert_serves(&cluster, 2, &[0, 2]).await;
+    cluster.await_metric(2, "pontoon_damaged_versions", 1).await;
 }
