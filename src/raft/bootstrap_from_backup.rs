@@ -77,7 +77,7 @@ pub fn hash_initial_state(records: impl Iterator<Item = io::Result<Bytes>>) -> i
 
 /// The hash is stored, and compared between members, so it must be the same in every release.
 fn hash_record(hash: &mut Sha256, record: &Bytes) -> io::Result<()> {
-    let record = crate::state::without_checksums(record).map_err(io::Error::other)?;
+    let record = state::without_checksums(record).map_err(io::Error::other)?;
     hash.update((record.len() as u64).to_le_bytes());
     hash.update(record);
     Ok(())

@@ -329,13 +329,15 @@ async fn diverged_member_and_its_copy_do_not_outvote_the_healthy_member() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn log_repair_takes_only_the_lost_entries_from_a_diverged_member() {
+/// Member 2 runs with a wrong entry, member 1 is stopped and has lost a later one, and member 0 is stopped.
+async fn with_a_wrong_and_a_lost_entry() -> Cluster {
     let mut cluster = start(3, &[]).await;
     for value in ["before", "damaged entry", "after", "last"] {
         cluster.client(1).put("other", value).await.unwrap();
     }
-    cluster.await_serving(2).await;
+    for member in [0, 2] {
+        cluster.await_serving(member).await;
+    }
     (0..2).for_each(|member| cluster.kill(member));
     edit_value(&mut cluster, 2).await;
     flip_bit_of(
@@ -346,6 +348,25 @@ async fn log_repair_takes_only_the_lost_entries_from_a_diverged_member() {
     std::fs::remove_dir_all(cluster.members[1].own_path("state")).unwrap();
     cluster.spawn(2);
     wait_for(PATIENCE, "a status", || cluster.status(2)).await;
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn member_with_a_lost_entry_settles_the_mismatch_of_the_others() {
+    let mut cluster = with_a_wrong_and_a_lost_entry().await;
+    cluster.spawn(0);
+    for member in [0, 2] {
+        cluster.await_logged(member, "no version has a majority").await;
+    }
+    cluster.spawn(1);
+    cluster.await_logged(2, REPAIRED).await;
+    assert_serves_good_value(&cluster, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn log_repair_takes_only_the_lost_entries_from_a_diverged_member() {
+    let mut cluster = with_a_wrong_and_a_lost_entry().await;
     cluster.spawn(1);
     assert_serves_good_value(&cluster, 1).await;
 }

@@ -6,12 +6,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use openraft::storage::RaftLogStorage;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-use super::copies::{CopySource, fetch_entries, fetch_versions, unreadable};
+use super::copies::{CopySource, common_entries, fetch_entries, fetch_versions, unreadable};
 use super::fetch::Fetcher;
 use super::files::Files;
 use super::{RepairError, RepairSource};
@@ -155,19 +157,37 @@ impl StartupRepair {
     }
 
     /// Returns a member that has provided lost entries, if any has.
-    async fn copy_entries(&self, peers: &Peers, members: &Members) -> io::Result<Option<RepairSource>> {
-        let mut source = None;
-        for (url, name) in members {
-            while let Some((from, before)) = self.with_files(|files| files.wanted_entries()).await?
-                && let Ok(entries) = fetch_entries(peers, url, from, before).await
-                && self
-                    .with_files(move |files| files.offer_entries(from, entries))
-                    .await??
+    async fn copy_entries<'m>(
+        &self,
+        peers: &Peers,
+        members: &'m Members,
+    ) -> io::Result<Option<RepairSource>> {
+        let Some((from, before)) = self.with_files(|files| files.wanted_entries()).await? else {
+            return Ok(None);
+        };
+        let fetch = |(url, name): (&'m String, &'m String)| async move {
+            (name, fetch_entries(peers, url, from, before).await)
+        };
+        let mut replies: FuturesUnordered<_> = members.iter().map(fetch).collect();
+        let mut disputed = BTreeMap::new();
+        while let Some((name, reply)) = replies.next().await {
+            let Some(reply) = reply.ok().filter(|reply| !reply.entries.is_empty()) else {
+                continue;
+            };
+            let entries = if reply.is_disputed {
+                disputed.insert(name, reply.entries);
+                common_entries(disputed.values())
+            } else {
+                reply.entries
+            };
+            if self
+                .with_files(move |files| files.offer_entries(from, entries))
+                .await??
             {
-                source = Some(RepairSource::Peer(name.clone()));
+                return Ok(Some(RepairSource::Peer(name.clone())));
             }
         }
-        Ok(source)
+        Ok(None)
     }
 
     async fn install(&self, Snapshot { meta, snapshot }: Snapshot) -> io::Result<()> {
