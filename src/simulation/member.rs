@@ -98,6 +98,7 @@ impl Member {
             && let Ok(known) = known
         {
             std::fs::create_dir_all(self.path("")).unwrap();
+            let (_checksum, known) = known.split_once('\n').unwrap();
             let known = known.replace("has_log = true", "has_log = false");
             std::fs::write(identity, known).unwrap();
         }

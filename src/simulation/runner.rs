@@ -20,7 +20,7 @@ use crate::testing::injected_bugs::{InjectedBug, inject};
 
 /// Regression seeds, each with the bug that it found. They run every time. Add each seed that
 /// fails in `just simulate`.
-const REGRESSION_SEEDS: [u64; 4] = [
+const REGRESSION_SEEDS: [u64; 5] = [
     // After a partition, the leader kept trying to send a member entries that were already purged.
     2_886_188_303,
     // Receiving the same snapshot twice deleted the files of the first copy.
@@ -29,6 +29,8 @@ const REGRESSION_SEEDS: [u64; 4] = [
     1_335_941_990,
     // A write that was forwarded to a partitioned leader waited for its timeout after a snapshot install.
     1031,
+    // The disk is full during the repair of a log.
+    6_000_866,
 ];
 /// The other seeds that run every time.
 const FIXED_SEEDS: RangeInclusive<u64> = 1..=16;
@@ -417,7 +419,7 @@ const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
     (InjectedBug::ReadFromFollower, Checker::History, 1),
     (InjectedBug::ReadBeforeApply, Checker::History, 5),
     (InjectedBug::VoteNotSaved, Checker::DurableVote, 1),
-    (InjectedBug::AppendBeforeDisk, Checker::History, 32),
+    (InjectedBug::AppendBeforeDisk, Checker::Agreement, 8),
     (InjectedBug::WriteRepeated, Checker::History, 8),
     (InjectedBug::LeaseForgotten, Checker::LateExpiry, 3),
     (InjectedBug::LeaseCutShort, Checker::EarlyExpiry, 9),

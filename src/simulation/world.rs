@@ -294,6 +294,8 @@ impl World {
                     self.members[number].prepare_rejoin();
                 } else if self.may_be_damaged[number] && is_repairable(&error) {
                     self.members[number].restart = error.downcast().ok();
+                } else if self.may_be_damaged[number] && self.may_fail[number] && is_full_disk(&error) {
+                    // The repair is repeated at the next start.
                 } else if !self.may_fail[number] || is_unexplained(&error) {
                     return Err(format!("{name} failed without an injected fault: {error:#}"));
                 }
@@ -458,6 +460,10 @@ impl World {
 /// Whether a member exited because of damage that it can repair after a restart.
 fn is_repairable(error: &anyhow::Error) -> bool {
     error.is::<Restart>() || format!("{error:#}").contains("no healthy copy")
+}
+
+fn is_full_disk(error: &anyhow::Error) -> bool {
+    format!("{error:#}").ends_with(&std::io::ErrorKind::StorageFull.to_string())
 }
 
 /// Whether a member exited for a reason that no injected disk error explains.
