@@ -331,6 +331,12 @@ impl Plan {
         plan.without(omitted)
     }
 
+    pub fn damages_logs(&self) -> bool {
+        self.faults
+            .iter()
+            .any(|planned| matches!(planned.fault, Fault::FlippedBit(_) | Fault::DamagedLogs))
+    }
+
     fn without(mut self, omitted: &Omissions) -> Plan {
         self.faults
             .retain(|planned| !omitted.faults.contains(&planned.number));

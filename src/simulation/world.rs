@@ -247,7 +247,13 @@ impl World {
                     .read_journal(self.now, number, &replica.metrics().journal)
                 {
                     check_log_after_snapshot(replica, &record)?;
-                    match record.event {
+                    match &record.event {
+                        // A failed sync may damage the state, but never the log.
+                        Event::Damaged { what }
+                            if what.contains("the log is corrupt") && !self.plan.damages_logs() =>
+                        {
+                            return Err(format!("m{number} {}", record.says));
+                        }
                         Event::Damaged { .. } if self.may_be_damaged[number] => self.flipped[number] = None,
                         Event::Damaged { .. } | Event::Mismatch { .. } => {
                             return Err(format!("m{number} {}", record.says));
