@@ -172,7 +172,7 @@ async fn every_kind_of_difference_is_repaired_on_a_follower() {
     }
 }
 
-/// With one voter down, the two others cannot tell which of them is wrong.
+/// With one voter down, the two others cannot determine which of them is wrong.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn every_kind_of_difference_is_repaired_on_the_leader_once_a_majority_exists() {
