@@ -72,7 +72,7 @@ test-packages: packages
 
 # Test the Compose cluster with the packaged image, or with another one, such as that of `just image`
 test-compose image="": packages
-    loaded=$(docker load -qi target/packages/*-image.tar.gz | grep -o 'pontoon:.*'); \
+    loaded=$(docker load -qi target/packages/*-image.tar.gz | sed -n 's/^Loaded image: \(pontoon:\)/\1/p'); \
         PONTOON_IMAGE={{ if image == "" { "$loaded" } else { image } }} scripts/compose-test.sh
 
 # Test the Helm chart on a single-node Kubernetes cluster, with the random steps of a seed (needs root)
