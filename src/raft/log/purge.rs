@@ -3,7 +3,8 @@
 //! On request, openraft purges entries that a snapshot covers. Two kinds of entries are retained:
 //!
 //! * **The newest entries,** so that a briefly disconnected member can catch up without a snapshot:
-//!   [`Limits::kept`] entries, but no more than [`DiskBudget::snapshot_interval`] bytes.
+//!   [`Limits::kept`] entries, but no more than [`DiskBudget::snapshot_interval`] bytes. A large state takes
+//!   longer to restart and to send, so an eighth of its size is retained if that is more, up to 2 GiB.
 //! * **Entries that a member is about to need:** those after the last entry of a responsive member, and after
 //!   a snapshot that is in transit. Otherwise, under steady writes, each snapshot would be outdated on
 //!   arrival and the member would never catch up.
@@ -22,6 +23,11 @@
 use crate::storage::DiskBudget;
 use crate::storage::wal::Wal;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
+
+/// The most log that is retained because the state is large.
+const MAX_SCALED_BYTES: u64 = 2 << 30;
+/// The log is locked while entries are removed from its index, so a large purge takes several rounds.
+const MAX_PURGED: u64 = 1_000_000;
 
 /// Entry counts that control when the log is purged.
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +58,17 @@ pub struct Constraints {
     pub needed_after: Option<u64>,
     /// Fewer entries are retained when disk space is low.
     pub is_disk_low: bool,
+}
+
+impl Constraints {
+    /// The bytes of log that are retained because of the state's size.
+    fn scaled_bytes(&self) -> u64 {
+        if self.is_disk_low {
+            0
+        } else {
+            MAX_SCALED_BYTES.min(self.state_bytes / 8)
+        }
+    }
 }
 
 /// A decision to purge.
@@ -92,7 +109,8 @@ pub fn retains_for_read_replica(wal: &Wal, index: u64, is_disk_low: bool, budget
 
 /// Decides how far to purge the log, if purging is worthwhile.
 pub fn decide(wal: &Wal, needs: Constraints, limits: Limits, budget: DiskBudget) -> Option<Purge> {
-    let (kept_from, kept_bytes) = wal.newest(limits.kept, max_kept_bytes(needs.is_disk_low, budget));
+    let by_count = wal.newest(limits.kept, max_kept_bytes(needs.is_disk_low, budget));
+    let (kept_from, kept_bytes) = by_count.min(wal.newest_segments(needs.scaled_bytes()));
     let contents = Contents {
         first: wal.state().first,
         kept_from,
@@ -112,6 +130,7 @@ impl Contents {
             .kept_from
             .checked_sub(1)?
             .min(needs.covered)
+            .min(self.first + MAX_PURGED)
             .min(needed_after);
         let entries = (upto + 1).saturating_sub(self.first);
         let is_worthwhile = entries >= limits.min_purged
@@ -186,5 +205,20 @@ mod tests {
             ..needs
         };
         assert_eq!(purge(log(10_000, 193, 4), low_disk), Some((9999, true)));
+    }
+
+    #[test]
+    fn an_eighth_of_a_large_state_is_retained_unless_the_disk_is_low() {
+        let retained = |state: u64, is_disk_low| {
+            let needs = Constraints {
+                state_bytes: state * MIB,
+                is_disk_low,
+                ..covered(0)
+            };
+            needs.scaled_bytes() / MIB
+        };
+        assert_eq!(retained(4000, false), 500);
+        assert_eq!(retained(64_000, false), 2048);
+        assert_eq!(retained(4000, true), 0);
     }
 }

@@ -7,6 +7,7 @@
 //! * the log has grown by a quarter of the state's size since the last snapshot, and by at least
 //!   [`DiskBudget::snapshot_interval`]; or
 //! * the last snapshot retains that many bytes on disk that the state no longer uses; or
+//! * the log has grown by [`MAX_LOG_GROWTH`]; or
 //! * `--snapshot-count` is set, and that many entries were applied since the last snapshot; or
 //! * disk space is low, and a snapshot would free a segment's worth of log or stale bytes.
 //!
@@ -22,6 +23,9 @@ use crate::storage::DiskBudget;
 /// polls. A value file is dropped when its last value is collected, and on a busy member the next file may
 /// follow seconds later (`raft/apply/background_throttle.rs`).
 const STABLE_POLLS: u32 = 30;
+
+/// A rebuild replays the log since the snapshot, and each entry takes memory.
+const MAX_LOG_GROWTH: u64 = 1 << 30;
 
 /// The values observed by one poll.
 #[derive(Debug, Clone, Copy, Default)]
@@ -74,7 +78,7 @@ impl SnapshotPolicy {
             (stale, polls) if stale == seen.stale => (stale, polls.saturating_add(1)),
             _ => (seen.stale, 0),
         };
-        let by_log = seen.written - self.triggered.written > limit;
+        let by_log = seen.written - self.triggered.written > limit.min(MAX_LOG_GROWTH);
         // While garbage is still being collected, a new snapshot would soon retain garbage too.
         let by_garbage = self.stale.1 >= STABLE_POLLS && seen.stale.saturating_sub(stale_before) > limit;
         let by_count = self.count > 0 && seen.applied.saturating_sub(counted_from) >= self.count;
@@ -181,5 +185,12 @@ mod tests {
         // The next one is due while the last is still being written.
         assert!(policy.is_due(&at(110, 210)));
         assert!(policy.is_due(&at(160, 211)));
+    }
+
+    #[test]
+    fn log_of_a_large_state_grows_by_at_most_a_gibibyte() {
+        let mut policy = SnapshotPolicy::default();
+        assert!(!policy.is_due(&seen(16_000, 1024, 0)));
+        assert!(policy.is_due(&seen(16_000, 1025, 0)));
     }
 }

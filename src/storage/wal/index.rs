@@ -129,6 +129,23 @@ impl Index {
         (from, bytes)
     }
 
+    /// Like `newest`, but in whole segments, so that it does not visit millions of entries.
+    pub(super) fn newest_segments(&self, max_bytes: u64) -> (u64, u64) {
+        let mut bytes = 0;
+        for extent in self.extents.values().rev() {
+            if bytes + extent.end > max_bytes {
+                let from = if bytes == 0 {
+                    self.next()
+                } else {
+                    extent.last_index + 1
+                };
+                return (from.clamp(self.first, self.next()), bytes);
+            }
+            bytes += extent.end;
+        }
+        (self.first, bytes)
+    }
+
     /// The index of the first cached entry.
     pub(super) fn cached_from(&self) -> u64 {
         self.next() - self.cached.len() as u64

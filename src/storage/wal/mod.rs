@@ -302,6 +302,11 @@ impl Wal {
         self.shared.lock().newest(max_entries, max_bytes)
     }
 
+    /// Like [`Wal::newest`], rounded down to whole segments.
+    pub fn newest_segments(&self, max_bytes: u64) -> (u64, u64) {
+        self.shared.lock().newest_segments(max_bytes)
+    }
+
     /// Bytes of all entries that are on disk.
     pub fn entry_bytes(&self) -> u64 {
         self.shared.lock().entry_bytes()
