@@ -30,8 +30,6 @@ use crate::archive::timeline::Timeline;
 /// time of an extraction. Small bases count as [`MIN_BASE_BYTES`].
 const SEGMENTS_PER_BASE: u64 = 4;
 const MIN_BASE_BYTES: u64 = 16 << 20;
-/// A member writes the whole backup to its disk before it sends the first byte.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(600);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 const PART_RETRY_DELAY: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -65,8 +63,7 @@ pub async fn take(session: &Session, attempt: usize) -> Result<()> {
     let member = archiver.cluster.member(attempt)?;
     // A backup is not linearizable. Without this read, it could be older than `before`.
     Changes::open(&*member, cluster, 0, None).await?;
-    let backup = timeout(BACKUP_TIMEOUT, member.snapshot()).await;
-    let mut backup = backup.context("the member sent no backup")??;
+    let mut backup = member.snapshot().await?;
     let first = receive(&mut backup).await?.context("the backup is empty")?;
     let revision = first.header.map_or(0, |header| header.revision);
     let (now, witness, fingerprint) = read_current(&*member, cluster).await?;

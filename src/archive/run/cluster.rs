@@ -201,7 +201,16 @@ impl Member for Client {
     }
 
     async fn snapshot(&self) -> Result<BoxStream<'static, Result<SnapshotResponse>>> {
-        let stream = Client::snapshot(self).await?;
+        let limit = backup_timeout(self.status().await?.db_size);
+        let stream = timeout(limit, Client::snapshot(self))
+            .await
+            .context("the member sent no backup")??;
         Ok(stream.map_err(|status| ClientError::from(status).into()).boxed())
     }
+}
+
+/// A member writes the whole backup to its disk before it sends the first byte. It gets ten minutes, and one
+/// more for each GiB.
+fn backup_timeout(db_size: i64) -> Duration {
+    Duration::from_secs(60 * (10 + (db_size.unsigned_abs() >> 30)))
 }

@@ -156,7 +156,7 @@ struct Element {
     value: usize,
 }
 
-/// An unfinished page: several elements in at most [`PAGE`] bytes, or a single one.
+/// An unfinished page: one or more elements, in a multiple of [`PAGE`] bytes.
 #[derive(Default)]
 struct Page {
     first: Bytes,
@@ -170,8 +170,12 @@ impl Page {
         PAGE_HEAD + self.elements.len() * ELEMENT + self.body.len()
     }
 
+    /// A page overflows rather than leave more than an eighth unused. Otherwise, values of 4 KiB would double
+    /// the size of the file.
     fn has_room(&self, bytes: usize) -> bool {
-        self.elements.is_empty() || self.size() + ELEMENT + bytes <= PAGE
+        let allocated = self.size().next_multiple_of(PAGE);
+        let unused = allocated - self.size();
+        ELEMENT + bytes <= unused || unused > allocated / 8
     }
 
     fn add(&mut self, flags: u32, child: u64, key: Bytes, value: &[u8]) {

@@ -38,7 +38,7 @@ use crate::server::Server;
 pub const DIGEST_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a member waits for digests. It also bounds how long a silent peer delays the start.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a member may take to compute its checksum.
+/// How long a member may take to compute its checksum, in addition to four times this member's own time.
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The hash that is compared.
@@ -146,6 +146,10 @@ impl Checker {
                     _ => {}
                 }
             }
+            (_, None) if self.check == Check::Checksum => tracing::warn!(
+                position = sample.position,
+                "the corruption check was inconclusive: too few voters returned a comparable checksum"
+            ),
             (_, None) => {}
         }
     }
@@ -286,11 +290,13 @@ async fn sample_digests(
 
 async fn sample_checksums(replica: &Replica, membership: &MembershipStatus) -> Option<Sample> {
     let unreadable = |error: &String| tracing::warn!(%error, "cannot compare data with other members");
+    let began = Instant::now();
     let own = replica.checksum(0).await.inspect_err(unreadable).ok()?;
+    let limit = CHECKSUM_TIMEOUT + 4 * began.elapsed();
     let index = *replica.applied().borrow();
     let request = |id, node| async move {
         let other = replica
-            .request_checksum(id, node, own.revision, CHECKSUM_TIMEOUT)
+            .request_checksum(id, node, own.revision, limit)
             .await
             .ok()?;
         // A member that has compacted further is compared next time.
