@@ -20,6 +20,7 @@ use super::{
 };
 use crate::mvcc::{EncodedStamp, NEVER_COMPACTED, Revision, Version};
 use crate::storage::keys;
+use crate::tasks::progress::Progress;
 
 type Pair = (Bytes, Bytes);
 
@@ -103,12 +104,14 @@ impl Backup {
         let mut hash = 0;
         let mut revision = 0;
         let mut total_key = 0;
+        let progress = Progress::start("verifying the structure", self.database.size());
         for (name, bucket) in &self.buckets {
             hash = crc32c::crc32c_append(hash, name);
             for pair in self.database.pairs(bucket)? {
                 let (key, value) = pair?;
                 hash = crc32c::crc32c_append(crc32c::crc32c_append(hash, &key), &value);
                 total_key += 1;
+                progress.advance(key.len() + value.len());
                 if name == KEY {
                     revision = parse_revision_key(&key).map_or(revision, |(at, _)| at.main);
                 }
@@ -165,8 +168,10 @@ impl Backup {
             rest: self.pairs(STAMPS)?,
             current: (0, None),
         };
+        let progress = Progress::start("reading the backup", self.database.size());
         Ok(pairs.map(move |pair| {
             let (key, value) = pair?;
+            progress.advance(key.len() + value.len());
             let mut version = version(&key, value)?;
             version.stamp = stamps.of(version.revision.main)?;
             if version.revision > std::mem::replace(&mut last, version.revision) {
@@ -266,11 +271,13 @@ fn verify_checksum(file: &File, size: u64) -> Result<(), OpenError> {
     let mut hash = Sha256::new();
     let mut chunk = vec![0; CHUNK];
     let mut offset = 0;
+    let progress = Progress::start("verifying the checksum", size);
     while offset < size {
         let length = (size - offset).min(CHUNK as u64) as usize;
         file.read_exact_at(&mut chunk[..length], offset)?;
         hash.update(&chunk[..length]);
         offset += length as u64;
+        progress.advance(length);
     }
     let mut expected = [0; CHECKSUM];
     file.read_exact_at(&mut expected, size)?;

@@ -22,6 +22,9 @@ use crate::storage::{self, keys};
 
 /// The etcd version whose format is written.
 const CLUSTER_VERSION: &str = "3.5.0";
+/// The names of the two scans in progress reports.
+const FIRST_PASS: &str = "writing a backup (pass 1 of 2)";
+const SECOND_PASS: &str = "writing a backup (pass 2 of 2)";
 
 /// The cluster that a backup was taken from. Only `source` is used by a restore; the rest is for etcd's tools.
 #[derive(Debug, Clone, Default)]
@@ -38,8 +41,8 @@ type Pair = (Bytes, Bytes);
 /// Writes the database of a backup, without its checksum, and returns its length in bytes. `out` should be
 /// buffered, because each page is only 4 KiB. Only a few pages are in memory at a time.
 pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) -> io::Result<u64> {
-    let versions = || source.entries().map(|entry| entry?.into_version());
-    save_versions(out, source, origin, versions(), versions())
+    let versions = |pass| source.entries(pass).map(|entry| entry?.into_version());
+    save_versions(out, source, origin, versions(FIRST_PASS), versions(SECOND_PASS))
 }
 
 /// Like [`save`], but passes each damaged version to `skipped`, and records it as a deletion of its key. If it
@@ -59,7 +62,7 @@ pub fn save_skipping_damaged(
             stamp: None,
         }),
     };
-    let reported = source.entries().inspect(|entry| {
+    let reported = source.entries(FIRST_PASS).inspect(|entry| {
         if let Ok(Entry::Damaged(placeholder)) = entry {
             skipped(placeholder);
         }
@@ -69,7 +72,7 @@ pub fn save_skipping_damaged(
         source,
         origin,
         reported.map(or_deletion),
-        source.entries().map(or_deletion),
+        source.entries(SECOND_PASS).map(or_deletion),
     )
 }
 

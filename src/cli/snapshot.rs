@@ -14,9 +14,11 @@ use serde_json::Value;
 use crate::backup::{Backup, OpenError, Status};
 use crate::config;
 use crate::lifecycle::data_dir::restore::Restore;
+use crate::storage::fs::PacedWriter;
+use crate::tasks::progress::{self, Progress};
 
-/// Timeout for the next message of the stream. It is long because the server writes the whole backup to a
-/// file before it sends the first byte.
+/// Timeout for the next message of the stream. The wait for the stream itself has none, because the member
+/// writes the whole backup to a file first.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Save, verify and restore backups
@@ -81,6 +83,7 @@ pub struct RestoreArgs {
 }
 
 pub async fn run(context: &Context, command: Command) -> Result<(), CommandError> {
+    let _reporter = progress::Reporter::start(|report| output::error_line(report.to_string()));
     match command {
         Command::Save { file, skip_damaged } => save(context, &file, skip_damaged).await,
         Command::Status { file } => status(context, &file),
@@ -135,11 +138,13 @@ fn replaceable(file: &Path) -> Result<PathBuf, CommandError> {
 async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> Result<(), CommandError> {
     let write_error =
         |error: io::Error| CommandError::other(format!("cannot write {}: {error}", partial_file.display()));
+    let waiting = Progress::start("waiting for the member to write the backup", 0);
     let (mut stream, skipped) = if skip_damaged {
         context.client.snapshot_skipping_damaged().await?
     } else {
         (context.client.snapshot().await?, None)
     };
+    drop(waiting);
     if let Some(skipped) = skipped {
         output::error_line(format!(
             "warning: the backup has deletions in place of these damaged versions: {skipped}"
@@ -150,7 +155,9 @@ async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> 
     let _ = std::fs::remove_file(partial_file);
     let mut options = OpenOptions::new();
     let file = options.write(true).create_new(true).mode(0o600);
-    let mut file = file.open(partial_file).map_err(write_error)?;
+    let file = file.open(partial_file).map_err(write_error)?;
+    let mut writer = PacedWriter::new(&file);
+    let mut progress = None;
     let mut complete = false;
     loop {
         let message = tokio::time::timeout(STREAM_TIMEOUT, stream.message()).await;
@@ -159,7 +166,9 @@ async fn receive(context: &Context, partial_file: &Path, skip_damaged: bool) -> 
             break;
         };
         complete = message.remaining_bytes == 0;
-        file.write_all(&message.blob).map_err(write_error)?;
+        writer.write_all(&message.blob).map_err(write_error)?;
+        let start = || Progress::start("receiving the backup", message.remaining_bytes);
+        progress.get_or_insert_with(start).advance(message.blob.len());
     }
     if complete {
         file.sync_all().map_err(write_error)

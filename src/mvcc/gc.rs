@@ -10,16 +10,20 @@
 //!
 //! A crash between the phases is harmless: startup finds the remaining versions in the blocks, and they are
 //! collected again.
+//!
+//! In a large store, a [survey](super::gc_survey) comes first, and may defer the collection.
 
 use std::ops::Bound;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
+use std::sync::{MutexGuard, PoisonError, RwLockReadGuard};
 
+use super::gc_survey::Survey;
 use super::index::split_key::Key;
 use super::versions::block::{self, Block};
 use super::versions::entry::Entry;
-use super::{Persister, Revision};
-use crate::storage::{Batch, Error, Result, keys};
+use super::view::KEYS_PER_LOCK;
+use super::{Inner, Persister, Revision, Store};
+use crate::storage::{Batch, Error, GcScope, Result, keys};
 
 /// How much garbage collection may slow down other work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,11 +40,16 @@ pub enum GcPace {
 /// Above this much garbage in the engine's files, collection runs at full pace.
 const MAX_GARBAGE_BYTES: u64 = 256 << 20;
 
+/// A smaller store is collected after every compaction.
+const MIN_DEFERRING_BYTES: u64 = if cfg!(test) { 4 << 20 } else { 64 << 20 };
+
 /// Blocks rewritten per step.
 const BLOCKS_PER_STEP: usize = 64;
 
 /// A garbage collection in progress.
 pub(super) enum GcTask {
+    /// Decides whether to collect. Nothing has been removed yet.
+    Survey(Survey),
     /// Removes versions from the index; keys up to `after` are done.
     Index {
         compacted: i64,
@@ -55,41 +64,120 @@ pub(super) enum GcTask {
     },
 }
 
+impl GcTask {
+    fn collect(compacted: i64) -> GcTask {
+        GcTask::Index {
+            compacted,
+            after: Bound::Unbounded,
+            removed: Vec::new(),
+        }
+    }
+}
+
+impl Inner {
+    /// Only a collection removes the placeholder of a lost version, so a damaged store does not wait.
+    fn may_defer_gc(&self) -> bool {
+        self.bytes >= MIN_DEFERRING_BYTES
+            && self.gc_required <= self.gc_revision
+            && !self.damage.has_placeholders()
+    }
+}
+
+impl Store {
+    /// The revision up to which garbage has been collected.
+    pub fn gc_revision(&self) -> i64 {
+        self.read().gc_revision
+    }
+
+    pub(super) fn gc_pace(&self) -> MutexGuard<'_, GcPace> {
+        self.gc_pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Requests that everything that is compacted be collected, at least at this pace. A caller that waits for
+    /// the collection must keep repeating the request.
+    pub fn request_gc(&self, pace: GcPace) {
+        {
+            let mut inner = self.lock();
+            inner.gc_required = inner.compacted;
+        }
+        let mut requested = self.gc_pace();
+        *requested = pace.max(*requested);
+    }
+
+    /// Sets [`GcScope::is_eager`].
+    pub fn set_eager_gc(&self, is_eager: bool) {
+        self.is_gc_eager.store(is_eager, Ordering::Relaxed);
+    }
+
+    fn gc_scope(&self) -> GcScope {
+        GcScope {
+            is_eager: self.is_gc_eager.load(Ordering::Relaxed),
+            is_rewriting: false,
+        }
+    }
+
+    /// Whether garbage collection can free space.
+    pub fn has_garbage(&self) -> bool {
+        let inner = self.read();
+        inner.gc_revision < inner.published.compacted || self.engine().garbage_bytes(self.gc_scope()) > 0
+    }
+
+    /// Keeps existing blocks and value files unchanged, while new blocks are still persisted. A collection that
+    /// overtook an export would leave it with a put but without the tombstone that follows.
+    pub(super) fn pause_rewrites(&self) -> RwLockReadGuard<'_, ()> {
+        self.rewrite_gate.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 impl Persister {
     /// Collects garbage for about `keys` keys. Returns `true` if there is more to do. A damaged block pauses
-    /// the collection until it is repaired.
+    /// the collection until it is repaired, and an export until it ends.
     pub fn gc_step(&self, keys: usize) -> Result<bool> {
+        let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
+            return Ok(false);
+        };
         let mut gc = self.gc.lock().unwrap_or_else(PoisonError::into_inner);
-        let step = match gc.take() {
-            Some(step) => step,
-            None => match self.start_gc() {
-                Some(step) => step,
-                None => return Ok(false),
-            },
-        };
-        *gc = match step {
-            GcTask::Index {
-                compacted,
-                after,
-                removed,
-            } => Some(self.gc_index(compacted, after, removed, keys)),
-            GcTask::Blocks {
-                compacted,
-                removed,
-                next,
-            } => {
-                let (task, is_blocked) = self.gc_blocks(compacted, removed, next)?;
-                *gc = task;
-                return Ok(gc.is_some() && !is_blocked);
+        let slice = keys.min(KEYS_PER_LOCK);
+        for _ in 0..keys.div_ceil(slice) {
+            *gc = match gc.take().or_else(|| self.start_gc()) {
+                None => break,
+                Some(GcTask::Survey(survey)) => self.gc_survey(survey, slice),
+                Some(GcTask::Index {
+                    compacted,
+                    after,
+                    removed,
+                }) => Some(self.gc_index(compacted, after, removed, slice)),
+                Some(GcTask::Blocks {
+                    compacted,
+                    removed,
+                    next,
+                }) => {
+                    let (task, is_blocked) = self.gc_blocks(compacted, removed, next)?;
+                    *gc = task;
+                    return Ok(gc.is_some() && !is_blocked);
+                }
+            };
+            if let Some(GcTask::Blocks { .. }) = *gc {
+                break;
             }
-        };
+        }
         Ok(gc.is_some())
     }
 
     /// Reclaims some of the engine's disk space that deleted data occupies. Returns `true` if there may be
     /// more to reclaim.
     pub fn collect_garbage(&self) -> Result<bool> {
-        match self.store.engine().collect_garbage() {
+        let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
+            return Ok(false);
+        };
+        let is_rewriting = matches!(
+            *self.gc.lock().unwrap_or_else(PoisonError::into_inner),
+            Some(GcTask::Blocks { .. })
+        );
+        match self.store.engine().collect_garbage(GcScope {
+            is_rewriting,
+            ..self.store.gc_scope()
+        }) {
             Err(Error::DamagedBlock(_)) => Ok(false),
             collected => collected,
         }
@@ -101,11 +189,11 @@ impl Persister {
         let requested = std::mem::take(&mut *self.store.gc_pace());
         let collecting = match &*self.gc.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(GcTask::Index { compacted, .. } | GcTask::Blocks { compacted, .. }) => Some(*compacted),
-            None => None,
+            Some(GcTask::Survey(_)) | None => None,
         };
         let is_next_waiting =
             collecting.is_some_and(|compacted| compacted < self.store.read().published.compacted);
-        if is_next_waiting || self.store.engine().garbage_bytes() > MAX_GARBAGE_BYTES {
+        if is_next_waiting || self.store.engine().garbage_bytes(GcScope::default()) > MAX_GARBAGE_BYTES {
             GcPace::Full
         } else {
             requested
@@ -131,12 +219,34 @@ impl Persister {
             _ => inner.saved.main,
         };
         let compacted = compacted.min(saved);
-        let due = compacted > inner.gc_revision;
-        due.then(|| GcTask::Index {
-            compacted,
-            after: Bound::Unbounded,
-            removed: Vec::new(),
-        })
+        if compacted <= inner.gc_revision {
+            None
+        } else if inner.may_defer_gc() {
+            (compacted > inner.gc_deferred).then(|| GcTask::Survey(Survey::new(compacted)))
+        } else {
+            Some(GcTask::collect(compacted))
+        }
+    }
+
+    fn gc_survey(&self, mut survey: Survey, keys: usize) -> Option<GcTask> {
+        if !self.store.read().may_defer_gc() {
+            return self.start_gc();
+        }
+        if survey.step(&self.store.read().index, keys) {
+            return Some(GcTask::Survey(survey));
+        }
+        // The engine records a failed read, which starts a repair.
+        let size_of = |revision| {
+            let version = self.store.load_version(revision);
+            version.map_or(0, |version| {
+                (version.kv.key.len() + version.kv.value.len()) as u64
+            })
+        };
+        if survey.is_worthwhile(self.store.logical_bytes(), size_of) {
+            return Some(GcTask::collect(survey.compacted));
+        }
+        self.store.lock().gc_deferred = survey.compacted;
+        None
     }
 
     fn gc_index(&self, compacted: i64, after: Bound<Key>, mut removed: Vec<Revision>, keys: usize) -> GcTask {
@@ -270,7 +380,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::mvcc::{Options, Store, Write};
+    use crate::mvcc::{KeyRange, Options, Write};
     use crate::storage::MemoryEngine;
 
     #[test]
@@ -302,5 +412,92 @@ mod tests {
         }
         assert_eq!(in_memory(), 1, "only the newest version stays in memory");
         assert!(steps > 1, "eviction takes several steps");
+    }
+
+    /// A store that is large enough to defer collections.
+    struct Large(Persister);
+
+    impl Large {
+        const KEYS: u32 = 5000;
+
+        fn new() -> Large {
+            let engine = Arc::new(MemoryEngine::default());
+            let large = Large(Store::open(engine, Options::default()).unwrap().0.persister());
+            large.put(0..Large::KEYS, 1000);
+            large
+        }
+
+        fn apply(&self, change: impl FnOnce(&mut Write<'_>)) {
+            let mut write = self.0.store.write();
+            change(&mut write);
+            write.finish();
+            self.0.store.publish(Bytes::from_static(b"mark"));
+            self.0.save().unwrap();
+        }
+
+        fn put(&self, keys: std::ops::Range<u32>, bytes: usize) {
+            let value = Bytes::from(vec![0; bytes]);
+            self.apply(|write| keys.for_each(|key| write.put(format!("{key:05}").into(), value.clone(), 0)));
+        }
+
+        fn delete(&self, from: &'static str, to: &'static str) {
+            self.apply(|write| assert!(write.delete_range(&KeyRange::new(&from.into(), &to.into())) > 0));
+        }
+
+        fn compact(&self) {
+            let revision = self.0.store.published_revision();
+            self.apply(|write| write.compact(revision));
+        }
+
+        /// Returns the number of versions that were reclaimed.
+        fn collect(&self) -> u64 {
+            while self.0.gc_step(100).unwrap() {}
+            self.0.take_reclaimed()
+        }
+    }
+
+    #[test]
+    fn collection_waits_for_a_quarter_of_the_store_or_for_a_request() {
+        let store = Large::new();
+        store.put(0..1000, 1000);
+        store.compact();
+        assert_eq!(store.collect(), 0);
+        assert!(!store.0.gc_step(1).unwrap(), "the survey is not repeated");
+        store.put(0..1000, 1000);
+        assert_eq!(store.collect(), 0, "history is not garbage");
+        store.compact();
+        assert_eq!(store.collect(), 2000);
+
+        store.put(0..10, 1000);
+        store.compact();
+        assert_eq!(store.collect(), 0);
+        store.0.store.request_gc(GcPace::Gentle);
+        assert_eq!(store.collect(), 10);
+    }
+
+    #[test]
+    fn few_large_or_many_small_dead_versions_are_collected() {
+        for (count, bytes) in [(300, 10_000), (1000, 1)] {
+            let store = Large::new();
+            store.put(10_000..10_000 + count, bytes);
+            store.delete("1", "2");
+            store.put(20_000..20_001, 1);
+            store.compact();
+            assert_eq!(store.collect(), 2 * u64::from(count));
+        }
+    }
+
+    #[test]
+    fn collection_does_not_overtake_an_export() {
+        let store = Large::new();
+        store.delete("0", "1");
+        store.put(20_000..20_001, 1);
+        store.compact();
+        let source = store.0.store.snapshot();
+        let mut records = source.records();
+        records.nth(5).unwrap().unwrap();
+        assert_eq!(store.collect(), 0);
+        drop(records);
+        assert_eq!(store.collect(), 2 * u64::from(Large::KEYS));
     }
 }

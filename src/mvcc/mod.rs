@@ -28,6 +28,7 @@
 //! | `history` | the versions of a range, with their stamps; the revision at a time |
 //! | `read_budget` | limits on the work of one read, and how a read is sliced |
 //! | `open`, `persist`, `gc`, `defrag` | engine I/O: startup, background persistence, reclaiming space |
+//! | `gc_survey` | whether a garbage collection is worth its cost |
 //! | `digest` | a running checksum of the current state |
 //! | [`repair`] | finds damaged blocks, and restores their versions from copies |
 //! | `snapshot` | export and restore of the whole store as a stream of records |
@@ -39,6 +40,7 @@ mod changes;
 mod defrag;
 mod digest;
 mod gc;
+mod gc_survey;
 mod history;
 pub mod index;
 mod key_range;
@@ -59,6 +61,7 @@ mod write_budget;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use arc_swap::ArcSwap;
@@ -92,7 +95,7 @@ pub use self::versions::stamp::EncodedStamp;
 pub use self::view::View;
 pub use self::write::Write;
 pub use self::write_budget::WriteBudget;
-use crate::storage::{Engine, Result};
+use crate::storage::{Engine, Result, Usage};
 
 /// A callback that receives each key of a range and may stop the scan.
 pub type KeyVisitor<'a> = &'a mut dyn FnMut(SplitKey<'_>, &VersionMeta) -> ControlFlow<()>;
@@ -113,6 +116,13 @@ pub trait Versions {
             visit(key, meta);
             ControlFlow::Continue(())
         });
+    }
+
+    /// The number of keys that `find` would visit.
+    fn count(&self, range: &KeyRange, main: i64) -> usize {
+        let mut count = 0;
+        self.find(range, main, &mut |_, _| count += 1);
+        count
     }
 
     /// How many more keys the read may collect from `find`.
@@ -194,6 +204,10 @@ pub struct Store {
     pins: Mutex<BTreeMap<i64, usize>>,
     /// The requested pace of garbage collection.
     gc_pace: Mutex<GcPace>,
+    /// See [`Store::set_eager_gc`].
+    is_gc_eager: AtomicBool,
+    /// See [`Store::pause_rewrites`].
+    rewrite_gate: RwLock<()>,
     /// Also applies to an engine that is set later, because a defragmentation may finish after a snapshot has
     /// replaced the store.
     is_discarded: Mutex<bool>,
@@ -222,6 +236,10 @@ struct Inner {
     bytes: u64,
     /// The revision up to which garbage has been collected.
     gc_revision: i64,
+    /// The revision up to which garbage must be collected, even if that is not worthwhile.
+    gc_required: i64,
+    /// The last compacted revision whose collection was not worthwhile.
+    gc_deferred: i64,
     /// All unversioned records (`keys::records`).
     records: BTreeMap<Bytes, Bytes>,
     /// Records changed since the last publish. They are kept apart from `unsaved_records`, which are
@@ -261,6 +279,8 @@ impl Inner {
             compacted: NEVER_COMPACTED,
             bytes: 0,
             gc_revision: NEVER_COMPACTED,
+            gc_required: NEVER_COMPACTED,
+            gc_deferred: NEVER_COMPACTED,
             records: BTreeMap::new(),
             unpublished_records: BTreeMap::new(),
             unsaved_records: BTreeMap::new(),
@@ -381,28 +401,6 @@ impl Store {
         self.read().bytes
     }
 
-    /// The revision up to which garbage has been collected.
-    pub fn gc_revision(&self) -> i64 {
-        self.read().gc_revision
-    }
-
-    fn gc_pace(&self) -> MutexGuard<'_, GcPace> {
-        self.gc_pace.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Requests that garbage collection run at least at this pace. A caller that waits for the collection
-    /// must keep repeating the request.
-    pub fn request_gc(&self, pace: GcPace) {
-        let mut requested = self.gc_pace();
-        *requested = pace.max(*requested);
-    }
-
-    /// Whether garbage collection can free space.
-    pub fn has_garbage(&self) -> bool {
-        let inner = self.read();
-        inner.gc_revision < inner.published.compacted || self.engine().garbage_bytes() > 0
-    }
-
     /// Bytes of versions that are only in memory.
     pub fn unsaved_bytes(&self) -> usize {
         self.read().unsaved_bytes
@@ -424,6 +422,11 @@ impl Store {
     /// The engine's size on disk, in bytes.
     pub fn size_on_disk(&self) -> Result<u64> {
         self.engine().size_on_disk()
+    }
+
+    /// The contents of the engine's files.
+    pub fn usage(&self) -> Usage {
+        self.engine().usage()
     }
 
     /// Bytes of the engine that a snapshot hard-links instead of copying.

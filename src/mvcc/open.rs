@@ -5,6 +5,7 @@
 //! revision in the store's metadata.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, RwLock};
 
 use arc_swap::ArcSwap;
@@ -21,6 +22,7 @@ use super::versions::encoded_range_cache;
 use super::versions::entry::Placeholder;
 use super::{Inner, Options, PublishedState, Store};
 use crate::storage::{Engine, Error, Result, keys};
+use crate::tasks::progress::Progress;
 
 impl Store {
     /// Opens the store in `engine`. Also returns Raft's metadata, if any state was persisted.
@@ -42,6 +44,8 @@ impl Store {
             options,
             pins: Mutex::new(BTreeMap::new()),
             gc_pace: Mutex::default(),
+            is_gc_eager: AtomicBool::new(false),
+            rewrite_gate: RwLock::default(),
             is_discarded: Mutex::default(),
         })
     }
@@ -61,20 +65,15 @@ fn load_engine(engine: &dyn Engine, raft_meta: &Bytes, inner: &mut Inner) -> Res
         unsaved: false,
     };
     let mut builder = IndexBuilder::default();
-    for (number, block) in engine.scan(keys::blocks()).enumerate() {
+    let progress = Progress::start("building the index", engine.usage().live_bytes());
+    for block in engine.scan(keys::blocks()) {
         let (_, bytes) = block?;
-        let length = bytes.len() as u64;
+        progress.advance(bytes.len());
         for entry in Block::parse(bytes)?.refs() {
             index_version(inner, &mut builder, &entry?)?;
         }
-        if number == 0 {
-            // Estimate the number of blocks from the first, because blocks are of similar size.
-            let blocks = engine.size_on_disk()? / length;
-            builder.reserve(usize::try_from(blocks).unwrap_or(usize::MAX));
-        }
     }
     inner.index = builder.build();
-    drop(builder);
     inner.lease_keys = LeaseKeyIndex::from_index(&inner.index);
     let exists = |versions: &KeyVersions| versions.at(i64::MAX).is_some();
     inner.live_keys = inner

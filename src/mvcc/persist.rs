@@ -71,8 +71,8 @@ impl Persister {
         Ok(true)
     }
 
-    pub fn logical_bytes(&self) -> u64 {
-        self.store.logical_bytes()
+    pub fn store(&self) -> &Store {
+        &self.store
     }
 
     /// Commits to the engine, and to its copy during a defragmentation.

@@ -22,6 +22,7 @@ use super::{Options, PublishedState, Revision, Store, View};
 use crate::storage::{
     Batch, DamagedBlock, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys,
 };
+use crate::tasks::progress::Progress;
 
 /// Bytes of versions per engine batch during a restore.
 const LOAD_BATCH: usize = 4 << 20;
@@ -86,8 +87,7 @@ impl Store {
         Ok(published.raft_meta)
     }
 
-    /// Captures the published state for a snapshot. Writes and garbage collection continue while the snapshot
-    /// is read.
+    /// Captures the published state for a snapshot. Writes continue while the snapshot is read.
     pub fn snapshot(self: &Arc<Self>) -> SnapshotSource {
         let view = self.view();
         let inner = self.read();
@@ -164,9 +164,11 @@ impl SnapshotSource {
     }
 
     /// Returns the versions that can be read or watched, in revision order. The result is the same on every
-    /// member, regardless of how far each has collected garbage.
-    pub fn entries(&self) -> impl Iterator<Item = Result<Entry>> + '_ {
-        let saved = self.engine.scan(self.blocks()).flat_map(|pair| {
+    /// member, regardless of how far each has collected garbage. `operation` names the scan in progress reports.
+    pub fn entries(&self, operation: &'static str) -> impl Iterator<Item = Result<Entry>> + '_ {
+        let progress = Progress::start(operation, self.engine.usage().live_bytes());
+        let saved = self.engine.scan(self.blocks()).flat_map(move |pair| {
+            progress.advance(pair.as_ref().map_or(0, |(_, block)| block.len()));
             match pair.and_then(|(_, block)| Block::parse(block)) {
                 Ok(block) => block.entries().collect(),
                 Err(error) => vec![Err(error)],
@@ -182,27 +184,34 @@ impl SnapshotSource {
 
     /// Returns all records inline, without references to value files.
     pub fn records(&self) -> impl Iterator<Item = Result<Bytes>> + '_ {
-        let saved = self
-            .engine
-            .scan(self.blocks())
-            .map(|pair| Ok(record(BLOCK, &[&pair?.1])));
+        let pause = self.view.store.pause_rewrites();
+        let saved = self.engine.scan(self.blocks()).map(move |pair| {
+            let _until_the_scan_ends = &pause;
+            Ok(record(BLOCK, &[&pair?.1]))
+        });
         self.heads().map(Ok).chain(saved).chain(self.tail())
     }
 
-    /// All records: the head, the unversioned records, then blocks of versions in revision order. Large
-    /// blocks are not copied: the engine hard-links their files to `targets`.
-    pub fn export_records<'a>(
-        &'a self,
+    /// Visits all records: the head, the unversioned records, then blocks of versions in revision order.
+    /// Large blocks are not copied: the engine hard-links their files to `targets`.
+    pub fn export_records(
+        &self,
         targets: &LinkTargets<'_>,
-    ) -> Result<impl Iterator<Item = Result<SnapshotRecord>> + use<'a>> {
-        let exported = self.engine.export_linked(self.blocks(), targets)?;
-        let saved = exported.into_iter().map(|(_, exported)| match exported {
-            ExportedValue::Inline(block) => SnapshotRecord::Inline(record(BLOCK, &[&block])),
-            ExportedValue::Linked(pointer) => SnapshotRecord::Linked(BLOCK, pointer),
-        });
-        let heads = self.heads().map(SnapshotRecord::Inline);
-        let tail = self.tail().map(|record| record.map(SnapshotRecord::Inline));
-        Ok(heads.chain(saved).map(Ok).chain(tail))
+        mut visit: impl FnMut(SnapshotRecord) -> Result<()>,
+    ) -> Result<()> {
+        let _pause = self.view.store.pause_rewrites();
+        self.heads()
+            .map(SnapshotRecord::Inline)
+            .try_for_each(&mut visit)?;
+        self.engine
+            .export_linked(self.blocks(), targets, &mut |_, exported| {
+                visit(match exported {
+                    ExportedValue::Inline(block) => SnapshotRecord::Inline(record(BLOCK, &[&block])),
+                    ExportedValue::Linked(pointer) => SnapshotRecord::Linked(BLOCK, pointer),
+                })
+            })?;
+        self.tail()
+            .try_for_each(|record| visit(SnapshotRecord::Inline(record?)))
     }
 
     /// The records before the blocks.
@@ -346,6 +355,7 @@ impl SnapshotLoader {
             _ => return Err(corrupt("a snapshot record has an unknown kind")),
         }
         if self.bytes > LOAD_BATCH {
+            engine.adopt_values(std::mem::take(&mut self.linked))?;
             engine.commit(std::mem::take(&mut self.batch))?;
             self.bytes = 0;
         }

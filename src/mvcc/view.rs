@@ -22,6 +22,8 @@ use crate::storage::{Error, Result};
 
 /// Keys visited per lock acquisition, so that a large range does not block the writer.
 pub(super) const KEYS_PER_LOCK: usize = 1000;
+/// Index leaves counted per lock acquisition.
+const LEAVES_PER_LOCK: usize = if cfg!(test) { 2 } else { 256 };
 /// Counting this many keys holds the lock for about a millisecond.
 const MAX_SIZE_HINT: usize = 500_000;
 
@@ -115,6 +117,22 @@ impl Versions for View {
             drop(inner);
             self.end_slice(0);
         }
+    }
+
+    fn count(&self, range: &KeyRange, main: i64) -> usize {
+        let upto = self.upto.min(Revision::end_of(main));
+        let mut rest = range.clone();
+        let mut total = 0;
+        while let Some(bounds) = rest.bounds() {
+            let inner = self.store.read();
+            let (count, last) = inner.index.count_existing(bounds, upto, LEAVES_PER_LOCK);
+            total += count;
+            let Some(last) = last else { break };
+            rest = rest.rest_after(last);
+            drop(inner);
+            self.end_slice(0);
+        }
+        total
     }
 
     fn keys_left(&self) -> usize {

@@ -171,6 +171,11 @@ impl Write<'_> {
         inner.recent.push(version);
     }
 
+    /// Makes this member collect everything that is compacted, even if that is not worthwhile.
+    pub fn require_gc(&mut self) {
+        self.inner.gc_required = self.inner.compacted;
+    }
+
     /// The current version of a key, without its value.
     pub fn meta(&self, key: &Bytes) -> Option<VersionMeta> {
         self.inner.index.get(key)?.at(self.main)

@@ -2,6 +2,8 @@
 
 use tokio::sync::watch;
 
+use crate::tasks::progress;
+
 /// A description of what a starting member is waiting for. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct StartupStatus(watch::Sender<Wait>);
@@ -24,6 +26,9 @@ impl StartupStatus {
 
     /// Describes the wait for health checks and clients.
     pub fn describe(&self) -> String {
+        if let Some(report) = progress::current() {
+            return report.to_string();
+        }
         match &self.0.borrow().problem {
             problem if problem.is_empty() => "starting up".to_string(),
             problem => problem.clone(),

@@ -10,9 +10,8 @@
 //! | NOSPACE | everything that adds data: puts, transactions with a put in any branch, new leases |
 //! | CORRUPT | all key reads and writes, and lease grants and revocations |
 //!
-//! Alarms are raised by `server/resources/quota.rs` (quota exceeded, disk full) and
-//! `server/maintenance/corruption.rs` (checksum mismatch). No alarm clears automatically, because space may
-//! run out again immediately and corruption does not go away.
+//! Alarms are raised by `server/resources/quota/` (quota exceeded, disk full), which also clears its own, and
+//! by `server/maintenance/corruption/` (checksum mismatch). Only an operator clears CORRUPT.
 
 use bytes::Bytes;
 use pontoon_proto::error::Error;

@@ -162,6 +162,9 @@ fn compact(
         return Err(Error::FutureRevision.into());
     }
     write.compact(request.revision);
+    if request.physical {
+        write.require_gc();
+    }
     counts.range();
     Ok(CompactionResponse {
         header: header(write.revision()),

@@ -106,6 +106,36 @@ pub struct LinkTargets<'a> {
     pub of: &'a dyn Fn(u32) -> PathBuf,
 }
 
+/// Receives each key and value of [`Engine::export_linked`].
+pub type ExportVisitor<'a> = &'a mut dyn FnMut(Bytes, ExportedValue) -> Result<()>;
+
+/// Selects the value files that are worth collecting.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GcScope {
+    /// Space is short, so a file qualifies when a tenth of it is dead instead of half.
+    pub is_eager: bool,
+    /// Blocks are being rewritten. One file's worth of garbage is left for later, because the rest of the
+    /// current file is about to die, and moving it would be wasted.
+    pub is_rewriting: bool,
+}
+
+/// The contents of an engine's files, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// The keys, small values and pointers in the tree. Its files are larger.
+    pub tree: u64,
+    /// The records in value files that the tree points to.
+    pub live_values: u64,
+    /// The rest of the value files.
+    pub dead_values: u64,
+}
+
+impl Usage {
+    pub fn live_bytes(&self) -> u64 {
+        self.tree + self.live_values
+    }
+}
+
 /// An ordered key-value store.
 pub trait Engine: Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
@@ -117,36 +147,40 @@ pub trait Engine: Send + Sync {
     /// that is kept for a long time. The iteration can continue after an [`Error::DamagedBlock`].
     fn scan(&self, range: Range<Bytes>) -> Box<dyn Iterator<Item = Result<Pair>> + '_>;
 
-    /// Returns the key-value pairs of a range, in order, without copying large values. The files that contain
+    /// Visits the key-value pairs of a range, in order, without copying large values. The files that contain
     /// those values are hard-linked to `targets`, and exist until the links are removed. The file contents
-    /// are durable when this returns, but the links may not be.
+    /// are durable when this returns, but the links may not be. Commits outside the range may continue
+    /// meanwhile, but [`Engine::collect_garbage`] must not run.
     fn export_linked(
         &self,
         range: Range<Bytes>,
         targets: &LinkTargets<'_>,
-    ) -> Result<Vec<(Bytes, ExportedValue)>>;
+        visit: ExportVisitor<'_>,
+    ) -> Result<()>;
 
     /// Hard-links value files exported by [`Engine::export_linked`] into this engine, and returns their new
     /// numbers. Returns `None` if that is not possible, in which case the caller must copy the values.
     fn adopt_files(&self, files: &[PathBuf]) -> Result<Option<Vec<u32>>>;
 
-    /// Adds all key-value pairs whose values are in adopted files. Garbage collection must not run between
-    /// adopting the files and this call.
+    /// Adds key-value pairs whose values are in adopted files. Garbage collection must not run between
+    /// adopting the files and the last such call.
     fn adopt_values(&self, pairs: Vec<(Bytes, ValuePointer)>) -> Result<()>;
 
     /// Applies a batch atomically: if the process is killed, either all or none of the batch is applied.
     fn commit(&self, batch: Batch) -> Result<()>;
 
     /// Bytes that [`Engine::collect_garbage`] will free.
-    fn garbage_bytes(&self) -> u64;
+    fn garbage_bytes(&self, scope: GcScope) -> u64;
 
     /// Reclaims some of the space held by dead values. Returns `true` if there may be more to reclaim.
-    fn collect_garbage(&self) -> Result<bool>;
+    fn collect_garbage(&self, scope: GcScope) -> Result<bool>;
 
     /// Makes all commits durable.
     fn flush(&self) -> Result<()>;
 
     fn size_on_disk(&self) -> Result<u64>;
+
+    fn usage(&self) -> Usage;
 
     /// Bytes in files that [`Engine::export_linked`] links instead of copying.
     fn linkable_bytes(&self) -> u64;
@@ -268,7 +302,7 @@ mod tests {
                 batch.put(key.clone(), [&key[1..], &[round; 40]].concat().into());
             }
             engine.commit(batch).unwrap();
-            engine.collect_garbage().unwrap();
+            engine.collect_garbage(GcScope::default()).unwrap();
         };
         write(&keys, 0);
         let read = || {
@@ -316,9 +350,9 @@ mod tests {
             write(&**engine, 0);
             let range = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
             let pairs: Vec<Pair> = engine.scan(range()).collect::<Result<_>>().unwrap();
-            let exported = engine.export_linked(range(), &targets).unwrap();
+            let exported = export(&**engine, range(), &targets);
             (1..9).for_each(|round| write(&**engine, round));
-            while engine.collect_garbage().unwrap() {}
+            while engine.collect_garbage(GcScope::default()).unwrap() {}
             let mut linked = 0;
             let exported = exported.into_iter().map(|(key, exported)| match exported {
                 ExportedValue::Inline(value) => (key, value),
@@ -351,7 +385,7 @@ mod tests {
             of: &path,
         };
         let range = || Bytes::from_static(b"k")..Bytes::from_static(b"l");
-        let exported = from.export_linked(range(), &targets).unwrap();
+        let exported = export(&*from, range(), &targets);
         let pairs: Vec<Pair> = from.scan(range()).collect::<Result<_>>().unwrap();
         from.discard();
         drop(from);
@@ -387,7 +421,7 @@ mod tests {
         let mut batch = Batch::default();
         (0..90).for_each(|number| batch.put(vec![b'm', number].into(), vec![number; 200].into()));
         to.commit(batch).unwrap();
-        while to.collect_garbage().unwrap() {}
+        while to.collect_garbage(GcScope::default()).unwrap() {}
         assert!(same(&*to), "later writes go to other files");
     }
 
@@ -405,7 +439,7 @@ mod tests {
             .filter(|number| number % 4 > 0)
             .for_each(|number| batch.delete(vec![b'k', number].into()));
         engine.commit(batch).unwrap();
-        while engine.collect_garbage().unwrap() {}
+        while engine.collect_garbage(GcScope::default()).unwrap() {}
         assert!(2 * values() < before, "{} of {before} files are left", values());
         let left = engine.scan(Bytes::from_static(b"k")..Bytes::from_static(b"l"));
         assert_eq!(
@@ -413,5 +447,42 @@ mod tests {
                 .count(),
             23
         );
+    }
+
+    fn export(engine: &dyn Engine, range: Range<Bytes>, to: &LinkTargets<'_>) -> Vec<(Bytes, ExportedValue)> {
+        let mut exported = Vec::new();
+        let mut visit = |key, value| {
+            exported.push((key, value));
+            // This would deadlock if an export blocked commits.
+            engine.commit(Batch::default())
+        };
+        engine.export_linked(range, to, &mut visit).unwrap();
+        exported
+    }
+
+    #[test]
+    fn eager_collection_reclaims_files_that_are_mostly_live() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open_engine(dir.path(), 1 << 20).unwrap();
+        let mut batch = Batch::default();
+        (0..200).for_each(|number| batch.put(vec![b'k', number].into(), vec![number; 100].into()));
+        engine.commit(batch).unwrap();
+        let mut batch = Batch::default();
+        (0..40).for_each(|number| batch.delete(vec![b'k', 4 * number].into()));
+        engine.commit(batch).unwrap();
+        let before = engine.usage();
+        assert!(!engine.collect_garbage(GcScope::default()).unwrap());
+
+        let eager = GcScope {
+            is_eager: true,
+            is_rewriting: false,
+        };
+        while engine.collect_garbage(eager).unwrap() {}
+        let after = engine.usage();
+        assert!(after.dead_values < before.dead_values / 10, "{after:?}");
+        assert_eq!(after.live_bytes(), before.live_bytes());
+        engine.flush().unwrap();
+        drop(engine);
+        assert_eq!(open_engine(dir.path(), 1 << 20).unwrap().usage(), after);
     }
 }

@@ -1,4 +1,5 @@
-//! Building blocks for background work: dedicated threads, and batching of queued items.
+//! Building blocks for background work: dedicated threads, batching of queued items, and progress reports.
 
 pub mod batch;
+pub mod progress;
 pub mod threads;

@@ -1,8 +1,9 @@
 //! Builds the index at startup from versions in revision order.
 //!
-//! Inserting each version with a separate search would miss the CPU cache almost every time. Sorting all
-//! versions by key first takes a fifth of the time. The sort compares eight bytes of each key as one integer,
-//! and moves on to the next eight bytes for keys that tie.
+//! Inserting the versions in that order would miss the CPU cache almost every time, and sorting all of them
+//! would take more memory than the index. They are therefore sorted by key in runs of a fixed size, and each
+//! run is merged into the index. The sort compares eight bytes of each key as one integer, and moves on to
+//! the next eight bytes for keys that tie.
 //!
 //! ```text
 //! keys     /jobs/a      /jobs/b      /jobs/a/1
@@ -12,6 +13,8 @@
 use super::Index;
 use super::key_versions::{KeyVersions, VersionMeta};
 
+/// The memory for the keys and the metadata of one run.
+const RUN_BYTES: usize = if cfg!(test) { 16 << 10 } else { 16 << 20 };
 /// Number of key bytes that are compared as one integer.
 const WORD: usize = size_of::<u64>();
 /// Slices of up to this many versions are sorted by comparing whole keys.
@@ -20,6 +23,13 @@ const LONG: usize = if cfg!(test) { 2 * WORD } else { 32 * WORD };
 
 #[derive(Debug, Default)]
 pub struct IndexBuilder {
+    index: Index,
+    run: Run,
+}
+
+/// The versions that are not in the index yet.
+#[derive(Debug, Default)]
+struct Run {
     /// All keys, concatenated. `ends` holds the end offset of each key.
     keys: Vec<u8>,
     ends: Vec<usize>,
@@ -31,38 +41,43 @@ type Item = (u64, usize);
 
 impl IndexBuilder {
     pub fn add(&mut self, key: &[u8], meta: VersionMeta) {
-        self.keys.extend_from_slice(key);
-        self.ends.push(self.keys.len());
-        self.metas.push(meta);
+        let run = &mut self.run;
+        run.keys.extend_from_slice(key);
+        run.ends.push(run.keys.len());
+        run.metas.push(meta);
+        if run.keys.len() + size_of_val(&run.metas[..]) >= RUN_BYTES {
+            run.drain_into(&mut self.index);
+        }
     }
 
-    /// Reserves `times` the current size, if the allocation succeeds. A vector that grows by doubling is
-    /// copied repeatedly and leaves as much freed memory behind as its final size, whereas unused reserved
-    /// memory costs nothing.
-    pub fn reserve(&mut self, times: usize) {
-        // If a reservation fails, the vector grows on demand.
-        let _ = self.keys.try_reserve(times.saturating_mul(self.keys.len()));
-        let _ = self.ends.try_reserve(times.saturating_mul(self.ends.len()));
-        let _ = self.metas.try_reserve(times.saturating_mul(self.metas.len()));
+    pub fn build(mut self) -> Index {
+        self.run.drain_into(&mut self.index);
+        self.index
     }
+}
 
+impl Run {
     fn key(&self, number: usize) -> &[u8] {
         let start = number.checked_sub(1).map_or(0, |before| self.ends[before]);
         &self.keys[start..self.ends[number]]
     }
 
-    pub fn build(&self) -> Index {
+    fn drain_into(&mut self, index: &mut Index) {
         let mut order: Vec<Item> = (0..self.metas.len()).map(|number| (0, number)).collect();
         self.sort(&mut order, 0);
-        let by_key = order.chunk_by(|(_, one), (_, other)| self.key(*one) == self.key(*other));
-        Index::from_sorted(by_key.map(|items| {
-            let number = |at: usize| items[at].1;
-            let mut versions = KeyVersions::new(self.metas[number(0)]);
-            for at in 1..items.len() {
-                versions.push(self.metas[number(at)]);
-            }
-            (self.key(number(0)), versions)
-        }))
+        for (_, number) in order {
+            let meta = self.metas[number];
+            index.update(self.key(number), |found| match found {
+                Some(versions) => {
+                    versions.push(meta);
+                    None
+                }
+                None => Some(KeyVersions::new(meta)),
+            });
+        }
+        self.keys.clear();
+        self.ends.clear();
+        self.metas.clear();
     }
 
     /// Sorts versions whose keys share their first `common` bytes: by key, then by revision.
@@ -139,6 +154,7 @@ mod tests {
             for main in 2..2 + count {
                 let key = key(&mut rng);
                 builder.add(&key, meta(main));
+                assert!(size_of_val(&builder.run.metas[..]) < RUN_BYTES);
                 model.entry(key).or_default().push(meta(main));
             }
             let index = builder.build();

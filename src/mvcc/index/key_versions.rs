@@ -218,6 +218,11 @@ impl KeyVersions {
         })
     }
 
+    /// The revision of the newest version, which may be a tombstone.
+    pub fn newest(&self) -> Option<Revision> {
+        self.with_versions(|versions| versions.last().map(|meta| meta.revision))
+    }
+
     /// Calls `visit` with all versions that have not been collected.
     pub fn with_versions<T>(&self, visit: impl FnOnce(&[VersionMeta]) -> T) -> T {
         match (&self.0, self.0.single()) {
@@ -235,14 +240,9 @@ impl KeyVersions {
     /// Removes the versions that can no longer be read or watched, and adds their revisions to `removed`.
     pub fn compact(&mut self, compacted: i64, removed: &mut Vec<Revision>) {
         let count = self.with_versions(|versions| {
-            let unreadable = versions.len() - readable(versions, compacted).len();
-            let unwatchable = versions.partition_point(|meta| meta.revision.main < compacted);
-            removed.extend(
-                versions[..unreadable.min(unwatchable)]
-                    .iter()
-                    .map(|meta| meta.revision),
-            );
-            unreadable.min(unwatchable)
+            let dead = garbage(versions, compacted);
+            removed.extend(dead.iter().map(|meta| meta.revision));
+            dead.len()
         });
         if count == 0 {
             return;
@@ -257,6 +257,13 @@ impl KeyVersions {
     pub fn is_empty(&self) -> bool {
         self.with_versions(<[VersionMeta]>::is_empty)
     }
+}
+
+/// Returns the versions that can be neither read nor watched after a compaction to `compacted`.
+pub fn garbage(versions: &[VersionMeta], compacted: i64) -> &[VersionMeta] {
+    let unreadable = versions.len() - readable(versions, compacted).len();
+    let unwatchable = versions.partition_point(|meta| meta.revision.main < compacted);
+    &versions[..unreadable.min(unwatchable)]
 }
 
 /// Returns the versions that remain readable after a compaction to `compacted`.

@@ -12,9 +12,11 @@
 //! Inserting a key that does not match the prefix shortens the prefix. A split extends it again.
 
 use std::ops::Range;
+use std::sync::OnceLock;
 
 use super::key_versions::KeyVersions;
 use super::split_key::{Key, SplitKey};
+use crate::mvcc::revision::Revision;
 
 /// Number of keys in a full leaf. Small in tests, so that there are many leaves.
 pub(crate) const LEAF_KEYS: usize = if cfg!(test) { 4 } else { 64 };
@@ -28,6 +30,17 @@ type Item = (Key, KeyVersions);
 pub(crate) struct IndexLeaf {
     prefix: Box<[u8]>,
     items: Vec<Item>,
+    /// Computed by the first count after a change, so that writes do not pay for it.
+    summary: OnceLock<Summary>,
+}
+
+/// Lets a read count the keys of a leaf without visiting them.
+#[derive(Debug)]
+struct Summary {
+    /// The newest change to any key.
+    newest: Revision,
+    /// The number of keys that exist after that change.
+    existing: usize,
 }
 
 /// Length of the common prefix.
@@ -40,22 +53,7 @@ impl IndexLeaf {
         IndexLeaf {
             prefix: key.into(),
             items: vec![(Key::default(), versions)],
-        }
-    }
-
-    /// Builds a leaf from at most [`LEAF_KEYS`] sorted keys.
-    pub(crate) fn from_sorted(keys: Vec<(&[u8], KeyVersions)>) -> IndexLeaf {
-        let prefix = match &keys[..] {
-            [(first, _), .., (last, _)] => &first[..common_prefix_len(first, last)],
-            [(one, _)] => one,
-            [] => &[],
-        };
-        IndexLeaf {
-            prefix: prefix.into(),
-            items: keys
-                .into_iter()
-                .map(|(key, versions)| (Key::from(&key[prefix.len()..]), versions))
-                .collect(),
+            summary: OnceLock::new(),
         }
     }
 
@@ -83,6 +81,7 @@ impl IndexLeaf {
     }
 
     pub(crate) fn versions_at_mut(&mut self, at: usize) -> &mut KeyVersions {
+        self.summary.take();
         &mut self.items[at].1
     }
 
@@ -98,6 +97,7 @@ impl IndexLeaf {
         &mut self,
         positions: Range<usize>,
     ) -> impl Iterator<Item = (SplitKey<'_>, &mut KeyVersions)> {
+        self.summary.take();
         let prefix = &self.prefix;
         let items = self.items[positions].iter_mut();
         items.map(|(rest, versions)| (SplitKey::new(prefix, rest), versions))
@@ -109,6 +109,7 @@ impl IndexLeaf {
         if self.items.len() == LEAF_KEYS && at == LEAF_KEYS {
             return Some(IndexLeaf::with_key(key, versions));
         }
+        self.summary.take();
         if self.items.is_empty() {
             *self = IndexLeaf::with_key(key, versions);
             return None;
@@ -137,6 +138,7 @@ impl IndexLeaf {
         let mut right = IndexLeaf {
             prefix: self.prefix.clone(),
             items: self.items.split_off(LEAF_KEYS / 2),
+            summary: OnceLock::new(),
         };
         self.items.shrink_to(LEAF_KEYS / 2 + GROWTH);
         self.extend_prefix();
@@ -170,9 +172,36 @@ impl IndexLeaf {
     }
 
     pub(crate) fn remove(&mut self, at: usize) {
+        self.summary.take();
         self.items.remove(at);
         if self.items.len() + 2 * GROWTH < self.items.capacity() {
             self.items.shrink_to(self.items.len() + GROWTH);
+        }
+    }
+
+    /// The number of keys at `positions` that exist after the change `upto`.
+    pub(crate) fn count_existing(&self, positions: Range<usize>, upto: Revision) -> usize {
+        let count = |upto| {
+            let items = self.items[positions.clone()].iter();
+            items
+                .filter(|(_, versions)| versions.upto(upto).is_some())
+                .count()
+        };
+        if positions.len() < self.len() {
+            return count(upto);
+        }
+        let summary = self.summary.get_or_init(|| {
+            let changes = self.items.iter().filter_map(|(_, versions)| versions.newest());
+            let newest = changes.max().unwrap_or_default();
+            Summary {
+                newest,
+                existing: count(newest),
+            }
+        });
+        if summary.newest <= upto {
+            summary.existing
+        } else {
+            count(upto)
         }
     }
 

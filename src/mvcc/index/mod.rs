@@ -1,7 +1,7 @@
 //! The index: every key in order, with the metadata of its versions.
 //!
 //! The index is the largest structure in memory, so its nodes are kept full. Each [`leaf`] is a sorted array
-//! of up to [`LEAF_KEYS`] keys. A map locates a leaf by its lower bound:
+//! of up to [`leaf::LEAF_KEYS`] keys. A map locates a leaf by its lower bound:
 //!
 //! ```text
 //! map      ""            "c"              "k"
@@ -24,8 +24,9 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 
 use self::key_versions::KeyVersions;
-use self::leaf::{IndexLeaf, LEAF_KEYS};
+use self::leaf::IndexLeaf;
 use self::split_key::{Key, SplitKey};
+use super::revision::Revision;
 
 /// The bounds of a range query on a map.
 pub type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -45,29 +46,6 @@ impl Default for Index {
 }
 
 impl Index {
-    /// Builds an index from sorted, unique keys. All leaves except the last are full.
-    pub fn from_sorted<'a>(keys: impl Iterator<Item = (&'a [u8], KeyVersions)>) -> Index {
-        let mut keys = keys.peekable();
-        let mut leaves = Vec::new();
-        let mut len = 0;
-        while let Some((first, _)) = keys.peek() {
-            let first = if len == 0 {
-                Key::default()
-            } else {
-                Key::from(*first)
-            };
-            let leaf = IndexLeaf::from_sorted(keys.by_ref().take(LEAF_KEYS).collect());
-            len += leaf.len();
-            leaves.push((first, leaf));
-        }
-        match len {
-            0 => Index::default(),
-            _ => Index {
-                leaves: leaves.into_iter().collect(),
-            },
-        }
-    }
-
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.iter().count()
@@ -136,6 +114,27 @@ impl Index {
         self.leaves_in(bounds).try_fold(0, add).unwrap_or(max)
     }
 
+    /// Counts the keys of a range that exist after the change `upto`. If the range has more than `max_leaves`
+    /// leaves, stops there and also returns the last key that was visited.
+    pub fn count_existing<'a>(
+        &'a self,
+        bounds: Bounds<'a>,
+        upto: Revision,
+        max_leaves: usize,
+    ) -> (usize, Option<SplitKey<'a>>) {
+        let mut leaves = self.leaves_in(bounds).filter(|(_, keys)| !keys.is_empty());
+        let mut count = 0;
+        let mut last = None;
+        for (leaf, keys) in leaves.by_ref().take(max_leaves) {
+            last = Some((leaf, keys.end - 1));
+            count += leaf.count_existing(keys, upto);
+        }
+        (
+            count,
+            leaves.next().and(last).and_then(|(leaf, at)| leaf.key_at(at)),
+        )
+    }
+
     /// Returns the leaves that overlap a range, each with the positions of its keys that are in the range.
     fn leaves_in<'a>(
         &'a self,
@@ -150,8 +149,16 @@ impl Index {
         let later = self.leaves.range::<[u8], _>((Bound::Excluded(&first[..]), last));
         let from = keys_before(leaf, &start);
         let first = std::iter::once((from, leaf));
-        let leaves = first.chain(later.map(|(_, leaf)| (0, leaf)));
-        leaves.map(move |(from, leaf)| (leaf, from..keys_up_to(leaf, &end).max(from)))
+        let mut leaves = first.chain(later.map(|(_, leaf)| (0, leaf))).peekable();
+        std::iter::from_fn(move || {
+            let (from, leaf) = leaves.next()?;
+            // Only the last leaf can contain the end, so the keys of the others are not touched.
+            let to = match leaves.peek() {
+                Some(_) => leaf.len(),
+                None => keys_up_to(leaf, &end).max(from),
+            };
+            Some((leaf, from..to))
+        })
     }
 
     pub fn range<'a>(&'a self, bounds: Bounds<'a>) -> impl Iterator<Item = (SplitKey<'a>, &'a KeyVersions)> {
@@ -219,8 +226,8 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::key_versions::VersionMeta;
+    use super::leaf::LEAF_KEYS;
     use super::*;
-    use crate::mvcc::revision::Revision;
 
     fn versions(main: i64) -> KeyVersions {
         KeyVersions::new(VersionMeta {
@@ -307,6 +314,15 @@ mod tests {
             let found = |(key, versions): (SplitKey<'_>, &KeyVersions)| (key.to_key(), main(versions));
             assert!(index.range((start, end)).map(found).eq(expected.clone()));
             assert_eq!(index.count((start, end), 50), expected.len().min(50));
+            for at in [step, rng.random_range(0..=step)] {
+                let existing = expected.iter().filter(|(_, main)| *main <= at).count();
+                let (count, _) = index.count_existing((start, end), Revision::end_of(at), usize::MAX);
+                assert_eq!(count, existing);
+            }
+            if step % 10 != 0 {
+                // A mutable range would discard the summaries that the next step must keep correct.
+                continue;
+            }
             let mutable = index.range_mut((start, end));
             assert!(mutable.map(|(key, versions)| found((key, versions))).eq(expected));
         }

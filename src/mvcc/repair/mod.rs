@@ -55,6 +55,10 @@ pub(super) struct KnownDamage {
 }
 
 impl KnownDamage {
+    pub(super) fn has_placeholders(&self) -> bool {
+        !self.placeholders.is_empty()
+    }
+
     pub(super) fn report(&mut self, what: &str) {
         self.unreported.get_or_insert_with(|| what.to_string());
     }

@@ -29,6 +29,9 @@ struct Rewrite {
 impl Persister {
     /// Rewrites some of the blocks that reads have found damaged, and writes the copies that have arrived.
     pub fn repair_step(&self) -> Result<()> {
+        let Ok(_no_export) = self.store.rewrite_gate.try_write() else {
+            return Ok(());
+        };
         self.rewrite_damaged_blocks()?;
         match self.write_copies() {
             // The next step rewrites that block.
@@ -42,7 +45,8 @@ impl Persister {
         let mut rewrites = self.read_damaged_blocks(&mut batch)?;
         if let Some(first) = rewrites.first() {
             self.store.lock().damage.report(&first.block.what);
-            self.store.request_gc(GcPace::Full);
+            // The repair may have to wait for a running collection.
+            *self.store.gc_pace() = GcPace::Full;
             self.retain_in_gc_order(&mut rewrites);
         }
         if !rewrites.is_empty() {
@@ -113,7 +117,7 @@ impl Persister {
     /// until the collection has reached it.
     fn retain_in_gc_order(&self, rewrites: &mut Vec<Rewrite>) {
         match &*self.gc.lock().unwrap_or_else(PoisonError::into_inner) {
-            None => {}
+            None | Some(GcTask::Survey(_)) => {}
             Some(GcTask::Index { .. }) => rewrites.clear(),
             Some(GcTask::Blocks { removed, next, .. }) => {
                 let mut pending = &removed[*next..];

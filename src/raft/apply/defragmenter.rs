@@ -111,7 +111,7 @@ impl Defragmenter {
     /// sled cannot recover from a full disk, so the copy is not started if it might fill the disk.
     fn refusal(&self, persister: &Persister) -> Option<DefragmentError> {
         // An engine adds overhead to its contents.
-        let needed = 2 * persister.logical_bytes() + self.dirs.budget.gc_floor();
+        let needed = 2 * persister.store().logical_bytes() + self.dirs.budget.gc_floor();
         let free = self.free_bytes()?;
         (free < needed).then_some(DefragmentError::NoRoom { needed, free })
     }

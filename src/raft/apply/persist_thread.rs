@@ -14,13 +14,15 @@ use super::background_throttle::BackgroundThrottle;
 use super::defragmenter::Defragmenter;
 use crate::metrics::Metrics;
 use crate::raft::fatal_error::FatalErrorSignal;
-use crate::state::Persister;
+use crate::state::{GcPace, Persister};
 use crate::tasks::threads::{Thread, timeout};
 
 /// Pause between two commits, so that one transaction covers many entries.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
-/// The number of compacted versions that one slice of garbage collection visits.
-const GC_SLICE: usize = 1024;
+/// The number of keys that one slice of garbage collection visits.
+const GC_SLICE: usize = 16_000;
+/// The longest that a garbage collection is deferred, so that deleted secrets do not stay in the store.
+const MAX_GC_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Owns the thread.
 pub struct PersistThread {
@@ -103,8 +105,15 @@ async fn run(
     wake: &Notify,
 ) -> Result<(), crate::storage::Error> {
     let mut throttle = BackgroundThrottle::new();
+    let store = persister.store();
+    let mut collected = (store.gc_revision(), Instant::now());
     loop {
         let began = Instant::now();
+        if store.gc_revision() != collected.0 {
+            collected = (store.gc_revision(), began);
+        } else if began - collected.1 > MAX_GC_DELAY {
+            store.request_gc(GcPace::Gentle);
+        }
         let has_saved = persister.save()?;
         if has_saved {
             metrics.backend_commits.observe(began.elapsed());
@@ -116,7 +125,8 @@ async fn run(
             persister.collect_garbage()?;
         }
         // A client is waiting for the defragmentation, so it takes priority over garbage collection.
-        if defragmenter.step(persister)?
+        if can_collect && collect_before_defragmenting(persister, defragmenter)?
+            || defragmenter.step(persister)?
             || can_collect
                 && throttle.remaining_pause().is_zero()
                 && collect_garbage_slice(persister, metrics, &mut throttle)?
@@ -131,6 +141,20 @@ async fn run(
         };
         let _ = timeout(pause, wake.notified()).await;
     }
+}
+
+/// One slice of the collection that precedes a defragmentation, which would otherwise copy compacted versions.
+/// Returns whether there is more.
+fn collect_before_defragmenting(
+    persister: &Persister,
+    defragmenter: &Defragmenter,
+) -> Result<bool, crate::storage::Error> {
+    if !defragmenter.is_requested() || persister.is_defragmenting() {
+        return Ok(false);
+    }
+    persister.store().request_gc(GcPace::Gentle);
+    persister.collect_garbage()?;
+    persister.gc_step(GC_SLICE)
 }
 
 /// One slice of garbage collection. Returns whether there is more.

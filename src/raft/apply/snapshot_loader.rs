@@ -12,6 +12,7 @@ use super::defragmenter::Defragmenter;
 use crate::raft::Snapshot;
 use crate::raft::snapshot::{LoadedState, SnapshotFile, SnapshotStore};
 use crate::state::{Options, Reader, State};
+use crate::tasks::progress::Progress;
 use crate::tasks::threads;
 
 /// Loads snapshots. See the module documentation.
@@ -34,7 +35,10 @@ impl SnapshotLoader {
 
     /// Loads the state of a snapshot into a new engine. Blocks.
     pub fn load_now(&self, file: &SnapshotFile) -> io::Result<LoadedState> {
-        let records = file.placed_records()?;
+        let progress = Progress::start("loading a snapshot", file.size());
+        let records = file.placed_records()?.inspect(move |placed| {
+            progress.advance(placed.as_ref().map_or(0, |(record, _)| record.len()));
+        });
         let engine = self.defragmenter.fresh_engine()?;
         let restored =
             State::restore_linked(engine.clone(), self.options.clone(), file.value_files(), records);

@@ -289,6 +289,7 @@ impl Replica {
             .timing
             .config()
             .map_err(|error| OpenError::Timing(error.to_string()))?;
+        let replay = crate::tasks::progress::Progress::start("replaying the log", 0);
         let raft = options.consensus.spawn(Raft::new(
             options.identity.member_id(),
             Arc::new(config),
@@ -300,6 +301,7 @@ impl Replica {
             raft = raft => raft,
             never = repair::online::fetch_during_replay(&reader, &peers) => never,
         };
+        drop(replay);
         let raft = raft.map_err(|error| OpenError::Raft(error.to_string()))?;
         let raft =
             raft.map_err(|error| OpenError::Raft(reader.store().damage().unwrap_or(error.to_string())))?;

@@ -18,6 +18,7 @@ use crate::raft::{Snapshot, Vote};
 use crate::state::StoredRecord;
 use crate::storage::ValuePointer;
 use crate::storage::fs::Fs;
+use crate::tasks::progress::Progress;
 use crate::tasks::threads::Thread;
 
 /// The size of one message to a peer, in bytes.
@@ -220,6 +221,7 @@ impl SnapshotFile {
 /// Stops early if the receiver is gone.
 async fn send_chunks(files: OpenFiles, head: SnapshotHead, to: &Sender<SnapshotChunk>) -> io::Result<()> {
     let mut frames = FrameReader::start(files)?;
+    let progress = Progress::start("sending a snapshot", head.size);
     let mut head = Some(SnapshotHead {
         last: frames.meta.last_log_id.as_ref().map(to_wire_log_id),
         membership: encode_stored_membership(&frames.meta.last_membership),
@@ -248,6 +250,7 @@ async fn send_chunks(files: OpenFiles, head: SnapshotHead, to: &Sender<SnapshotC
                 return Ok(());
             }
             offset += length as u64;
+            progress.advance(length);
         }
         if record.is_none() {
             return Ok(());
@@ -269,9 +272,14 @@ pub fn verify(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
 pub(super) fn open_despite_damage(fs: &Arc<dyn Fs>, path: &Path) -> io::Result<Snapshot> {
     let mut frames = FrameReader::open(fs.clone(), path)?;
     let damage = DamageNote::default();
+    let progress = Progress::start("verifying a snapshot", fs.open(path)?.length()?);
     while let Some(frame) = frames.next_frame()? {
-        if let Frame::Damaged(_, block) = frame {
-            damage.0.get_or_init(|| block.what);
+        match frame {
+            Frame::Inline(record) => progress.advance(record.len()),
+            Frame::Linked(..) => progress.advance(ValuePointer::ENCODED_LEN),
+            Frame::Damaged(_, block) => {
+                damage.0.get_or_init(|| block.what);
+            }
         }
     }
     let value_files = frames

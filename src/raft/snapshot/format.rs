@@ -25,7 +25,7 @@ use super::names::value_file_name;
 use crate::raft::SnapshotMeta;
 use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id, encode_stored_membership};
 use crate::state::{HISTORY_LEVEL, StoredRecord, USER_REVISION_LEVEL};
-use crate::storage::fs::{File, Fs};
+use crate::storage::fs::{File, Fs, write_paced};
 use crate::storage::{DamagedBlock, ValuePointer};
 
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
@@ -224,7 +224,7 @@ impl SnapshotWriter {
 
     fn write(&mut self) -> io::Result<()> {
         let buffer = &mut self.encoder.buffer;
-        self.file.write_at(self.at, buffer)?;
+        write_paced(&*self.file, self.at, buffer)?;
         self.at += buffer.len() as u64;
         buffer.clear();
         Ok(())

@@ -20,8 +20,9 @@ use crate::raft::entry::{decode_stored_membership, from_wire_log_id};
 use crate::raft::{LogId, Snapshot, SnapshotMeta, StoredMembership};
 use crate::state::feature_level;
 use crate::state::{SnapshotRecord, SnapshotSource};
-use crate::storage::fs::Fs;
+use crate::storage::fs::{Fs, write_paced};
 use crate::storage::{DiskBudget, LinkTargets};
+use crate::tasks::progress::Progress;
 use crate::tasks::threads::block_in_place;
 
 /// This member's snapshots. At most one is current; the others are being written or received.
@@ -223,17 +224,16 @@ impl SnapshotStore {
         source: &SnapshotSource,
         path: &Path,
     ) -> io::Result<SnapshotFile> {
-        let pieces = source.export_records(&LinkTargets {
+        let targets = LinkTargets {
             fs: &*self.fs,
             of: &|number| self.dir.join(value_file_name(meta, number)),
-        });
+        };
         let mut writer = SnapshotWriter::create(&*self.fs, path, format_of(source), meta)?;
-        for piece in pieces.map_err(io::Error::other)? {
-            match piece.map_err(io::Error::other)? {
-                SnapshotRecord::Inline(record) => writer.record(&record)?,
-                SnapshotRecord::Linked(kind, pointer) => writer.linked(kind, &pointer)?,
-            }
-        }
+        let exported = source.export_records(&targets, |record| match record {
+            SnapshotRecord::Inline(record) => Ok(writer.record(&record)?),
+            SnapshotRecord::Linked(kind, pointer) => Ok(writer.linked(kind, &pointer)?),
+        });
+        exported.map_err(io::Error::other)?;
         writer.finish()?;
         // The links must be durable before the snapshot is renamed.
         self.fs.sync_dir(&self.dir)?;
@@ -359,10 +359,12 @@ impl SnapshotStore {
         let path = temp_file.path.clone();
         let file = self.fs.create(&path).map_err(disk_error)?;
         let mut offset = 0;
+        let progress = Progress::start("receiving a snapshot", head.size);
         let mut next = Some(first);
         while let Some(chunk) = next {
             check_chunk(&chunk, offset, head.size)?;
-            block_in_place(|| file.write_at(offset, &chunk.data)).map_err(disk_error)?;
+            block_in_place(|| write_paced(&*file, offset, &chunk.data)).map_err(disk_error)?;
+            progress.advance(chunk.data.len());
             offset += chunk.data.len() as u64;
             next = chunks.message().await?;
         }

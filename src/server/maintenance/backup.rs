@@ -24,6 +24,7 @@ use crate::raft::replica::Replica;
 use crate::server::members;
 use crate::server::resources::quota::QuotaGuard;
 use crate::storage;
+use crate::storage::fs::PacedWriter;
 use crate::tasks::threads;
 
 /// The maximum number of concurrent backups, each of which takes as much disk space as the store. Further
@@ -31,6 +32,8 @@ use crate::tasks::threads;
 const MAX_CONCURRENT_BACKUPS: usize = 4;
 /// Bytes in one message of the stream: a quarter of the message size that every client accepts.
 pub const CHUNK_BYTES: usize = 1 << 20;
+/// The approximate size of a version in a backup, without its key and value.
+const METADATA_BYTES: u64 = 100;
 /// Bytes that are written to the file at once.
 const WRITE_BYTES: usize = 1 << 20;
 
@@ -77,8 +80,9 @@ impl Backups {
         self.replica.reader().check_serving()?;
         let slot = self.slots.clone().try_acquire_owned();
         let slot = slot.map_err(|_| Error::TooManyRequests)?;
-        // Pages are not full, so the file is about 50% larger than the data.
-        let size = self.replica.reader().size_in_use() / 2 * 3;
+        // Pages are not full, and small keys are outweighed by their metadata.
+        let reader = self.replica.reader();
+        let size = reader.size_in_use() / 4 * 5 + reader.key_count() as u64 * METADATA_BYTES;
         if !self.quota_guard.has_disk_space_for(size) {
             return Err(BackupError::Disk(io::Error::new(
                 io::ErrorKind::StorageFull,
@@ -103,7 +107,7 @@ impl Backups {
         // Move the slot into the task, as the file is written to completion even if the client disconnects.
         let written = threads::spawn_blocking(move || {
             let file = create_unlinked_file(&dir)?;
-            let out = BufWriter::with_capacity(WRITE_BYTES, &file);
+            let out = BufWriter::with_capacity(WRITE_BYTES, PacedWriter::new(&file));
             let mut skipped = DamagedVersions::default();
             let size = if skips_damaged {
                 backup::save_skipping_damaged(out, &source, &origin, |version| skipped.add(version))?

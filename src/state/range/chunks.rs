@@ -8,7 +8,7 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon_proto::pb::etcdserverpb::{RangeRequest, RangeResponse};
 
-use super::{ReadError, has_filter, load_pair, revision_of};
+use super::{ReadError, has_filter, load_pair, order, revision_of};
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::{KeyRange, Versions, View};
 use crate::state::Reader;
@@ -21,12 +21,7 @@ const PAGE: usize = 1000;
 
 /// Whether a range can be streamed, which requires key order and no filters.
 pub fn is_in_key_order(request: &RangeRequest) -> bool {
-    // A sort target without a sort order is ignored here.
-    let is_as_stored = match request.sort_order {
-        order if order == SortOrder::None as i32 => true,
-        order => order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32,
-    };
-    is_as_stored && !has_filter(request)
+    order(request) == (SortOrder::Ascend, SortTarget::Key) && !has_filter(request)
 }
 
 /// The chunks of one range. No view is pinned between chunks, so if the revision is compacted in the
@@ -108,10 +103,7 @@ impl RangeChunks {
     }
 
     fn count_rest(&mut self, view: &View) -> i64 {
-        let mut count = self.page.len() as i64;
-        if let Some(rest) = self.rest.take() {
-            view.find(&rest, self.at, &mut |_, _| count += 1);
-        }
-        count
+        let rest = self.rest.take().map_or(0, |rest| view.count(&rest, self.at));
+        (self.page.len() + rest) as i64
     }
 }

@@ -157,13 +157,14 @@ fn select(source: &impl Versions, request: &RangeRequest, at: i64) -> storage::R
 
 /// Like `select`, but returns only the revisions. When sorting by key, this takes a quarter of the memory.
 fn select_revisions(view: &View, request: &RangeRequest, at: i64) -> storage::Result<Selection<Revision>> {
-    if request.sort_target != SortTarget::Key as i32 {
+    let (order, target) = order(request);
+    if target != SortTarget::Key {
         let Selection { found, more, count } = select(view, request, at)?;
         let found = revisions(&found);
         return Ok(Selection { found, more, count });
     }
     let (mut found, count) = collect(view, request, at, |_, meta| meta.revision)?;
-    if request.sort_order == SortOrder::Descend as i32 {
+    if order == SortOrder::Descend {
         found.reverse();
     }
     let more = apply_limit(&mut found, limit(request));
@@ -179,26 +180,28 @@ fn collect<T>(
     keep: impl Fn(SplitKey<'_>, &VersionMeta) -> T,
 ) -> storage::Result<(Vec<T>, i64)> {
     let keys = KeyRange::new(&request.key, &request.range_end);
-    let max_found = if request.count_only {
-        0
-    } else {
-        keys_to_collect(request, limit(request)).unwrap_or(usize::MAX)
-    };
+    if request.count_only {
+        return Ok((Vec::new(), source.count(&keys, at) as i64));
+    }
+    let max_found = keys_to_collect(request, limit(request)).unwrap_or(usize::MAX);
     let keys_left = source.keys_left();
     let mut found = Vec::with_capacity(source.size_hint(&keys, max_found.min(keys_left)));
     let mut count = 0;
     source.try_find(&keys, at, &mut |name, meta| {
         count += 1;
-        if found.len() < max_found && matches_filter(request, meta) {
+        if matches_filter(request, meta) {
             found.push(keep(name, meta));
-            if found.len() > keys_left {
+            if found.len() == max_found || found.len() > keys_left {
                 return ControlFlow::Break(());
             }
         }
         ControlFlow::Continue(())
     });
     source.spend_keys(found.len())?;
-    Ok((found, count))
+    if found.len() == max_found {
+        count = source.count(&keys, at);
+    }
+    Ok((found, count as i64))
 }
 
 /// Sorts by value, which requires loading all key-value pairs.
@@ -264,10 +267,17 @@ fn sort_field(meta: &VersionMeta, target: SortTarget) -> i64 {
     }
 }
 
-/// Sorts items that are initially in key order. If the target is not the key, the default order is ascending.
+/// The order of a response. A request without one is sorted by its target, in ascending order.
+fn order(request: &RangeRequest) -> (SortOrder, SortTarget) {
+    match request.sort_order() {
+        SortOrder::None => (SortOrder::Ascend, request.sort_target()),
+        order => (order, request.sort_target()),
+    }
+}
+
+/// Sorts items that are initially in key order.
 fn sort<T>(items: &mut [T], request: &RangeRequest, compare: impl Fn(&T, &T, SortTarget) -> Ordering) {
-    let target = SortTarget::try_from(request.sort_target).unwrap_or(SortTarget::Key);
-    let order = SortOrder::try_from(request.sort_order).unwrap_or(SortOrder::None);
+    let (order, target) = order(request);
     match (order, target) {
         (SortOrder::Descend, SortTarget::Key) => items.reverse(),
         (SortOrder::Descend, _) => items.sort_by(|a, b| compare(b, a, target)),

@@ -6,7 +6,10 @@ use std::sync::{PoisonError, RwLock};
 
 use bytes::Bytes;
 
-use crate::storage::{Batch, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer};
+use crate::storage::{
+    Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Usage,
+    ValuePointer,
+};
 
 /// The number of the file that `export_linked` writes.
 const EXPORT_FILE: u32 = 1;
@@ -72,22 +75,22 @@ impl Engine for MemoryEngine {
         &self,
         range: Range<Bytes>,
         targets: &LinkTargets<'_>,
-    ) -> Result<Vec<(Bytes, ExportedValue)>> {
+        visit: ExportVisitor<'_>,
+    ) -> Result<()> {
         let pairs = self.scan(range).collect::<Result<Vec<Pair>>>()?;
         if pairs.is_empty() {
-            return Ok(Vec::new());
+            return Ok(());
         }
         let file = targets.fs.create(&(targets.of)(EXPORT_FILE))?;
-        let mut exported = Vec::new();
         let mut at = 0;
         for (key, value) in pairs {
             file.write_at(at, &value)?;
             let pointer = ValuePointer::new(EXPORT_FILE, at as u32, &value)?;
             at += value.len() as u64;
-            exported.push((key, ExportedValue::Linked(pointer)));
+            visit(key, ExportedValue::Linked(pointer))?;
         }
         file.sync_data()?;
-        Ok(exported)
+        Ok(())
     }
 
     fn adopt_files(&self, _: &[std::path::PathBuf]) -> Result<Option<Vec<u32>>> {
@@ -102,11 +105,11 @@ impl Engine for MemoryEngine {
         }
     }
 
-    fn garbage_bytes(&self) -> u64 {
+    fn garbage_bytes(&self, _: GcScope) -> u64 {
         0
     }
 
-    fn collect_garbage(&self) -> Result<bool> {
+    fn collect_garbage(&self, _: GcScope) -> Result<bool> {
         Ok(false)
     }
 
@@ -120,6 +123,13 @@ impl Engine for MemoryEngine {
             .iter()
             .map(|(key, value)| (key.len() + value.len()) as u64)
             .sum())
+    }
+
+    fn usage(&self) -> Usage {
+        Usage {
+            tree: self.size_on_disk().unwrap_or(0),
+            ..Usage::default()
+        }
     }
 
     fn linkable_bytes(&self) -> u64 {

@@ -70,6 +70,53 @@ pub trait File: Send + Sync {
     fn sync_data(&self) -> io::Result<()>;
 }
 
+/// A large file is synced whenever it has grown by this much. Durability does not depend on that. Gigabytes
+/// of dirty pages would be written at once, and delay the syncs of the log by seconds.
+const PACE_BYTES: u64 = 8 << 20;
+
+/// Writes the next part of a large file, without accumulating dirty pages.
+pub fn write_paced(file: &dyn File, offset: u64, data: &[u8]) -> io::Result<()> {
+    file.write_at(offset, data)?;
+    if offset / PACE_BYTES != (offset + data.len() as u64) / PACE_BYTES {
+        file.sync_data()?;
+    }
+    Ok(())
+}
+
+/// Like [`write_paced`], as a stream.
+pub struct PacedWriter<'a> {
+    file: &'a std::fs::File,
+    unsynced: u64,
+}
+
+impl<'a> PacedWriter<'a> {
+    pub fn new(file: &'a std::fs::File) -> Self {
+        PacedWriter { file, unsynced: 0 }
+    }
+}
+
+impl io::Write for PacedWriter<'_> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        if self.unsynced >= PACE_BYTES {
+            self.file.sync_data()?;
+            self.unsynced = 0;
+        }
+        let written = self.file.write(data)?;
+        self.unsynced += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+impl io::Seek for PacedWriter<'_> {
+    fn seek(&mut self, to: io::SeekFrom) -> io::Result<u64> {
+        self.file.seek(to)
+    }
+}
+
 /// Bytes available to this process on the file system of `path`.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(path)?;

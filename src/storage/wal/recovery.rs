@@ -19,6 +19,7 @@ use super::segment_files::{
 use super::vote_file::{VoteCopy, VoteFile};
 use super::{Shared, WalError, WalOptions};
 use crate::storage::fs::{File, Fs};
+use crate::tasks::progress::Progress;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
 
 const FIRST_SEGMENT: u64 = 1;
@@ -168,9 +169,13 @@ impl Replay {
 
     fn read_segments(&mut self, numbers: &[u64]) -> Result<(u64, Tail), WalError> {
         let mut previous: Option<(u64, Tail)> = None;
+        let length_of = |number: &u64| self.fs.open(&self.dir.join(segment_name(*number)))?.length();
+        let lengths = numbers.iter().map(length_of).collect::<Result<Vec<u64>, _>>()?;
+        let progress = Progress::start("reading the log", lengths.iter().sum());
         for (at, number) in numbers.iter().enumerate() {
             let is_last = at + 1 == numbers.len();
             previous = Some(self.read_segment(*number, is_last, previous)?);
+            progress.advance(lengths[at] as usize);
         }
         let (log, tail) = previous.ok_or_else(|| self.corrupt("", 0, "no segment"))?;
         self.check_closed(log, &tail)?;

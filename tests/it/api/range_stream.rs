@@ -3,6 +3,8 @@
 use pontoon::pb::etcdserverpb::kv_client::KvClient;
 use pontoon::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use pontoon::pb::etcdserverpb::{DeleteRangeRequest, RangeRequest, RangeResponse};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -127,5 +129,43 @@ async fn stream_reads_one_revision_and_rejects_unsupported_options() {
         change(&mut request);
         let answer = client.range_stream(request).await;
         assert_eq!(answer.unwrap_err().code(), code);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn random_requests_are_streamed_like_range_or_left_to_it() {
+    let seed = crate::support::from_env("PONTOON_SEED", 1);
+    println!("seed {seed}");
+    let mut rng = StdRng::seed_from_u64(seed);
+    let cluster = Cluster::start(1).await;
+    let mut client = KvClient::new(channel(&cluster.members[0].client_url));
+    for _ in 0..300 {
+        client
+            .put(put_request(&[rng.random()], &[rng.random()]))
+            .await
+            .unwrap();
+    }
+    for _ in 0..400 {
+        let request = RangeRequest {
+            key: vec![rng.random_range(0..100)].into(),
+            range_end: vec![rng.random()].into(),
+            revision: rng.random_range(0..300),
+            limit: rng.random_range(0..3) * 20,
+            sort_order: rng.random_range(0..3),
+            sort_target: rng.random_range(-3..5).max(0),
+            keys_only: rng.random(),
+            count_only: rng.random_ratio(1, 10),
+            ..RangeRequest::default()
+        };
+        let expected = client.range(request.clone()).await.unwrap().into_inner();
+        match chunks(&mut client, &request).await {
+            Ok(chunks) => assert_eq!(whole(chunks), expected, "{request:?}"),
+            Err(refused) => {
+                assert_eq!(refused.code(), Code::Unimplemented);
+                assert!(
+                    request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend
+                );
+            }
+        }
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{DiskEngine, Stored};
 use crate::storage::engine::readahead::ReadAhead;
-use crate::storage::{Batch, Result, keys};
+use crate::storage::{Batch, GcScope, Result, keys};
 
 /// Limits for one step: the tree entries visited and the bytes moved.
 const ENTRIES_PER_STEP: usize = if cfg!(test) { 16 } else { 4096 };
@@ -24,9 +24,9 @@ pub(super) struct GcCursor {
 impl DiskEngine {
     /// Moves some live values, and removes their file once none is left. Returns whether there may be more
     /// work.
-    pub(super) fn gc_step(&self, gc: &mut Option<GcCursor>) -> Result<bool> {
+    pub(super) fn gc_step(&self, gc: &mut Option<GcCursor>, scope: GcScope) -> Result<bool> {
         let begin = || {
-            let (file, next) = self.values.gc_candidate()?;
+            let (file, next) = self.values.gc_candidate(scope)?;
             Some(GcCursor { file, next })
         };
         let Some(GcCursor { file, next }) = gc.take().or_else(begin) else {

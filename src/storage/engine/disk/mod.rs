@@ -17,7 +17,7 @@ mod gc;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::{BufMut, Bytes};
@@ -28,7 +28,9 @@ use super::tree::{OpenTree, Tree};
 use super::value_log::ValueLog;
 use super::value_pointer::ValuePointer;
 use crate::storage::fs::Fs;
-use crate::storage::{Batch, Engine, Error, ExportedValue, LinkTargets, Pair, Result, keys};
+use crate::storage::{
+    Batch, Engine, Error, ExportVisitor, ExportedValue, GcScope, LinkTargets, Pair, Result, Usage, keys,
+};
 
 /// Subdirectory of the value log.
 const VALUES: &str = "values";
@@ -41,6 +43,8 @@ const POINTER: u8 = 1;
 pub struct DiskEngine {
     // Declared before `dir`, so that the tree is dropped before its directory is removed.
     tree: Box<dyn Tree>,
+    /// The size of the keys and values in the tree.
+    tree_bytes: AtomicU64,
     values: ValueLog,
     /// Progress of garbage collection. Every write to the engine holds this lock.
     gc: Mutex<Option<GcCursor>>,
@@ -73,14 +77,17 @@ impl DiskEngine {
         fs.create_dir_all(dir)?;
         let tree = open_tree(dir)?;
         let values = ValueLog::open(fs.clone(), &dir.join(VALUES), value_file_bytes)?;
+        let mut tree_bytes = 0;
         for pair in tree.scan(Bytes::new()..keys::END) {
             let (key, stored) = pair?;
+            tree_bytes += (key.len() + stored.len()) as u64;
             if let Stored::Pointer(pointer) = Stored::parse(&stored)? {
                 values.add_live(&key, &pointer)?;
             }
         }
         Ok(DiskEngine {
             tree,
+            tree_bytes: AtomicU64::new(tree_bytes),
             values,
             gc: Mutex::default(),
             damage: OnceLock::new(),
@@ -143,11 +150,26 @@ impl DiskEngine {
         for ((key, _), pointer) in large.iter().zip(pointers) {
             changes.put(key.clone(), Stored::Pointer(pointer).encode());
         }
-        self.tree.apply(changes)?;
+        self.apply_to_tree(changes)?;
         for (key, pointer) in replaced {
             self.values.remove_live(key, pointer);
+            self.release_tree_bytes(key.len() + 1 + ValuePointer::ENCODED_LEN);
         }
         Ok(())
+    }
+
+    /// The caller releases the bytes of the entries that `batch` replaces.
+    fn apply_to_tree(&self, batch: Batch) -> Result<()> {
+        let puts = batch.changes.iter();
+        let bytes: usize = puts
+            .filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len()))
+            .sum();
+        self.tree_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.tree.apply(batch)
+    }
+
+    fn release_tree_bytes(&self, bytes: usize) {
+        self.tree_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
     }
 }
 
@@ -218,11 +240,9 @@ impl Engine for DiskEngine {
         &self,
         range: Range<Bytes>,
         targets: &LinkTargets<'_>,
-    ) -> Result<Vec<(Bytes, ExportedValue)>> {
-        let mut exported = Vec::new();
+        visit: ExportVisitor<'_>,
+    ) -> Result<()> {
         let mut numbers = BTreeSet::new();
-        // No file can be removed while this lock is held.
-        let no_change = self.lock_changes();
         for pair in self.tree.scan(range) {
             let (key, stored) = self.record_damage(pair)?;
             let value = match Stored::parse(&stored)? {
@@ -232,16 +252,15 @@ impl Engine for DiskEngine {
                     ExportedValue::Linked(pointer)
                 }
             };
-            exported.push((key, value));
+            visit(key, value)?;
         }
         let link = |number| self.values.link(number, targets);
         let files = numbers.into_iter().map(link).collect::<Result<Vec<_>>>()?;
-        drop(no_change);
         // The snapshot replaces the log, so these values must survive a power loss.
         for file in files {
             self.values.sync_file(&*file)?;
         }
-        Ok(exported)
+        Ok(())
     }
 
     fn adopt_files(&self, files: &[PathBuf]) -> Result<Option<Vec<u32>>> {
@@ -256,7 +275,7 @@ impl Engine for DiskEngine {
             self.values.add_live(&key, &pointer)?;
             changes.put(key, Stored::Pointer(pointer).encode());
         }
-        self.tree.apply(changes)
+        self.apply_to_tree(changes)
     }
 
     fn commit(&self, batch: Batch) -> Result<()> {
@@ -269,10 +288,11 @@ impl Engine for DiskEngine {
         let mut repaired = self.damaged_blocks(usize::MAX);
         repaired.retain(|key| last.contains_key(key));
         for (key, value) in last {
-            if let Some(stored) = self.record_damage(self.tree.get(&key))?
-                && let Stored::Pointer(pointer) = Stored::parse(&stored)?
-            {
-                replaced.push((key.clone(), pointer));
+            if let Some(stored) = self.record_damage(self.tree.get(&key))? {
+                match Stored::parse(&stored)? {
+                    Stored::Pointer(pointer) => replaced.push((key.clone(), pointer)),
+                    Stored::Inline(_) => self.release_tree_bytes(key.len() + stored.len()),
+                }
             }
             match value {
                 Some(value) if value.len() >= LARGE_VALUE => large.push((key, value)),
@@ -287,12 +307,12 @@ impl Engine for DiskEngine {
         Ok(())
     }
 
-    fn garbage_bytes(&self) -> u64 {
-        self.values.garbage()
+    fn garbage_bytes(&self, scope: GcScope) -> u64 {
+        self.values.garbage(scope)
     }
 
-    fn collect_garbage(&self) -> Result<bool> {
-        self.record_damage(self.gc_step(&mut self.lock_changes()))
+    fn collect_garbage(&self, scope: GcScope) -> Result<bool> {
+        self.record_damage(self.gc_step(&mut self.lock_changes(), scope))
     }
 
     fn flush(&self) -> Result<()> {
@@ -302,6 +322,13 @@ impl Engine for DiskEngine {
 
     fn size_on_disk(&self) -> Result<u64> {
         Ok(self.tree.size_on_disk()? + self.values.size())
+    }
+
+    fn usage(&self) -> Usage {
+        Usage {
+            tree: self.tree_bytes.load(Ordering::Relaxed),
+            ..self.values.usage()
+        }
     }
 
     fn linkable_bytes(&self) -> u64 {

@@ -12,7 +12,7 @@
 //! anywhere else in a file is harmless.
 //!
 //! **Garbage collection.** A value without a pointer in the tree is dead. A file is collected when more than
-//! half of it is dead, or when it is very small ([`ValueLog::gc_candidate`]).
+//! half of it is dead (a tenth while space is short), or when it is very small ([`ValueLog::gc_candidate`]).
 //!
 //! **Snapshots** hard-link the files ([`ValueLog::link`]) and can read them indefinitely, because written
 //! data never changes.
@@ -34,7 +34,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::readahead::ReadAhead;
 use super::value_pointer::{ValuePointer, length};
 use crate::storage::fs::{File, Fs};
-use crate::storage::{Error, LinkTargets, Pair, Result, keys};
+use crate::storage::{Error, GcScope, LinkTargets, Pair, Result, Usage, keys};
 
 /// A write that crosses a multiple of this offset syncs the file. Correctness does not depend on it. A
 /// snapshot syncs whole files, and a large backlog of unsynced data would then delay the syncs of the Raft
@@ -300,26 +300,43 @@ impl ValueLog {
         self.files().values().map(|file| file.length).sum()
     }
 
+    pub(crate) fn usage(&self) -> Usage {
+        let mut usage = Usage::default();
+        for file in self.files().values() {
+            usage.live_values += file.live;
+            usage.dead_values += file.length.saturating_sub(file.live);
+        }
+        usage
+    }
+
     /// Returns the files that are worth collecting. This excludes the newest file, which is still being
     /// appended to.
-    fn gc_candidates<'a>(&self, files: &'a Files) -> impl Iterator<Item = (&'a u32, &'a ValueFile)> {
+    fn gc_candidates<'a>(
+        &self,
+        files: &'a Files,
+        scope: GcScope,
+    ) -> impl Iterator<Item = (&'a u32, &'a ValueFile)> {
         let small = self.file_bytes / SMALL_FILE_RATIO;
         let closed = files.iter().take(files.len() - 1);
-        closed.filter(move |(_, file)| 2 * file.live < file.length || file.length < small)
+        let live_tenths = if scope.is_eager { 9 } else { 5 };
+        closed.filter(move |(_, file)| 10 * file.live < live_tenths * file.length || file.length < small)
     }
 
     /// Returns the file that is cheapest to collect, and the first key that may have a pointer into it.
-    pub(crate) fn gc_candidate(&self) -> Option<(u32, Bytes)> {
+    pub(crate) fn gc_candidate(&self, scope: GcScope) -> Option<(u32, Bytes)> {
+        let can_wait = scope.is_rewriting && self.garbage(scope) <= self.file_bytes;
         let files = self.files();
-        let (number, file) = self.gc_candidates(&files).min_by_key(|(_, file)| file.live)?;
-        Some((*number, file.first_key.clone()))
+        let (number, file) = self
+            .gc_candidates(&files, scope)
+            .min_by_key(|(_, file)| file.live)?;
+        (file.live == 0 || !can_wait).then(|| (*number, file.first_key.clone()))
     }
 
     /// Bytes of dead records in the files that are worth collecting.
-    pub(crate) fn garbage(&self) -> u64 {
+    pub(crate) fn garbage(&self, scope: GcScope) -> u64 {
         let files = self.files();
         let dead = |(_, file): (&u32, &ValueFile)| file.length.saturating_sub(file.live);
-        self.gc_candidates(&files).map(dead).sum()
+        self.gc_candidates(&files, scope).map(dead).sum()
     }
 
     /// Removes a file that has no live values. Reads in progress are not affected.

@@ -134,11 +134,18 @@ fn file_is_collected_when_less_than_half_is_live() {
     let pointers: Vec<ValuePointer> = (0..4).map(|number| append(&values, &pair(number, 700))).collect();
     assert_eq!((pointers[2].file, pointers[3].file), (1, 2));
     values.remove_live(&[3], &pointers[3]);
-    assert_eq!(values.gc_candidate(), None, "the newest file is never collected");
+    assert_eq!(
+        values.gc_candidate(GcScope::default()),
+        None,
+        "the newest file is never collected"
+    );
     values.remove_live(&[0], &pointers[0]);
-    assert_eq!(values.gc_candidate(), None);
+    assert_eq!(values.gc_candidate(GcScope::default()), None);
     values.remove_live(&[2], &pointers[2]);
-    assert_eq!(values.gc_candidate(), Some((1, Bytes::from_static(&[0]))));
+    assert_eq!(
+        values.gc_candidate(GcScope::default()),
+        Some((1, Bytes::from_static(&[0])))
+    );
     assert!(values.remove(1).is_err(), "the file still has a live value");
     values.remove_live(&[1], &pointers[1]);
     values.remove(1).unwrap();
@@ -150,7 +157,7 @@ fn value_that_fills_a_file_is_collected_without_further_writes() {
     let values = open(&SimFs::default());
     let pointer = append(&values, &pair(1, FILE_BYTES as usize));
     values.remove_live(&[1], &pointer);
-    assert_eq!(values.garbage(), values.size());
+    assert_eq!(values.garbage(GcScope::default()), values.size());
 }
 
 #[test]
