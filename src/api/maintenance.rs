@@ -20,7 +20,7 @@ use pontoon_proto::pb::pontoon::command::reply;
 use pontoon_proto::{ETCD_VERSION, SKIP_DAMAGED};
 use tonic::{Request, Response, Status};
 
-use super::{Api, CLUSTER_VERSION, credentials, header, read_error, status, unexpected};
+use super::{Api, credentials, header, read_error, status, unexpected};
 use crate::raft::apply::defragmenter::DefragmentError;
 use crate::server::maintenance::backup::{BackupError, SpooledBackup};
 use crate::tasks::threads;
@@ -66,10 +66,10 @@ fn alarm_text(alarm: &AlarmMember) -> String {
 }
 
 /// Accepts only the minor version before the one that the cluster reports.
-fn check_downgrade_target(version: &str) -> Result<(), Status> {
+fn check_downgrade_target(version: &str, reported_minor: u32) -> Result<(), Status> {
     let numbers: Result<Vec<u32>, _> = version.split('.').map(str::parse).collect();
     match numbers.as_deref() {
-        Ok([3, 4] | [3, 4, _]) => Ok(()),
+        Ok([3, minor] | [3, minor, _]) if *minor == reported_minor - 1 => Ok(()),
         Ok([_, _] | [_, _, _]) => Err(Status::invalid_argument(
             "etcdserver: invalid downgrade target version",
         )),
@@ -95,7 +95,7 @@ impl Service for Api {
         let no_leader = leader.is_none().then(|| Error::NoLeader.text().to_string());
         Ok(Response::new(StatusResponse {
             header: Some(header(server, reader.revision())),
-            version: ETCD_VERSION.to_string(),
+            version: server.etcd_version().to_string(),
             db_size: reader.size() as i64,
             // Never 0, as JSON would omit the field.
             db_size_in_use: reader.size_in_use().max(1) as i64,
@@ -237,11 +237,11 @@ impl Service for Api {
                 "etcdserver: no inflight downgrade job",
             ));
         }
-        check_downgrade_target(&request.version)?;
+        check_downgrade_target(&request.version, self.server.etcd_version().minor)?;
         match request.action() {
             DowngradeAction::Validate => Ok(Response::new(DowngradeResponse {
                 header: self.header(),
-                version: CLUSTER_VERSION.to_string(),
+                version: self.server.etcd_version().of_cluster().to_string(),
             })),
             _ => Err(Status::unimplemented(
                 "pontoon: a downgrade needs no preparation: restart each member in turn with the older \

@@ -70,9 +70,6 @@ use crate::state::ReadError;
 pub type ResponseFuture =
     Pin<Box<dyn Future<Output = Result<::http::Response<tonic::body::Body>, Infallible>> + Send>>;
 
-/// The compatible etcd version of the cluster as a whole.
-pub const CLUSTER_VERSION: &str = "3.5.0";
-
 /// Implements every service except Watch, each in its own file. Cheap to clone.
 ///
 /// The services share one type to reduce compile time: the compiler proves again for each type that the

@@ -34,6 +34,7 @@ use self::local_data::Files;
 use crate::config::{self, Values};
 use crate::lifecycle::environment::Environment;
 use crate::server::resources::cache_budget::CacheBudget;
+use crate::tasks::progress::Reporter;
 use crate::traces::Tracer;
 
 /// Invoked under this name, the binary runs `serve` without a subcommand, as etcd manifests expect.
@@ -202,13 +203,20 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
 async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     // Files contain keys, password hashes and values, so make every new file private to the user.
     rustix::process::umask(Mode::from_raw_mode(0o077));
+    let values = Values::gather(matches, &|name| std::env::var(name).ok());
     if matches.get_flag("version") {
         // Scripts read etcd's version from the first line.
-        let etcd = pontoon_proto::ETCD_VERSION;
+        let etcd = match &values {
+            Ok(values) => values.etcd_version()?,
+            Err(error) => {
+                output::error_line(format!("warning: ignored the settings: {error:#}"));
+                config::EtcdVersion::default()
+            }
+        };
         let pontoon = env!("CARGO_PKG_VERSION");
         return print(format!("etcd Version: {etcd}\npontoon Version: {pontoon}\n"));
     }
-    let values = Values::gather(matches, &|name| std::env::var(name).ok())?;
+    let values = values?;
     let mut config = values.config()?;
     let log_settings = values.logging()?;
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
@@ -219,6 +227,7 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
         }
         return print(values.to_string());
     }
+    let _reporter = Reporter::start(|progress| tracing::info!(%progress, "still running"));
     let mut faulty_fs = None;
     if let Ok(text) = std::env::var(playground::VARIABLE) {
         let playground = Playground::parse(

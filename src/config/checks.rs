@@ -90,6 +90,7 @@ impl Values {
                 "" => None,
                 _ => Some(self.number("disk-reserve-bytes")?),
             },
+            auto_recover_space: self.boolean("auto-recover-space"),
             cache_bytes: match self.get("cache-bytes") {
                 "" => None,
                 _ => Some(self.number("cache-bytes")?),
@@ -105,6 +106,7 @@ impl Values {
                 gateway: self.boolean("enable-grpc-gateway"),
                 page: self.boolean("enable-web-page"),
                 control: None,
+                etcd_version: self.etcd_version()?,
                 cors: self.list("cors"),
                 hosts: self.list("host-whitelist"),
                 feature_gates: feature_gates::all(self)?,

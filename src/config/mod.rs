@@ -17,6 +17,7 @@
 //! validate them, and [`server_config`] holds the result.
 
 mod checks;
+mod etcd_version;
 mod feature_gates;
 mod file;
 mod kind;
@@ -32,6 +33,7 @@ mod tls;
 mod traces;
 
 pub use self::checks::{initial_cluster_text, parse_initial_cluster, parse_initial_cluster_text};
+pub use self::etcd_version::EtcdVersion;
 pub use self::kubernetes::{StatefulSets, pod_ordinal};
 pub use self::logging::{LogFormat, LogOutput, Logging, Rotation};
 pub use self::password_file::read_password;

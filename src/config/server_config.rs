@@ -49,6 +49,8 @@ pub struct HttpOptions {
     pub hosts: Vec<String>,
     /// `--feature-gates`: each of etcd's gates, and whether it is on; for the metrics.
     pub feature_gates: Vec<(&'static str, bool)>,
+    /// `--reported-etcd-version`.
+    pub etcd_version: super::etcd_version::EtcdVersion,
 }
 
 /// Discovery of the members by DNS.
@@ -195,6 +197,8 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
     /// `--disk-reserve-bytes`; `None` scales the reserve to the volume size.
     pub disk_reserve_bytes: Option<u64>,
+    /// `--auto-recover-space`.
+    pub auto_recover_space: bool,
     /// `--cache-bytes`; `None` scales the default to the memory limit.
     pub cache_bytes: Option<u64>,
     /// `--scrub-bytes-per-second`; 0 disables scrubbing.

@@ -467,6 +467,13 @@ pub const SETTINGS: &[Setting] = &[
         "Database size at which the NOSPACE alarm is raised; 0: 2 GiB; negative: no quota",
     ),
     served(
+        "auto-recover-space",
+        Bool,
+        "true",
+        "Reclaim space near the quota, and clear this member's own NOSPACE alarm once its data fits again; \
+         false: the alarm stays until it is disarmed, as in etcd",
+    ),
+    served(
         "disk-reserve-bytes",
         Size,
         "",
@@ -506,6 +513,12 @@ pub const SETTINGS: &[Setting] = &[
         Bool,
         "true",
         "Serve etcd's JSON gateway under /v3/",
+    ),
+    served(
+        "reported-etcd-version",
+        Custom,
+        pontoon_proto::ETCD_VERSION,
+        "The etcd version to report, from 3.5.0 to 3.7.x, for tools that require a minimum version",
     ),
     served(
         "enable-web-page",

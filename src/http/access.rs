@@ -101,6 +101,7 @@ mod tests {
                 cors: cors.iter().map(ToString::to_string).collect(),
                 hosts: vec!["*".to_string()],
                 feature_gates: Vec::new(),
+                etcd_version: crate::config::EtcdVersion::default(),
             };
             let mut headers = HeaderMap::new();
             let origin = origin.map(HeaderValue::from_static);

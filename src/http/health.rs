@@ -6,9 +6,10 @@
 //! `?exclude=` skips a check, and each check has its own path, such as `/readyz/linearizable_read`. All
 //! endpoints fail until the member has joined its cluster.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::{Response, StatusCode};
-use pontoon_proto::ETCD_VERSION;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::{AlarmType, RangeRequest};
 use serde_json::json;
@@ -16,9 +17,14 @@ use tonic::body::Body;
 
 use super::query::Query;
 use super::response::{json_response, text_response};
-use crate::api::CLUSTER_VERSION;
+use crate::config::EtcdVersion;
 use crate::server::Server;
 use crate::state::ReadError;
+use crate::tasks::progress;
+
+/// How long a starting member counts as alive after its last progress. It may have to wait for slower members
+/// next, so this matches the chart's startup probe.
+const MAX_STARTUP_STALL: Duration = Duration::from_secs(3600);
 
 /// One check of `/livez` or `/readyz`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,10 +113,14 @@ pub fn is_path(path: &str) -> bool {
 }
 
 /// The response for any path while the member starts; `what` describes what it is waiting for.
-pub fn starting_response(path: &str, what: &str) -> Response<Body> {
+pub fn starting_response(path: &str, what: &str, etcd_version: EtcdVersion) -> Response<Body> {
     let status = StatusCode::SERVICE_UNAVAILABLE;
     match path {
-        "/version" => version(),
+        "/version" => version(etcd_version),
+        // A restart would only repeat the work.
+        "/livez" if progress::since_last_advance().is_some_and(|idle| idle < MAX_STARTUP_STALL) => {
+            text_response(StatusCode::OK, "ok\n")
+        }
         "/health" => json_response(
             status,
             json!({"health": "false", "reason": format!("NOT IN A CLUSTER YET: {what}")}),
@@ -218,10 +228,10 @@ async fn linearizable_read(server: &Server) -> Option<String> {
 }
 
 /// Responds to `/version`, which clients use to choose paths and features.
-pub fn version() -> Response<Body> {
+pub fn version(version: EtcdVersion) -> Response<Body> {
     json_response(
         StatusCode::OK,
-        json!({"etcdserver": ETCD_VERSION, "etcdcluster": CLUSTER_VERSION}),
+        json!({"etcdserver": version.to_string(), "etcdcluster": version.of_cluster().to_string()}),
     )
 }
 

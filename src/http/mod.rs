@@ -221,7 +221,7 @@ impl Http {
         }
         match path {
             "/metrics" => Some(metrics::respond(server, &self.options, accepts_gzip(request))),
-            "/version" => Some(health::version()),
+            "/version" => Some(health::version(server.etcd_version())),
             "/debug/vars" => Some(debug_vars::respond(server)),
             _ if is_ours => Some(health::respond(server, path, &query).await),
             _ => None,

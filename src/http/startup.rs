@@ -100,7 +100,7 @@ impl StartupResponder {
         if !is_host_allowed(&self.options, request) {
             return text_response(StatusCode::MISDIRECTED_REQUEST, HOST_REFUSED);
         }
-        health::starting_response(request.uri().path(), &reason)
+        health::starting_response(request.uri().path(), &reason, self.options.etcd_version)
     }
 }
 

@@ -84,6 +84,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
         Event::Failed { why } => format!("stopping after a fatal error: {why}"),
         Event::Damaged { what } => format!("found damaged data: {what}"),
         Event::Mismatch { what } => format!("found that {what}"),
+        Event::Space { what } => what.clone(),
         Event::Repaired { source, took_ms, .. } => {
             format!("repaired damaged data from {source} in {}", format_ms(*took_ms))
         }
@@ -338,6 +339,7 @@ pub fn explain(event: &Event) -> &'static str {
             "A memory fault or a bug has changed a member's data. A member that differs from the majority \
              stops serving until it has the majority's data."
         }
+        Event::Space { .. } => "A member reclaims unused space by itself, but never compacts history.",
         Event::Repaired { .. } => "The disk or the memory may be failing: check both.",
         Event::Role { to, .. } => match to {
             Role::Learner => "A learner receives all data but does not vote.",

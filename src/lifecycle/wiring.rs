@@ -29,6 +29,7 @@ use crate::server::auth::jwt::Jwt;
 use crate::server::components::{Components, Inputs};
 use crate::server::lessor::primary::LeaseClockHandle;
 use crate::server::resources::instrumented_fs::InstrumentedFs;
+use crate::server::resources::memory;
 use crate::server::resources::quota::QuotaConfig;
 use crate::storage::fs::volume_bytes;
 use crate::storage::wal::WalOptions;
@@ -165,6 +166,8 @@ fn resource_report(
     Arc::new(move || Resources {
         quota: space.quota.unwrap_or(0),
         free_disk: space.free_bytes().ok(),
+        memory: memory::resident(),
+        memory_limit: memory::limit(),
         certificate_expires: presented.iter().map(|(_, tls)| tls.not_after()).min(),
     })
 }
@@ -205,6 +208,7 @@ fn quota_config(config: &Config, data_dir: &DataDir, environment: &Environment) 
     QuotaConfig {
         fs: environment.fs.clone(),
         quota: config.quota_bytes,
+        auto_recover: config.auto_recover_space,
         reserve: config.disk_reserve_bytes.unwrap_or(default_reserve),
         data_dir: data_dir.path().to_path_buf(),
     }

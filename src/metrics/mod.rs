@@ -19,6 +19,7 @@ mod archives;
 mod health_checks;
 pub mod instruments;
 pub mod method_calls;
+mod nospace;
 pub mod peer_traffic;
 
 use std::collections::{BTreeMap, HashMap};
@@ -106,6 +107,8 @@ pub struct Metrics {
     pub archives: Archives,
     /// The first damage that was repaired in this run, and the source of the repair.
     pub repair: std::sync::OnceLock<String>,
+    /// The history of NOSPACE alarms.
+    pub nospace: nospace::Nospace,
     /// The progress of the divergence check.
     pub agreement: agreement::Agreement,
     /// Events that were queued for clients.
@@ -181,6 +184,7 @@ impl Metrics {
             scrubbed_bytes: Counter::default(),
             archives: Archives::default(),
             repair: std::sync::OnceLock::new(),
+            nospace: nospace::Nospace::default(),
             agreement: agreement::Agreement::default(),
             watch_events: Counter::default(),
             leases_granted: Counter::default(),

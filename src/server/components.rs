@@ -66,7 +66,7 @@ impl Components {
         let rules = membership_rules(config, timeout);
         tokio::spawn(MembershipManager::new(replica.clone(), barrier.clone(), rules).run(queue));
         let proposer = Proposer::new(replica.clone(), proposal_limits(config, timeout), metrics.clone());
-        let quota_guard = QuotaGuard::new(replica.clone(), proposer.clone(), inputs.quota);
+        let quota_guard = QuotaGuard::new(replica.clone(), proposer.clone(), barrier.clone(), inputs.quota);
         let server = Server {
             lessor: Lessor::new(replica.clone(), primary_lessor.clone(), timeout),
             proposer,
@@ -92,6 +92,7 @@ impl Components {
             certificates: inputs.certificates,
             long_work: LongWork::start(config.bulk_read_cpu_percent).context("cannot start a thread")?,
             single_cluster: SingleCluster::default(),
+            etcd_version: config.http.etcd_version,
             replica,
         };
         Ok(Components {

@@ -95,6 +95,7 @@ impl ReportStatus for Replica {
             mismatch: self.mismatch(),
             damaged: DamagedVersions::for_status(reader).describe(),
             repair: counters.repair.get().cloned(),
+            nospace_cleared_s: counters.nospace.since_cleared().map(|age| age.as_secs()),
             archives: counters.archives.all(),
             resources: self.resources(),
         }

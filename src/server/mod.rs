@@ -53,6 +53,7 @@ use self::runtimes::LongWork;
 pub use self::single_cluster::SingleCluster;
 pub use self::startup_status::StartupStatus;
 use self::watches::Watches;
+use crate::config::EtcdVersion;
 use crate::metrics::Metrics;
 use crate::raft::replica::Replica;
 use crate::state::Reader;
@@ -83,12 +84,18 @@ pub struct Server {
     certificates: PresentedCertificates,
     long_work: LongWork,
     single_cluster: SingleCluster,
+    etcd_version: EtcdVersion,
 }
 
 impl Server {
     /// The Raft replica.
     pub fn replica(&self) -> &Replica {
         &self.replica
+    }
+
+    /// The etcd version that this member reports.
+    pub fn etcd_version(&self) -> EtcdVersion {
+        self.etcd_version
     }
 
     /// The readiness check of a pod.

@@ -10,8 +10,8 @@ pub mod pb;
 
 use bytes::Bytes;
 
-/// The version reported to clients. Clients use it to select features, so it is the etcd version that this
-/// server is compatible with.
+/// The version reported to clients by default. Clients use it to select features, so it is the etcd version
+/// that this server is compatible with.
 pub const ETCD_VERSION: &str = "3.5.24";
 
 /// Metadata of `Maintenance.Snapshot`. In a request, the value `true` accepts a backup without the versions

@@ -1,9 +1,6 @@
 //! Identity and version, the expiry of certificates, and the process metrics of Linux.
 
-use pontoon_proto::ETCD_VERSION;
-
 use super::text::MetricsText;
-use crate::api::CLUSTER_VERSION;
 use crate::config::HttpOptions;
 use crate::server::Server;
 
@@ -26,14 +23,14 @@ fn build(page: &mut MetricsText, server: &Server) {
         "etcd_server_version",
         "The etcd version that this member reports.",
         "server_version",
-        ETCD_VERSION,
+        &server.etcd_version().to_string(),
     );
     page.info(
         "etcd_cluster_version",
         "The etcd version that the cluster reports.",
         "cluster_version",
         // Unlike `/version`, etcd's label has no patch number.
-        CLUSTER_VERSION.trim_end_matches(".0"),
+        &format!("3.{}", server.etcd_version().minor),
     );
     page.info(
         "pontoon_version",

@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use super::memory::cgroup_limit;
 use crate::state;
 
 /// The default budget, unless memory is limited.
@@ -44,26 +45,7 @@ impl CacheBudget {
 }
 
 fn default_bytes(root: &Path) -> u64 {
-    memory_limit(root).map_or(DEFAULT_BYTES, |limit| DEFAULT_BYTES.min(limit / LIMIT_DIVISOR))
-}
-
-/// The lowest memory limit of this process's cgroup and its ancestors, as set by a container runtime or by
-/// systemd's `MemoryMax`.
-fn memory_limit(root: &Path) -> Option<u64> {
-    let cgroups = std::fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let limit_of = |line: &str| {
-        let (controllers, cgroup) = line.split_once(':')?.1.split_once(":/")?;
-        let (mount, file) = match controllers {
-            "" => ("sys/fs/cgroup", "memory.max"),
-            "memory" => ("sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        // In a container, the mount may show only its own cgroup, at the top. An unlimited one reads `max`.
-        let read = |dir: &Path| std::fs::read_to_string(root.join(mount).join(dir).join(file)).ok();
-        let limits = Path::new(cgroup).ancestors().filter_map(read);
-        limits.filter_map(|limit| limit.trim().parse::<u64>().ok()).min()
-    };
-    cgroups.lines().filter_map(limit_of).min()
+    cgroup_limit(root).map_or(DEFAULT_BYTES, |limit| DEFAULT_BYTES.min(limit / LIMIT_DIVISOR))
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 
 use crate::support::cluster::{Cluster, PATIENCE};
 use crate::support::files::engines;
+use crate::support::http;
 use crate::support::process::wait_for;
 use crate::support::programs::require;
 use crate::support::rpc::{Client, Request, channel, everything, put_request};
@@ -142,7 +143,8 @@ fn state_bytes(cluster: &Cluster, member: usize) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn quota_alarm_blocks_all_members_until_compact_defrag_and_disarm() {
-    let mut cluster = Cluster::start_with(3, &["--quota-backend-bytes", QUOTA]).await;
+    let mut cluster =
+        Cluster::start_with(3, &["--quota-backend-bytes", QUOTA, "--auto-recover-space=false"]).await;
     let mut client = cluster.client(0);
     let written = fill(&mut client).await;
     println!("full after {written} puts of {VALUE} bytes");
@@ -452,4 +454,28 @@ async fn revision_auto_compaction_keeps_the_newest_on_every_member() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn configured_etcd_version_is_reported_everywhere() {
+    let cluster = Cluster::start_with(1, &["--reported-etcd-version", "3.6.5"]).await;
+    assert_eq!(status(&cluster, 0).await.version, "3.6.5");
+    let url = &cluster.members[0].client_url;
+    let version = http::get(url, "/version").await.json();
+    assert_eq!(
+        [&version["etcdserver"], &version["etcdcluster"]],
+        ["3.6.5", "3.6.0"]
+    );
+    let metrics = http::get(url, "/metrics").await.text();
+    assert!(metrics.contains(r#"server_version="3.6.5""#) && metrics.contains(r#"cluster_version="3.6""#));
+    let printed = cluster
+        .command(0)
+        .arg("--version")
+        .stdout(Stdio::piped())
+        .output()
+        .unwrap();
+    assert!(
+        printed.stdout.starts_with(b"etcd Version: 3.6.5\n"),
+        "{printed:?}"
+    );
 }

@@ -5,6 +5,7 @@ mod copies;
 mod divergence;
 pub mod fixtures;
 mod log_damage;
+mod nospace;
 mod random_damage;
 mod rebuild;
 mod repair;

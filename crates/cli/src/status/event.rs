@@ -260,6 +260,8 @@ pub enum Event {
         source: String,
         took_ms: u64,
     },
+    /// The member acted on a shortage of space.
+    Space { what: String },
     /// The role changed.
     Role { from: Role, to: Role, term: u64 },
     /// The term increased.
@@ -355,6 +357,7 @@ impl Event {
             Event::Damaged { .. } => "damaged",
             Event::Mismatch { .. } => "mismatch",
             Event::Repaired { .. } => "repaired",
+            Event::Space { .. } => "space",
             Event::Role { .. } => "role",
             Event::Term { .. } => "term",
             Event::Campaign { .. } => "campaign",

@@ -66,6 +66,9 @@ pub struct MemberStatus {
     /// The first damage that was repaired in this run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repair: Option<String>,
+    /// Seconds since it last cleared its own NOSPACE alarm in this run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub nospace_cleared_s: Option<u64>,
     /// The archives whose archivers have reported to this member.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub archives: Vec<ArchiveStatus>,
@@ -130,6 +133,12 @@ pub struct Resources {
     pub quota: u64,
     /// Free bytes of the disk, if that is known.
     pub free_disk: Option<u64>,
+    /// Resident bytes of the process, without mapped files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory: Option<u64>,
+    /// The memory limit of its cgroup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory_limit: Option<u64>,
     /// The earliest expiry of its certificates, in seconds since the Unix epoch.
     pub certificate_expires: Option<i64>,
 }

@@ -198,10 +198,12 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
              --read-replica.",
         ),
         Error::NoSpace => (
-            "The database has reached --quota-backend-bytes, or the disk is nearly full, because the store \
-             was not compacted or not defragmented.",
-            "Run pontoon compaction REVISION, pontoon defrag --cluster and pontoon alarm disarm, in that \
-             order. Then set --auto-compaction-retention, or raise the quota.",
+            "The keys and their history have reached --quota-backend-bytes, the disk is nearly full, or an \
+             operator has raised the NOSPACE alarm.",
+            "Delete keys and run pontoon compaction REVISION, or enlarge the quota or the disk. A running \
+             member clears its own alarm once it is below 90% of the quota. For any other alarm, or with \
+             --auto-recover-space=false, run pontoon defrag --cluster and pontoon alarm disarm. Then set \
+             --auto-compaction-retention.",
         ),
         Error::TooManyRequests => (
             "Clients write faster than a quorum can persist the writes, or quorum is lost and writes are \

@@ -9,7 +9,7 @@ use pontoon_proto::pb::etcdserverpb::StatusResponse;
 use super::cluster_view::{ClusterView, MemberView};
 use super::finding::Finding;
 use super::machine::SYNC_FAILS_ABOVE;
-use super::{archives, health};
+use super::{archives, capacity, health};
 use crate::status::cluster::MemberSnapshot;
 use crate::status::member::MemberStatus;
 
@@ -44,6 +44,7 @@ pub fn run_all(cluster: &ClusterView) -> Vec<Finding> {
     findings.extend(availability.iter().filter_map(|check| check(cluster)));
     findings.extend(health::problems(cluster));
     findings.extend(others.iter().filter_map(|check| check(cluster)));
+    findings.extend(capacity::check(cluster));
     findings.extend(archives::check(cluster));
     findings
 }
@@ -229,7 +230,8 @@ fn alarms(cluster: &ClusterView) -> Option<Finding> {
         .collect::<Vec<_>>()
         .join("; ");
     let next = if found.contains("NOSPACE") {
-        "writes are refused: compact, pontoon defrag, then pontoon alarm disarm; see pontoon explain no-space"
+        "writes are refused: delete keys or compact history (--auto-compaction-retention), or enlarge the \
+         quota or the disk; see pontoon explain no-space"
     } else if found.contains("CORRUPT") {
         "the members' data differed: start all voters, and once no data check fails, run pontoon alarm disarm; \
          see pontoon explain corrupt"
@@ -282,8 +284,8 @@ fn resources(cluster: &ClusterView) -> Option<Finding> {
         return Some(Finding::warn(
             "space",
             warnings.join("; "),
-            "compact and defragment, raise --quota-backend-bytes, or free disk space; to renew a \
-             certificate, replace its file, which is reloaded automatically",
+            "compact (--auto-compaction-retention), raise --quota-backend-bytes, or free disk space; to \
+             renew a certificate, replace its file, which is reloaded automatically",
         ));
     }
     let members = state.members.iter().filter_map(|member| {

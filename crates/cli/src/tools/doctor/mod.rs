@@ -6,6 +6,7 @@
 //! A check without data is left out rather than guessed.
 
 pub mod archives;
+mod capacity;
 mod checks;
 pub mod cluster_view;
 pub mod finding;

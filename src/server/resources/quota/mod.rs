@@ -1,13 +1,13 @@
 //! Storage limits: the quota on the applied state, and a reserve of free disk space.
 //!
 //! Either limit can raise the NOSPACE alarm for this member. The alarm goes through the log, and makes every
-//! member reject writes that add data (`state/alarm.rs`). The request that exceeds the limit also fails. To
-//! recover, an operator compacts, defragments and disarms the alarm, as with etcd. Reads, deletes and
-//! compactions continue to work in the meantime.
+//! member reject writes that add data (`state/alarm.rs`). The request that exceeds the limit also fails.
+//! Reads, deletes and compactions continue to work, and the member clears the alarm when its data fits again
+//! ([`recovery`]).
 //!
 //! **The quota** applies to `dbSize`: the applied state on disk, plus the data that is applied but not yet
-//! written. As with etcd's file, only defragmentation reduces that size; space freed by deletes and
-//! compactions is reused. As in etcd, the log and snapshot files are not counted.
+//! written. Garbage collection shrinks the value files, and defragmentation shrinks sled's files. Dead values
+//! are not [counted](policy::counted_bytes), and as in etcd, neither are the log and the snapshot.
 //!
 //! **The disk.** A member stops if a log write hits a full disk. It therefore acts earlier, when the free
 //! space, minus pending writes, falls below `--disk-reserve-bytes`. The reserve is the space that deletes,
@@ -29,6 +29,10 @@
 //! Measuring sizes costs system calls, so it is done periodically. In between, each admitted write is charged
 //! its estimated cost: once against the quota, and against the disk once for each copy that is written.
 
+mod own_alarm;
+mod policy;
+mod recovery;
+
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -36,15 +40,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use pontoon_proto::error::Error;
-use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
-use pontoon_proto::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use pontoon_proto::pb::etcdserverpb::{AlarmRequest, AlarmType};
 use pontoon_proto::pb::pontoon::command::command::Op;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use self::own_alarm::OwnAlarm;
+use self::recovery::Recovery;
 use crate::journal::event::TransferReason;
 use crate::raft::replica::{DiskSpace, Replica, WRITES_PER_COMMAND};
 use crate::server::proposals::Proposer;
+use crate::server::read_barrier::ReadBarrier;
 use crate::state;
 use crate::storage::fs::Fs;
 
@@ -61,6 +67,8 @@ pub struct QuotaConfig {
     pub quota: Option<u64>,
     /// `--disk-reserve-bytes`. 0 disables the check of free disk space.
     pub reserve: u64,
+    /// `--auto-recover-space`.
+    pub auto_recover: bool,
     /// The file system to check.
     pub fs: Arc<dyn Fs>,
     /// The data directory.
@@ -85,7 +93,7 @@ struct Inner {
     replica: Replica,
     proposer: Proposer,
     limits: QuotaConfig,
-    /// The applied state's size when it was last measured.
+    /// The bytes that counted against the quota at the last measurement.
     size: AtomicU64,
     /// The cost of the writes admitted since the last measurement.
     charged: AtomicU64,
@@ -94,13 +102,25 @@ struct Inner {
     disk_room: AtomicU64,
     /// Disk space is low, and the other members cannot commit without this one.
     is_needed: AtomicBool,
-    /// Held while an alarm is being raised.
-    raising: Mutex<()>,
+    /// Held while an alarm is being raised or cleared.
+    alarm: Mutex<OwnAlarm>,
 }
 
 impl QuotaGuard {
     /// Creates the guard and takes the first measurement.
-    pub fn new(replica: Replica, proposer: Proposer, limits: QuotaConfig) -> QuotaGuard {
+    pub fn new(
+        replica: Replica,
+        proposer: Proposer,
+        barrier: ReadBarrier,
+        limits: QuotaConfig,
+    ) -> QuotaGuard {
+        let alarm = OwnAlarm::new(
+            replica.clone(),
+            proposer.clone(),
+            barrier,
+            limits.fs.clone(),
+            &limits.data_dir,
+        );
         let guard = QuotaGuard {
             inner: Arc::new(Inner {
                 replica,
@@ -110,7 +130,7 @@ impl QuotaGuard {
                 charged: AtomicU64::new(0),
                 disk_room: AtomicU64::new(u64::MAX),
                 is_needed: AtomicBool::new(false),
-                raising: Mutex::new(()),
+                alarm: Mutex::new(alarm),
             }),
         };
         guard.refresh();
@@ -153,6 +173,10 @@ impl QuotaGuard {
     }
 
     async fn admit_when_full(&self, cost: u64) -> Result<(), Error> {
+        if self.inner.alarm.try_lock().is_err() && self.inner.replica.reader().has_alarm(AlarmType::Nospace) {
+            // The holder may be waiting for a quorum.
+            return Err(Error::NoSpace);
+        }
         // Space may have been freed. After a defragmentation, the next put must not raise the alarm again.
         self.refresh();
         if self.try_charge(cost) || self.reclaim(cost).await {
@@ -229,9 +253,15 @@ impl QuotaGuard {
         }
     }
 
-    /// Raises the alarm when a limit is exceeded, without waiting for a write. Runs until it is aborted.
+    /// Raises the alarm when a limit is exceeded, without waiting for a write, and recovers from it. Runs
+    /// until it is aborted.
     pub async fn watch(self) {
         let replica = &self.inner.replica;
+        let mut recovery = Recovery::new(
+            replica.clone(),
+            self.inner.limits.quota,
+            self.inner.limits.auto_recover,
+        );
         loop {
             tokio::time::sleep(REFRESH_INTERVAL).await;
             if replica.disk_space() != DiskSpace::Enough && replica.is_snapshot_waiting_for_entry() {
@@ -243,6 +273,7 @@ impl QuotaGuard {
                     .propose(Op::Alarm(AlarmRequest::default()))
                     .await;
             }
+            recovery.step(&self.inner.alarm).await;
             if !self.try_charge(0) && !self.reclaim(0).await {
                 self.raise_alarm(0).await;
             }
@@ -255,8 +286,12 @@ impl QuotaGuard {
         let reader = inner.replica.reader();
         // Data that is not written yet also needs space.
         let unsaved = reader.unsaved_bytes();
+        let size = match inner.limits.quota.filter(|_| inner.limits.auto_recover) {
+            Some(quota) => policy::counted_bytes(reader.size(), reader.store().usage().dead_values, quota),
+            None => reader.size(),
+        };
         // Store the size before resetting the charges: a write may briefly count twice, but is never missed.
-        inner.size.store(reader.size(), Ordering::Relaxed);
+        inner.size.store(size, Ordering::Relaxed);
         inner.charged.store(0, Ordering::Relaxed);
         if inner.limits.reserve == 0 {
             return;
@@ -307,7 +342,7 @@ impl QuotaGuard {
     /// member's own disk. Returns whether writes must be rejected. If raising the alarm fails, the next
     /// request retries.
     async fn raise_alarm(&self, cost: u64) -> bool {
-        let _one_at_a_time = self.inner.raising.lock().await;
+        let mut alarm = self.inner.alarm.lock().await;
         let replica = &self.inner.replica;
         if replica.is_read_replica() {
             return !self.quota_fits(cost);
@@ -316,33 +351,24 @@ impl QuotaGuard {
             replica.step_down(TransferReason::LowDisk).await;
             return false;
         }
-        let alarm = AlarmMember {
-            member_id: self.inner.replica.identity().member_id(),
-            alarm: AlarmType::Nospace as i32,
-        };
-        if self.inner.replica.reader().alarms().contains(&alarm) {
+        if alarm.is_active() {
             return true;
         }
         if self.quota_fits(cost) {
             tracing::warn!(
                 free_bytes = self.inner.limits.free_bytes().unwrap_or(0),
                 reserve_bytes = self.inner.limits.reserve,
-                "the disk is nearly full: raising NOSPACE; free some space, then disarm the alarm to resume \
-             writes"
+                "the disk is nearly full: raising NOSPACE; free some space (see pontoon explain no-space)"
             )
         } else {
             tracing::warn!(
                 size_bytes = self.inner.size.load(Ordering::Relaxed),
                 quota_bytes = self.quota(),
-                "no space: raising NOSPACE; compact, defragment, then disarm the alarm to resume writes"
+                "no space: raising NOSPACE; delete keys or compact history (--auto-compaction-retention), or \
+                 raise --quota-backend-bytes (see pontoon explain no-space)"
             )
         }
-        let request = AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            member_id: alarm.member_id,
-            alarm: alarm.alarm,
-        };
-        if let Err(error) = self.inner.proposer.propose(Op::Alarm(request)).await {
+        if let Err(error) = alarm.raise().await {
             tracing::warn!(%error, "cannot raise the alarm yet");
         }
         true

@@ -1,0 +1,94 @@
+//! Checks that each member has the memory and the disk space that a recovery needs.
+
+use bytesize::ByteSize;
+
+use super::cluster_view::ClusterView;
+use super::finding::Finding;
+use crate::status::member::MemberStatus;
+
+/// How long a cleared NOSPACE alarm is reported.
+const DAY_S: u64 = 86_400;
+/// The most space that a member keeps free for its log while it receives a snapshot.
+const LOG_FLOOR: u64 = 32 << 20;
+
+pub fn check(cluster: &ClusterView) -> Vec<Finding> {
+    let members = cluster.state.as_ref().map_or(&[][..], |state| &state.members);
+    let mut findings = Vec::new();
+    for member in members {
+        let Some(status) = member.running() else { continue };
+        let snapshot = snapshot(status).filter(|_| members.len() > 1);
+        for mut finding in [restart(status), snapshot, cleared_alarm(status)]
+            .into_iter()
+            .flatten()
+        {
+            finding.found = format!("{}: {}", member.name, finding.found);
+            findings.push(finding);
+        }
+    }
+    findings
+}
+
+fn restart(status: &MemberStatus) -> Option<Finding> {
+    let used = ByteSize(status.resources.memory?);
+    let limit = ByteSize(status.resources.memory_limit?);
+    let peak = ByteSize(used.0 / 2 * 3);
+    (peak > limit).then(|| {
+        let found = format!("uses {used}, and may need {peak} to restart, but its memory limit is {limit}");
+        Finding::warn(
+            "memory",
+            found,
+            "raise the limit, lower --cache-bytes, or delete keys and compact",
+        )
+    })
+}
+
+fn snapshot(status: &MemberStatus) -> Option<Finding> {
+    let free = ByteSize(status.resources.free_disk?);
+    let needed = ByteSize(2 * status.bytes + LOG_FLOOR);
+    (needed > free).then(|| {
+        let found = format!("needs up to {needed} to receive a snapshot, but its disk has {free} free");
+        Finding::warn(
+            "catch-up",
+            found,
+            "enlarge the disk: the member could not catch up after an outage",
+        )
+    })
+}
+
+fn cleared_alarm(status: &MemberStatus) -> Option<Finding> {
+    let minutes = status.nospace_cleared_s.filter(|age| *age < DAY_S)? / 60;
+    Some(Finding::warn(
+        "nospace",
+        format!("ran out of space, and cleared its NOSPACE alarm {minutes} min ago"),
+        "to keep it from returning, set --auto-compaction-retention, or enlarge the quota or the disk",
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn restart_needs_half_as_much_memory_again() {
+        let mut status = MemberStatus::default();
+        status.resources.memory = Some(2 * GIB);
+        for (limit, warns) in [(None, false), (Some(3 * GIB), false), (Some(3 * GIB - 1), true)] {
+            status.resources.memory_limit = limit;
+            assert_eq!(restart(&status).is_some(), warns, "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn snapshot_needs_twice_the_data() {
+        let mut status = MemberStatus {
+            bytes: GIB,
+            ..MemberStatus::default()
+        };
+        for (free, warns) in [(None, false), (Some(3 * GIB), false), (Some(2 * GIB), true)] {
+            status.resources.free_disk = free;
+            assert_eq!(snapshot(&status).is_some(), warns, "{free:?}");
+        }
+    }
+}

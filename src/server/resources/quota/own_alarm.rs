@@ -1,0 +1,154 @@
+//! This member's NOSPACE alarm, and whether the member raised it itself.
+//!
+//! An operator can activate the same alarm to make the cluster read-only, and it must then stay. The alarm
+//! does not record its author, so the member keeps a claim in the file `nospace`. The file is created before
+//! the alarm is proposed, and gets the applied index once the alarm is active. Any later activation is an
+//! operator's, and ends the claim.
+//!
+//! If the file cannot be written or is lost, the claim ends at the next restart, and the alarm stays until it
+//! is disarmed.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use pontoon_proto::error::Error;
+use pontoon_proto::pb::etcdserverpb::alarm_request::AlarmAction;
+use pontoon_proto::pb::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use pontoon_proto::pb::pontoon::command::command::Op;
+
+use crate::journal::Event;
+use crate::raft::replica::Replica;
+use crate::server::proposals::Proposer;
+use crate::server::read_barrier::ReadBarrier;
+use crate::storage::fs::Fs;
+use crate::tasks::threads;
+
+const FILE: &str = "nospace";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    Proposed,
+    /// The member's own activations are at or before this log index.
+    Applied(u64),
+}
+
+pub(super) struct OwnAlarm {
+    replica: Replica,
+    proposer: Proposer,
+    barrier: ReadBarrier,
+    fs: Arc<dyn Fs>,
+    dir: PathBuf,
+    claim: Option<Claim>,
+}
+
+impl OwnAlarm {
+    pub fn new(
+        replica: Replica,
+        proposer: Proposer,
+        barrier: ReadBarrier,
+        fs: Arc<dyn Fs>,
+        dir: &Path,
+    ) -> OwnAlarm {
+        OwnAlarm {
+            claim: read_claim(&*fs, dir),
+            replica,
+            proposer,
+            barrier,
+            fs,
+            dir: dir.to_path_buf(),
+        }
+    }
+
+    pub fn is_active(&self) -> bool {
+        self.replica.reader().alarms().contains(&AlarmMember {
+            member_id: self.replica.identity().member_id(),
+            alarm: AlarmType::Nospace as i32,
+        })
+    }
+
+    pub async fn raise(&mut self) -> Result<(), Error> {
+        self.set_claim(Some(Claim::Proposed)).await;
+        self.propose(AlarmAction::Activate, "raised its NOSPACE alarm")
+            .await?;
+        self.is_own().await.map(drop)
+    }
+
+    /// The caller has just checked [`OwnAlarm::is_own`].
+    pub async fn clear(&mut self) -> Result<(), Error> {
+        self.propose(
+            AlarmAction::Deactivate,
+            "cleared its NOSPACE alarm, because its data fits again",
+        )
+        .await?;
+        self.replica.metrics().nospace.record_cleared();
+        self.set_claim(None).await;
+        Ok(())
+    }
+
+    /// Whether the alarm is active, and only this member has raised it.
+    pub async fn is_own(&mut self) -> Result<bool, Error> {
+        let Some(claim) = self.claim else { return Ok(false) };
+        self.barrier.wait_linearizable().await?;
+        let me = self.replica.identity().member_id();
+        let claim = match claim {
+            _ if !self.is_active() => None,
+            Claim::Proposed => Some(Claim::Applied(*self.replica.applied().borrow())),
+            Claim::Applied(index) if self.replica.metrics().nospace.last_activation(me) > index => None,
+            Claim::Applied(_) => Some(claim),
+        };
+        self.set_claim(claim).await;
+        Ok(claim.is_some())
+    }
+
+    async fn propose(&self, action: AlarmAction, what: &str) -> Result<(), Error> {
+        let request = AlarmRequest {
+            action: action as i32,
+            member_id: self.replica.identity().member_id(),
+            alarm: AlarmType::Nospace as i32,
+        };
+        self.proposer.propose(Op::Alarm(request)).await?;
+        self.replica.metrics().journal.record(Event::Space {
+            what: what.to_string(),
+        });
+        Ok(())
+    }
+
+    async fn set_claim(&mut self, claim: Option<Claim>) {
+        if std::mem::replace(&mut self.claim, claim) == claim {
+            return;
+        }
+        let fs = self.fs.clone();
+        let dir = self.dir.clone();
+        if let Ok(Err(error)) = threads::spawn_blocking(move || write_claim(&*fs, &dir, claim)).await {
+            tracing::warn!(%error, file = FILE, "cannot record the cause of the NOSPACE alarm");
+        }
+    }
+}
+
+fn read_claim(fs: &dyn Fs, dir: &Path) -> Option<Claim> {
+    let file = fs.open(&dir.join(FILE)).ok()?;
+    if file.length().ok()? == 0 {
+        return Some(Claim::Proposed);
+    }
+    let index = file.read_at(0, size_of::<u64>()).ok()?;
+    Some(Claim::Applied(u64::from_le_bytes(*index.first_chunk()?)))
+}
+
+fn write_claim(fs: &dyn Fs, dir: &Path, claim: Option<Claim>) -> io::Result<()> {
+    let path = dir.join(FILE);
+    if let Some(Claim::Applied(index)) = claim {
+        let file = fs.open(&path)?;
+        file.write_at(0, &index.to_le_bytes())?;
+        return file.sync_data();
+    }
+    match fs.remove(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        removed => removed?,
+    }
+    if claim.is_some() {
+        fs.create(&path)?;
+    }
+    // After a power loss, an old claim could otherwise apply to an operator's alarm.
+    fs.sync_dir(dir)
+}

@@ -1,0 +1,203 @@
+//! When to reclaim space, and when to clear NOSPACE. This module has no I/O and no clock.
+//!
+//! | condition | action |
+//! |---|---|
+//! | above 75% of the quota, or the disk is low | collect all garbage |
+//! | above 90%, and sled holds the waste | defragment |
+//! | below 90% for ten seconds, and the disk has its reserve | clear the member's own alarm |
+//!
+//! History is never compacted here: that destroys data, and is the operator's decision.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::storage::Usage;
+
+const EAGER_PERCENT: u64 = 75;
+const FULL_PERCENT: u64 = 90;
+const DEFRAG_INTERVAL: Duration = Duration::from_secs(3600);
+/// How long the data must fit before the alarm is cleared. The delay doubles whenever the alarm returns within
+/// the maximum.
+const MIN_CLEAR_DELAY: Duration = Duration::from_secs(10);
+const MAX_CLEAR_DELAY: Duration = Duration::from_secs(600);
+
+/// The part of `size` that counts against the quota. Dead values do not, because the member removes them by
+/// itself. The allowance is limited, so that writes wait for a collection that falls behind.
+pub(super) fn counted_bytes(size: u64, dead_values: u64, quota: u64) -> u64 {
+    size.saturating_sub(dead_values.min(quota / 4))
+}
+
+/// One measurement.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Space {
+    pub quota: Option<u64>,
+    /// `dbSize`.
+    pub size: u64,
+    pub usage: Usage,
+    /// The size of sled's files.
+    pub tree_files: u64,
+    pub is_disk_low: bool,
+}
+
+impl Space {
+    pub fn is_short(&self) -> bool {
+        self.is_disk_low || self.exceeds(EAGER_PERCENT)
+    }
+
+    /// Whether the files are larger than this share of the quota.
+    pub fn exceeds(&self, percent: u64) -> bool {
+        self.quota.is_some_and(|quota| self.size > quota / 100 * percent)
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        let size = counted_bytes(self.size, self.usage.dead_values, self.quota.unwrap_or(0));
+        Space { size, ..*self }.exceeds(FULL_PERCENT)
+    }
+
+    fn is_fragmented(&self) -> bool {
+        self.tree_files > 2 * self.usage.tree && self.quota.is_some_and(|quota| self.tree_files > quota / 10)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Policy {
+    /// When the last defragmentation started, and the tree's contents at that time.
+    defragmented: Option<(Instant, u64)>,
+    /// The delay for the active alarm.
+    delay: Option<Duration>,
+    fits_since: Option<Instant>,
+    /// When the last alarm ended, and its delay.
+    ended: Option<(Instant, Duration)>,
+}
+
+impl Policy {
+    /// Whether to start a defragmentation now. One is repeated within the hour only if a quarter of the tree's
+    /// contents was removed since, so a full store is not rewritten in a loop.
+    pub fn starts_defragmentation(&mut self, space: &Space, are_others_healthy: bool, now: Instant) -> bool {
+        let may_repeat =
+            |(at, tree): (Instant, u64)| now - at >= DEFRAG_INTERVAL || space.usage.tree < tree / 4 * 3;
+        let starts = space.is_nearly_full()
+            && space.is_fragmented()
+            && are_others_healthy
+            && !space.is_disk_low
+            && self.defragmented.is_none_or(may_repeat);
+        if starts {
+            self.defragmented = Some((now, space.usage.tree));
+        }
+        starts
+    }
+
+    /// Records that the alarm is not active.
+    pub fn end_alarm(&mut self, now: Instant) {
+        self.fits_since = None;
+        self.ended = self.delay.take().map(|delay| (now, delay)).or(self.ended);
+    }
+
+    /// Whether to clear the alarm now. Must also be called while there is none.
+    pub fn clears_alarm(&mut self, space: &Space, has_own_alarm: bool, now: Instant) -> bool {
+        if !has_own_alarm {
+            self.end_alarm(now);
+            return false;
+        }
+        let delay = *self.delay.get_or_insert(match self.ended {
+            Some((at, delay)) if now - at < MAX_CLEAR_DELAY => MAX_CLEAR_DELAY.min(2 * delay),
+            _ => MIN_CLEAR_DELAY,
+        });
+        if space.is_disk_low || space.is_nearly_full() {
+            self.fits_since = None;
+            return false;
+        }
+        now - *self.fits_since.get_or_insert(now) >= delay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn space(size: u64) -> Space {
+        Space {
+            quota: Some(1000),
+            size,
+            ..Space::default()
+        }
+    }
+
+    /// The seconds until a new alarm is cleared, if that happens within an hour.
+    fn clear_time(policy: &mut Policy, now: &mut Instant, space: impl Fn(u32) -> Space) -> Option<u32> {
+        let seconds =
+            (0..3600).find(|second| policy.clears_alarm(&space(*second), true, *now + SECOND * *second))?;
+        *now += SECOND * seconds;
+        assert!(!policy.clears_alarm(&space(seconds), false, *now));
+        Some(seconds)
+    }
+
+    #[test]
+    fn alarm_clears_only_after_ten_seconds_with_room() {
+        let time = |space: fn(u32) -> Space| clear_time(&mut Policy::default(), &mut Instant::now(), space);
+        assert_eq!(time(|_| space(899)), Some(10));
+        assert_eq!(time(|_| space(901)), None);
+        assert_eq!(time(|second| space(if second == 5 { 901 } else { 0 })), Some(16));
+        assert_eq!(
+            time(|_| Space {
+                is_disk_low: true,
+                ..space(0)
+            }),
+            None
+        );
+        assert_eq!(
+            time(|_| Space {
+                quota: None,
+                ..space(5000)
+            }),
+            Some(10)
+        );
+    }
+
+    #[test]
+    fn delay_doubles_while_the_alarm_keeps_returning() {
+        let mut policy = Policy::default();
+        let mut now = Instant::now();
+        for seconds in [10, 20, 40, 80, 160, 320, 600, 600] {
+            assert_eq!(clear_time(&mut policy, &mut now, |_| space(0)), Some(seconds));
+        }
+        now += MAX_CLEAR_DELAY;
+        assert_eq!(clear_time(&mut policy, &mut now, |_| space(0)), Some(10));
+    }
+
+    #[test]
+    fn dead_values_are_discounted_up_to_a_quarter_of_the_quota() {
+        assert_eq!(counted_bytes(1050, 200, 1000), 850);
+        assert_eq!(counted_bytes(1300, 900, 1000), 1050);
+    }
+
+    #[test]
+    fn defragmentation_needs_waste_in_sled_and_is_not_repeated() {
+        let sled = |size, tree_files, tree| Space {
+            tree_files,
+            usage: Usage {
+                tree,
+                ..Usage::default()
+            },
+            ..space(size)
+        };
+        let now = Instant::now();
+        let mut policy = Policy::default();
+        for needless in [sled(899, 500, 100), sled(950, 500, 250), sled(950, 100, 1)] {
+            assert!(
+                !policy.starts_defragmentation(&needless, true, now),
+                "{needless:?}"
+            );
+        }
+        let wasteful = sled(950, 500, 100);
+        assert!(!policy.starts_defragmentation(&wasteful, false, now));
+        assert!(policy.starts_defragmentation(&wasteful, true, now));
+        let later = now + DEFRAG_INTERVAL;
+        assert!(!policy.starts_defragmentation(&wasteful, true, later - SECOND));
+        assert!(policy.starts_defragmentation(&wasteful, true, later));
+        assert!(policy.starts_defragmentation(&sled(950, 500, 50), true, later));
+    }
+}

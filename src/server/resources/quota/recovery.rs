@@ -1,0 +1,136 @@
+//! Carries out the [policy](super::policy) for a shortage of space, and records each step in the journal.
+
+use bytesize::ByteSize;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::own_alarm::OwnAlarm;
+use super::policy::{Policy, Space};
+use crate::journal::Event;
+use crate::raft::leadership::Link;
+use crate::raft::replica::{DiskSpace, Replica};
+use crate::state::GcPace;
+
+/// A shortage is journaled again only after the size has fallen below this share of the quota.
+const RELIEVED_PERCENT: u64 = 60;
+
+pub(super) struct Recovery {
+    replica: Replica,
+    quota: Option<u64>,
+    /// `--auto-recover-space`.
+    is_enabled: bool,
+    policy: Policy,
+    is_shortage_recorded: bool,
+    defragmentation: JoinSet<()>,
+}
+
+impl Recovery {
+    pub fn new(replica: Replica, quota: Option<u64>, is_enabled: bool) -> Recovery {
+        Recovery {
+            replica,
+            quota,
+            is_enabled,
+            policy: Policy::default(),
+            is_shortage_recorded: false,
+            defragmentation: JoinSet::new(),
+        }
+    }
+
+    pub async fn step(&mut self, alarm: &Mutex<OwnAlarm>) {
+        let mut alarm = alarm.lock().await;
+        // Without a quorum, nothing is known about the alarm. The next step retries.
+        let is_own = alarm.is_own().await;
+        // An unknown size is no evidence that the data fits.
+        let Some(space) = self.measure() else { return };
+        if space.is_short() {
+            // A deferred collection must not cause an alarm, even without automatic recovery.
+            let pace = if space.exceeds(100) {
+                GcPace::Full
+            } else {
+                GcPace::Gentle
+            };
+            self.replica.reader().request_gc(pace);
+        }
+        if !self.is_enabled {
+            return;
+        }
+        self.collect_eagerly(&space);
+        self.defragment_if_due(&space);
+        if is_own.is_ok_and(|is_own| self.policy.clears_alarm(&space, is_own, Instant::now())) {
+            match alarm.clear().await {
+                Ok(()) => self.policy.end_alarm(Instant::now()),
+                Err(error) => tracing::warn!(%error, "cannot clear the NOSPACE alarm yet"),
+            }
+        }
+    }
+
+    fn measure(&self) -> Option<Space> {
+        let store = self.replica.reader().store();
+        let on_disk = store.size_on_disk().ok()?;
+        Some(Space {
+            quota: self.quota,
+            size: on_disk + store.unsaved_bytes() as u64,
+            usage: store.usage(),
+            tree_files: on_disk.saturating_sub(store.linkable_bytes()),
+            is_disk_low: self.replica.disk_space() != DiskSpace::Enough,
+        })
+    }
+
+    fn collect_eagerly(&mut self, space: &Space) {
+        self.replica.reader().store().set_eager_gc(space.is_short());
+        if !space.is_short() {
+            self.is_shortage_recorded &= space.exceeds(RELIEVED_PERCENT);
+        } else if !std::mem::replace(&mut self.is_shortage_recorded, true) {
+            let cause = if space.is_disk_low {
+                "the disk is nearly full"
+            } else {
+                "the quota is nearly reached"
+            };
+            record(
+                &self.replica,
+                format!("started eager garbage collection, because {cause}"),
+            );
+        }
+    }
+
+    fn defragment_if_due(&mut self, space: &Space) {
+        self.defragmentation.try_join_next();
+        if !space.is_short()
+            || !self.defragmentation.is_empty()
+            || !self
+                .policy
+                .starts_defragmentation(space, are_others_healthy(&self.replica), Instant::now())
+        {
+            return;
+        }
+        let replica = self.replica.clone();
+        self.defragmentation.spawn(async move {
+            let what = match replica.defragment().await {
+                Ok(done) => format!(
+                    "defragmented from {} to {}",
+                    ByteSize(done.before),
+                    ByteSize(done.after)
+                ),
+                Err(error) => format!("failed to defragment: {error}"),
+            };
+            record(&replica, what);
+        });
+    }
+}
+
+fn record(replica: &Replica, what: String) {
+    replica.metrics().journal.record(Event::Space { what });
+}
+
+/// Whether all other voters respond, and none of them has a problem.
+fn are_others_healthy(replica: &Replica) -> bool {
+    let health = replica.health();
+    let problems = health.state().problems;
+    let me = replica.identity().member_id();
+    let voters = replica.membership_status().voters;
+    voters.iter().filter(|id| **id != me).all(|id| {
+        health.link(*id, Link::is_down) == Some(false)
+            && problems.iter().all(|problem| problem.member.0 != *id)
+    })
+}

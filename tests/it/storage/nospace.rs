@@ -1,0 +1,181 @@
+//! NOSPACE is raised only when the retained data does not fit, and clears when it fits again.
+
+use std::time::Duration;
+
+use pontoon::pb::etcdserverpb::kv_client::KvClient;
+use pontoon::pb::etcdserverpb::request_op::Request;
+use pontoon::pb::etcdserverpb::{CompactionRequest, RequestOp, TxnRequest};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::support::cluster::Cluster;
+use crate::support::process::wait_for;
+use crate::support::rpc::{channel, put_request};
+use crate::support::{from_env, http, stressed};
+
+const QUOTA_BYTES: usize = 16 << 20;
+const QUOTA: &str = "--quota-backend-bytes=16MiB";
+const LARGER_QUOTA: &str = "--quota-backend-bytes=64MiB";
+const RECOVERY: Duration = Duration::from_secs(30);
+
+fn kv(cluster: &Cluster) -> KvClient<Channel> {
+    KvClient::new(channel(&cluster.members[0].client_url))
+}
+
+fn key(number: usize) -> String {
+    format!("{number:08}")
+}
+
+async fn put(client: &mut KvClient<Channel>, keys: &[usize], bytes: usize) -> Result<(), Status> {
+    let put = |number: &usize| RequestOp {
+        request: Some(Request::RequestPut(put_request(
+            key(*number).as_bytes(),
+            &vec![b'v'; bytes],
+        ))),
+    };
+    let success = keys.iter().map(put).collect();
+    client
+        .txn(TxnRequest {
+            success,
+            ..TxnRequest::default()
+        })
+        .await
+        .map(drop)
+}
+
+/// Writes new keys until the quota is reached, and returns their number.
+async fn fill(cluster: &Cluster) -> usize {
+    let mut client = kv(cluster);
+    for number in 0..1000 {
+        if let Err(refused) = put(&mut client, &[number], 64 << 10).await {
+            assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+            return number;
+        }
+    }
+    panic!("the quota was never reached");
+}
+
+async fn compact(cluster: &Cluster) {
+    let revision = cluster.status(0).await.unwrap().header.unwrap().revision;
+    kv(cluster)
+        .compact(CompactionRequest {
+            revision,
+            physical: false,
+        })
+        .await
+        .unwrap();
+}
+
+async fn await_writes(cluster: &Cluster) {
+    wait_for(RECOVERY, "writes to resume", || async {
+        cluster.client(0).put("small", "v").await.ok()
+    })
+    .await;
+}
+
+async fn member_id(cluster: &Cluster, member: usize) -> u64 {
+    cluster.status(member).await.unwrap().header.unwrap().member_id
+}
+
+async fn has_alarm(cluster: &Cluster, member: usize) -> bool {
+    let id = member_id(cluster, member).await.to_string();
+    cluster.pontoon(member, &["alarm", "list"]).await.contains(&id)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn updates_of_three_quarters_of_the_quota_raise_no_alarm() {
+    let seed = from_env("PONTOON_SEED", 1);
+    println!("seed {seed}");
+    let mut rng = StdRng::seed_from_u64(seed);
+    for bytes in [256, 4096] {
+        let cluster = Cluster::start_with(1, &[QUOTA]).await;
+        let mut client = kv(&cluster);
+        // `dbSize` includes about 50 bytes for each version's key and metadata.
+        let all: Vec<usize> = (0..QUOTA_BYTES / 4 * 3 / (bytes + 50)).collect();
+        let mut keys = all.clone();
+        for _ in 0..stressed(12) {
+            for batch in keys.chunks(50) {
+                put(&mut client, batch, bytes).await.unwrap();
+            }
+            compact(&cluster).await;
+            keys = all.iter().copied().filter(|_| rng.random_ratio(1, 25)).collect();
+        }
+        assert!(!cluster.members[0].log().contains("NOSPACE"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_resume_after_a_delete_and_a_compaction() {
+    let cluster = Cluster::start_with(3, &[QUOTA]).await;
+    let count = fill(&cluster).await;
+    cluster.pontoon(0, &["del", &key(0), &key(count / 2)]).await;
+    compact(&cluster).await;
+    await_writes(&cluster).await;
+    assert!(cluster.client(0).get(&key(count - 1)).await.unwrap().is_some());
+    wait_for(RECOVERY, "doctor to report the alarm", || async {
+        let mut doctor = tokio::process::Command::new(env!("CARGO_BIN_EXE_pontoon"));
+        doctor.args(["doctor", "--endpoints", &cluster.members[0].client_url]);
+        let report = doctor.output().await.unwrap().stdout;
+        String::from_utf8_lossy(&report)
+            .contains("cleared its NOSPACE alarm")
+            .then_some(())
+    })
+    .await;
+}
+
+/// The member that does clear its alarm restarts last, so the others have had longer to clear theirs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_with_a_larger_quota_clears_only_an_automatic_alarm() {
+    const FULL: usize = 0;
+    const MANUAL: usize = 1;
+    const DISABLED: usize = 2;
+    const ENLARGED: usize = 3;
+    let mut cluster = Cluster::start_with(4, &[LARGER_QUOTA]).await;
+    let mut client = kv(&cluster);
+    for number in 0..40 {
+        put(&mut client, &[number], 512 << 10).await.unwrap();
+    }
+    for member in 0..4 {
+        restart_with(&mut cluster, member, &[QUOTA]).await;
+        cluster.await_logged(member, "raised its NOSPACE alarm").await;
+    }
+
+    restart_with(&mut cluster, MANUAL, &[LARGER_QUOTA]).await;
+    let id = member_id(&cluster, MANUAL).await;
+    let activate = format!(r#"{{"action":"ACTIVATE","memberID":"{id}","alarm":"NOSPACE"}}"#);
+    let response = http::post(
+        &cluster.members[FULL].client_url,
+        "/v3/maintenance/alarm",
+        &activate,
+    )
+    .await;
+    assert_eq!(response.status, 200);
+    restart_with(
+        &mut cluster,
+        DISABLED,
+        &[LARGER_QUOTA, "--auto-recover-space=false"],
+    )
+    .await;
+    restart_with(&mut cluster, ENLARGED, &[LARGER_QUOTA]).await;
+
+    wait_for(RECOVERY, "the alarm to clear", || async {
+        (!has_alarm(&cluster, ENLARGED).await).then_some(())
+    })
+    .await;
+    for member in [FULL, MANUAL, DISABLED] {
+        assert!(has_alarm(&cluster, member).await, "member {member}");
+    }
+    let log = cluster.members[FULL].log();
+    assert!(
+        !log.contains("cleared its") && log.matches("defragmented from").count() <= 1,
+        "{log}"
+    );
+}
+
+async fn restart_with(cluster: &mut Cluster, member: usize, flags: &[&str]) {
+    cluster.terminate(member).await;
+    cluster.set_flags(flags);
+    cluster.restart(member).await;
+}
