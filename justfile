@@ -34,8 +34,8 @@ lint-rust:
 lint-scripts:
     shellcheck .ci/* scripts/{build-image,setup,test-programs}.sh tests/kubernetes/forward-api-server
     actionlint
-    ruff check bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
-    cd bench && mypy --strict --follow-imports=skip {{ typed_bench_scripts }} ../scripts/package.py
+    ruff check bench/large bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
+    cd bench && mypy --strict --follow-imports=skip large {{ typed_bench_scripts }} ../scripts/package.py
     mypy --strict tests/kubernetes/*.py
     diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
     cargo deny --locked check bans licenses sources
