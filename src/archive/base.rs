@@ -11,8 +11,8 @@ use flate2::write::GzEncoder;
 use ring::digest;
 
 use super::Archive;
+use super::damage::Damage;
 use super::envelope::Privacy;
-use super::files::Damage;
 use super::names::{BaseName, TimelineId};
 use crate::backup::CHECKSUM;
 use crate::tasks::threads;

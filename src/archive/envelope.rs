@@ -18,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::{digest, hkdf};
 
-use super::files::Damage;
+use super::damage::Damage;
 use super::fingerprint::{Digest, to_digest};
 
 const MAGIC: &[u8] = b"PONTARC";

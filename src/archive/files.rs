@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
+use super::damage::Damage;
 use super::envelope::{self, File, Key, Privacy};
 use super::storage::{self, Storage, Transient};
 use crate::tasks::threads;
@@ -16,26 +17,6 @@ use crate::tasks::threads;
 pub const READ_PATIENCE: Duration = Duration::from_secs(120);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
-
-/// Evidence that a file is unusable. Any other error only means that it could not be read.
-#[derive(Debug, Clone, thiserror::Error)]
-pub enum Damage {
-    #[error("{0} is missing")]
-    Missing(String),
-    #[error("{0} is damaged: {1}")]
-    Corrupt(String, String),
-}
-
-impl Damage {
-    pub(super) fn corrupt(path: &str, cause: impl std::fmt::Display) -> Damage {
-        Damage::Corrupt(path.to_string(), format!("{cause:#}"))
-    }
-
-    pub fn path(&self) -> &str {
-        let (Damage::Missing(path) | Damage::Corrupt(path, _)) = self;
-        path
-    }
-}
 
 /// The context of an error from reading this file.
 #[derive(Debug, thiserror::Error)]

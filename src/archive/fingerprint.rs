@@ -8,7 +8,7 @@ use pontoon_proto::pb::pontoon::client::Change;
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
-use super::segment::revision_of;
+use crate::mvcc::Revision;
 
 pub type Digest = [u8; 32];
 
@@ -65,3 +65,10 @@ impl Fingerprinter {
 
 /// The fingerprint of the first revision of a new or restored cluster.
 pub const NO_CHANGES: Digest = [0; 32];
+
+pub fn revision_of(change: &Change) -> Revision {
+    Revision {
+        main: change.kv.as_ref().map_or(0, |kv| kv.mod_revision),
+        sub: change.sub_revision,
+    }
+}

@@ -34,6 +34,7 @@
 
 mod base;
 pub mod coverage;
+pub mod damage;
 mod envelope;
 pub mod files;
 mod fingerprint;

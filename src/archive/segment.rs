@@ -19,11 +19,10 @@ use pontoon_proto::pb::pontoon::client::{Change, FollowResponse};
 use prost::Message;
 
 use super::Archive;
+use super::damage::Damage;
 use super::envelope::File;
-use super::files::Damage;
-use super::fingerprint::{Digest, Fingerprinter, NO_CHANGES};
+use super::fingerprint::{Digest, Fingerprinter, NO_CHANGES, revision_of};
 use super::names::{SegmentName, TimelineId, auth_version};
-use crate::mvcc::Revision;
 
 /// One response of `History.Follow`.
 #[derive(Clone, PartialEq, Message)]
@@ -33,13 +32,6 @@ pub struct Batch {
     /// About when the archiver received the response. It dates changes that have no time of their own.
     #[prost(int64, tag = "2")]
     pub received_ms: i64,
-}
-
-pub fn revision_of(change: &Change) -> Revision {
-    Revision {
-        main: change.kv.as_ref().map_or(0, |kv| kv.mod_revision),
-        sub: change.sub_revision,
-    }
 }
 
 /// A finished segment.

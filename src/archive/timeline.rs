@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use prost::Message;
 
-use super::coverage::Span;
-use super::files::{Damage, if_intact};
+use super::damage::Damage;
+use super::files::if_intact;
 use super::names::{BaseFile, BaseName, ClusterId, SegmentName, TimelineId, parse_mark, revision_prefix};
 use super::records::{Manifest, Mark, Origin};
 use super::segment::StoredSegment;
@@ -170,16 +170,6 @@ impl Timeline {
         };
         let marked = self.mark.as_ref().map_or(0, |mark| mark.complete_ms);
         newest.map_or(0, |segment| segment.time_ms).max(marked)
-    }
-
-    /// The time from which a base counts for retention. The stamps guard against a clock that was behind.
-    pub(super) fn stored_ms(&self, span: &Span) -> i64 {
-        let finished = self
-            .bases
-            .get(&span.base)
-            .map_or(0, |manifest| manifest.stored_ms);
-        let stamped = span.anchor.map_or(0, |anchor| anchor.time_ms);
-        span.base.time_ms.max(finished).max(stamped)
     }
 
     /// The bases that have parts but no manifest.

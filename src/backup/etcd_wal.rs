@@ -23,7 +23,7 @@ use prost::Message;
 use prost::bytes::{Buf, Bytes};
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
-use super::etcd_members::Change;
+use super::etcd_member_change::Change;
 
 // The record types of etcd's `wal` package.
 const METADATA: i64 = 1;

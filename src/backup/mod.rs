@@ -8,6 +8,7 @@
 //! `docs/internals/formats.md` describes the file layout, the buckets, and which of them a restore uses.
 
 pub mod bolt;
+mod etcd_member_change;
 pub mod etcd_members;
 pub mod etcd_wal;
 mod hash;

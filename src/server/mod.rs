@@ -18,6 +18,7 @@
 //! * [`cluster_monitor`]: the state of all members; [`cluster_health`]: a summary of that state
 
 pub mod auth;
+pub mod client_name;
 pub mod cluster_health;
 pub mod cluster_monitor;
 pub mod components;

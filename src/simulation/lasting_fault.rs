@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::Rng;
 
 use super::network::SMALL_MTU;
+use super::plan::LastingFault;
 use super::world::World;
 
 /// The time limit for the first write of each healthy member, in election timeouts for a failure
@@ -23,61 +23,6 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The link between a flaky follower and its leader stalls for this long, once per period.
 const FLAKY_STALL: Duration = Duration::from_millis(2500);
 const FLAKY_PERIOD: Duration = Duration::from_secs(6);
-
-/// A lasting fault of one member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LastingFault {
-    Crash,
-    Pause,
-    /// Connections to the member are blocked; its outbound connections work.
-    InboundBlocked,
-    /// The member's outbound connections are blocked; connections to it work.
-    OutboundBlocked,
-    /// The member can send, but receives nothing.
-    ReceiveBlocked,
-    /// The member is partitioned from one other member. Both are healthy.
-    PartialPartition,
-    PacketLoss,
-    SlowDisk,
-    HungDisk,
-    /// Every disk is slow, and the member crashes.
-    AllDisksSlow,
-    /// A follower's link to the current leader stalls repeatedly.
-    FlakyFollower,
-    /// No member can open a connection, and the member crashes.
-    DnsOutage,
-    /// The member's connections are reset every second. It is healthy.
-    Resets,
-    /// The member's large packets are dropped.
-    WrongMtu,
-}
-
-impl LastingFault {
-    const ALL: [LastingFault; 14] = [
-        LastingFault::Crash,
-        LastingFault::Pause,
-        LastingFault::InboundBlocked,
-        LastingFault::OutboundBlocked,
-        LastingFault::ReceiveBlocked,
-        LastingFault::PartialPartition,
-        LastingFault::PacketLoss,
-        LastingFault::SlowDisk,
-        LastingFault::HungDisk,
-        LastingFault::AllDisksSlow,
-        LastingFault::FlakyFollower,
-        LastingFault::DnsOutage,
-        LastingFault::Resets,
-        LastingFault::WrongMtu,
-    ];
-
-    /// Half of the seeds have a lasting fault.
-    pub fn from_seed(seed: u64) -> Option<LastingFault> {
-        let rng = &mut StdRng::seed_from_u64(!seed);
-        LastingFault::ALL
-            .get(rng.random_range(0..2 * LastingFault::ALL.len()))
-            .copied()
-    }
-}
 
 impl World {
     /// Injects the fault, mostly into the leader, and checks that the healthy members serve while it lasts.

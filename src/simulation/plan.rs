@@ -7,8 +7,6 @@ use std::time::Duration;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::lasting_fault::LastingFault;
-
 /// The number of read replicas, for consecutive seeds.
 const READ_REPLICAS: [usize; 6] = [1, 0, 0, 0, 2, 0];
 
@@ -224,6 +222,61 @@ impl fmt::Display for Planned {
             f,
             "fault {number} at {at:.1?} for {duration:.1?}: {fault:?}{leader}"
         )
+    }
+}
+
+/// A lasting fault of one member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LastingFault {
+    Crash,
+    Pause,
+    /// Connections to the member are blocked; its outbound connections work.
+    InboundBlocked,
+    /// The member's outbound connections are blocked; connections to it work.
+    OutboundBlocked,
+    /// The member can send, but receives nothing.
+    ReceiveBlocked,
+    /// The member is partitioned from one other member. Both are healthy.
+    PartialPartition,
+    PacketLoss,
+    SlowDisk,
+    HungDisk,
+    /// Every disk is slow, and the member crashes.
+    AllDisksSlow,
+    /// A follower's link to the current leader stalls repeatedly.
+    FlakyFollower,
+    /// No member can open a connection, and the member crashes.
+    DnsOutage,
+    /// The member's connections are reset every second. It is healthy.
+    Resets,
+    /// The member's large packets are dropped.
+    WrongMtu,
+}
+
+impl LastingFault {
+    const ALL: [LastingFault; 14] = [
+        LastingFault::Crash,
+        LastingFault::Pause,
+        LastingFault::InboundBlocked,
+        LastingFault::OutboundBlocked,
+        LastingFault::ReceiveBlocked,
+        LastingFault::PartialPartition,
+        LastingFault::PacketLoss,
+        LastingFault::SlowDisk,
+        LastingFault::HungDisk,
+        LastingFault::AllDisksSlow,
+        LastingFault::FlakyFollower,
+        LastingFault::DnsOutage,
+        LastingFault::Resets,
+        LastingFault::WrongMtu,
+    ];
+
+    /// Half of the seeds have a lasting fault.
+    pub fn from_seed(seed: u64) -> Option<LastingFault> {
+        let rng = &mut StdRng::seed_from_u64(!seed);
+        LastingFault::ALL
+            .get(rng.random_range(0..2 * LastingFault::ALL.len()))
+            .copied()
     }
 }
 

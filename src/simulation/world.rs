@@ -11,11 +11,10 @@ use tokio::task::JoinHandle;
 
 use super::clients::{Clients, MAX_LEASE_LENGTH};
 use super::files::check_log_after_snapshot;
-use super::lasting_fault::LastingFault;
 use super::ledger::Ledger;
 use super::member::Member;
 use super::network::Network;
-use super::plan::{Fault, Plan, Planned};
+use super::plan::{Fault, LastingFault, Plan, Planned};
 use super::trace::Trace;
 use crate::journal::Event;
 use crate::lifecycle::Removed;

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use pontoon_proto::pb::pontoon::client::Change;
 
 use super::{Reader, TimelineReader};
+use crate::archive::fingerprint::revision_of;
 use crate::archive::names::SegmentName;
-use crate::archive::segment::revision_of;
 use crate::archive::timeline::Timeline;
 use crate::mvcc::{KeyRange, Revision};
 

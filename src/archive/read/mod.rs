@@ -30,7 +30,7 @@ pub use self::target::Target;
 pub use self::users::Users;
 use super::base::BaseReader;
 use super::coverage::Coverage;
-use super::files::Damage;
+use super::damage::Damage;
 use super::fingerprint::Digest;
 use super::location::Location;
 use super::names::{BaseName, SegmentName};

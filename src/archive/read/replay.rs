@@ -17,8 +17,7 @@ use ring::digest::Context;
 
 use super::users;
 use crate::archive::coverage::Span;
-use crate::archive::fingerprint::{Digest, Fingerprinter, new_hash, to_digest};
-use crate::archive::segment::revision_of;
+use crate::archive::fingerprint::{Digest, Fingerprinter, new_hash, revision_of, to_digest};
 use crate::backup::Backup;
 
 /// A hash of each live key-value pair, by key.

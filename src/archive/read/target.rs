@@ -4,12 +4,12 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 
 use super::{Reader, TimelineReader};
 use crate::archive::coverage::{Coverage, Span};
-use crate::archive::files::Damage;
+use crate::archive::damage::Damage;
+use crate::archive::fingerprint::revision_of;
 use crate::archive::format_time;
 use crate::archive::location::describe;
 use crate::archive::names::SegmentName;
 use crate::archive::records::Cause;
-use crate::archive::segment::revision_of;
 use crate::archive::timeline::Timeline;
 
 /// A stamp that is this far ahead of the local clock was written by a leader whose clock was wrong.

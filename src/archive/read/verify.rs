@@ -9,11 +9,11 @@ use super::replay::{Comparison, Replay};
 use super::{Reader, TimelineReader};
 use crate::archive::KeyMismatch;
 use crate::archive::coverage::Span;
-use crate::archive::files::Damage;
-use crate::archive::fingerprint::Digest;
+use crate::archive::damage::Damage;
+use crate::archive::fingerprint::{Digest, revision_of};
 use crate::archive::location::Location;
 use crate::archive::names::{BaseName, SegmentName};
-use crate::archive::segment::{StoredSegment, revision_of};
+use crate::archive::segment::StoredSegment;
 use crate::archive::timeline::Timeline;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

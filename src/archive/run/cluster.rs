@@ -17,9 +17,8 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::is_error;
 use super::lock::{self, Lock};
-use crate::archive::fingerprint::{Digest, Fingerprinter};
+use crate::archive::fingerprint::{Digest, Fingerprinter, revision_of};
 use crate::archive::names::ClusterId;
-use crate::archive::segment::revision_of;
 
 /// A member sends a response every second, unless an election delays it.
 const MAX_SILENCE: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@
 use anyhow::{Result, ensure};
 use futures::{StreamExt, TryStreamExt};
 
-use super::standby::{id_path, list_ids};
+use super::ids::{id_path, list_ids};
 use super::{Archiver, millis};
 use crate::archive::Archive;
 use crate::archive::base::read_through;
@@ -117,7 +117,7 @@ fn plan(location: &Location, current: TimelineId, now_ms: i64, keep_ms: i64) -> 
         }
         let spans = Coverage::of(timeline).spans;
         let (newest, older) = spans.split_last()?;
-        let kept = older.iter().rfind(|span| timeline.stored_ms(span) <= limit_ms)?;
+        let kept = older.iter().rfind(|span| stored_ms(timeline, span) <= limit_ms)?;
         Some(Expired {
             timeline: timeline.id,
             kept: Some(kept.base),
@@ -173,6 +173,16 @@ pub fn abandoned_files(timeline: &Timeline, session: u64, until_ms: i64) -> Vec<
 pub async fn delete(archive: &Archive, paths: Vec<String>) -> Result<()> {
     let deletes = futures::stream::iter(paths).map(|path| async move { archive.delete(&path).await });
     deletes.buffer_unordered(CONCURRENT_DELETES).try_collect().await
+}
+
+/// The time from which a base counts for retention. The stamps guard against a clock that was behind.
+fn stored_ms(timeline: &Timeline, span: &Span) -> i64 {
+    let finished = timeline
+        .bases
+        .get(&span.base)
+        .map_or(0, |manifest| manifest.stored_ms);
+    let stamped = span.anchor.map_or(0, |anchor| anchor.time_ms);
+    span.base.time_ms.max(finished).max(stamped)
 }
 
 #[cfg(test)]

@@ -18,7 +18,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::Cluster;
 use super::is_error;
 
 /// The lease's TTL, which is about how long a failover takes.
@@ -53,11 +52,11 @@ impl Lock {
         self.lost.cancelled().await;
     }
 
-    /// Lets a standby take over without waiting for the TTL.
-    pub async fn release(self, cluster: &dyn Cluster, id: i64) {
+    /// Runs `revoke` if the lock is still held, so a standby can take over without waiting for the TTL.
+    pub async fn release(self, revoke: impl Future<Output = ()>) {
         // After a loss, the lease may belong to another archiver.
         if !self.lost.is_cancelled() {
-            cluster.revoke_lock(id).await;
+            revoke.await;
         }
     }
 }

@@ -16,6 +16,8 @@ mod bases;
 pub mod cluster;
 mod expiry;
 mod follower;
+mod ids;
+mod jobs;
 pub mod lock;
 mod monitor;
 mod resume;
@@ -79,7 +81,7 @@ impl Archiver {
             match takeover {
                 Ok(takeover) => {
                     failures = self.failure_log();
-                    session::run(self, takeover).await?;
+                    jobs::run(self, takeover).await?;
                 }
                 Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => failures.report("failed to start archiving", &error),

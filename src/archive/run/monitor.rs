@@ -11,9 +11,9 @@ use anyhow::{Context, Result};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep};
 
+use super::ids::list_ids;
 use super::scrub::{self, Scrubber};
 use super::session::{Health, Progress, Session};
-use super::standby::list_ids;
 use super::{bases, expiry, is_permanent};
 use crate::archive::coverage::Coverage;
 use crate::archive::location::Location;

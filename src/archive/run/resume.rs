@@ -8,7 +8,6 @@ use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::{FollowResponse, Parent, StreamStart};
 
 use super::cluster::{Changes, Member};
-use super::standby::Newest;
 use super::{Archiver, expiry, is_error};
 use crate::archive::Archive;
 use crate::archive::coverage::Coverage;
@@ -19,6 +18,15 @@ use crate::archive::names::{ClusterId, SegmentName, TimelineId, auth_version, re
 use crate::archive::records::{Cause, Mark, Origin};
 use crate::archive::segment::{ChainEnd, Segment};
 use crate::archive::timeline::Timeline;
+
+/// The newest files of a cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Newest {
+    pub timeline: TimelineId,
+    pub segment: Option<SegmentName>,
+    /// The revision of the newest finished base, or 0.
+    pub base_revision: i64,
+}
 
 /// Where a session starts.
 pub struct Start {

@@ -10,7 +10,7 @@ use anyhow::Result;
 use super::session::Session;
 use crate::archive::KeyMismatch;
 use crate::archive::coverage::Coverage;
-use crate::archive::files::Damage;
+use crate::archive::damage::Damage;
 use crate::archive::location::Location;
 use crate::archive::names::SegmentName;
 use crate::archive::segment::Segment;

@@ -1,27 +1,18 @@
-//! One period in which an archiver is active: its jobs, and the progress that they share.
+//! One period in which an archiver is active: the progress that its jobs share.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use pontoon_proto::pb::pontoon::client::{ArchiveReport, FollowRequest};
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::Changes;
-use super::follower::Follower;
-use super::standby::Takeover;
-use super::{Archiver, millis, monitor, uploader};
+use super::resume::Start;
+use super::{Archiver, millis};
 use crate::archive::names::TimelineId;
 use crate::archive::segment::ChainEnd;
-
-/// At shutdown, how long to wait for the newest changes, and then for their upload.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct Session {
     pub archiver: Archiver,
@@ -65,6 +56,26 @@ pub struct Health {
 }
 
 impl Session {
+    pub fn new(archiver: &Archiver, id: i64, start: &Start) -> Session {
+        Session {
+            archiver: archiver.clone(),
+            id,
+            timeline: start.timeline,
+            number: start.session,
+            member: AtomicUsize::new(0),
+            is_cut_wanted: AtomicBool::new(false),
+            give_up: CancellationToken::new(),
+            progress: watch::Sender::new(Progress {
+                end: start.end,
+                complete_ms: start.mark.complete_ms,
+                health: None,
+                has_forked: false,
+                damaged: start.mark.damaged.iter().cloned().collect(),
+            }),
+            reports: watch::Sender::default(),
+        }
+    }
+
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.progress.subscribe()
     }
@@ -120,68 +131,4 @@ impl Session {
             ..FollowRequest::default()
         }
     }
-}
-
-/// Archives until shutdown, or until a takeover is needed.
-pub async fn run(archiver: &Archiver, takeover: Takeover) -> Result<()> {
-    let Takeover { lock, id, start } = takeover;
-    let revision = start.end.map(|end| end.tip.last);
-    tracing::info!(timeline = %start.timeline, revision, "became the active archiver");
-    let session = Arc::new(Session {
-        archiver: archiver.clone(),
-        id,
-        timeline: start.timeline,
-        number: start.session,
-        member: AtomicUsize::new(0),
-        is_cut_wanted: AtomicBool::new(false),
-        give_up: CancellationToken::new(),
-        progress: watch::Sender::new(Progress {
-            end: start.end,
-            complete_ms: start.mark.complete_ms,
-            health: None,
-            has_forked: false,
-            damaged: start.mark.damaged.iter().cloned().collect(),
-        }),
-        reports: watch::Sender::default(),
-    });
-    let (queue, uploads) = mpsc::channel(1);
-    let mut follower = Follower::new(&session, &start, queue);
-    // A separate task, so that it does not delay the follower.
-    let mut monitor = JoinSet::new();
-    monitor.spawn(monitor::run(session.clone()));
-
-    let follow = async {
-        let result = tokio::select! {
-            biased;
-            () = archiver.stop.cancelled() => Ok(()),
-            () = session.give_up.cancelled() => Ok(()),
-            () = lock.lost() => {
-                tracing::warn!("lost the archiver lock");
-                Ok(())
-            }
-            result = follower.run() => result,
-        };
-        if archiver.stop.is_cancelled() {
-            // The cluster may be down.
-            let _ = timeout(CATCH_UP_TIMEOUT, follower.catch_up()).await;
-        }
-        // The buffered changes may be the only copy, so they are uploaded even without the lock.
-        let ((), flushed) = tokio::join!(lock.release(&*archiver.cluster, id), follower.finish());
-        result.and(flushed)
-    };
-    let deadline = async {
-        archiver.stop.cancelled().await;
-        sleep(SHUTDOWN_TIMEOUT).await;
-    };
-    let result = tokio::select! {
-        biased;
-        (result, ()) = async { tokio::join!(follow, uploader::run(&session, uploads)) } => result,
-        Some(error) = monitor.join_next() => Err(error.unwrap_or_else(Into::into)),
-        () = deadline => Err(anyhow!(
-            "the last changes could not be uploaded; the next archiver will read them from the cluster"
-        )),
-    };
-    let revision = session.progress.borrow().end.map(|end| end.tip.last);
-    tracing::info!(revision, "stopped archiving");
-    result
 }

@@ -6,8 +6,9 @@ use anyhow::Result;
 use tokio::time::{Instant, sleep};
 
 use super::Archiver;
+use super::ids::{id_path, list_ids};
 use super::lock::Lock;
-use super::resume::{self, Start};
+use super::resume::{self, Newest, Start};
 use crate::archive::Archive;
 use crate::archive::envelope::Privacy;
 use crate::archive::files::if_intact;
@@ -24,15 +25,6 @@ pub struct Takeover {
     /// The archive's ID.
     pub id: i64,
     pub start: Start,
-}
-
-/// The newest files of a cluster.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Newest {
-    pub timeline: TimelineId,
-    pub segment: Option<SegmentName>,
-    /// The revision of the newest finished base, or 0.
-    pub base_revision: i64,
 }
 
 pub struct Standby<'a> {
@@ -68,7 +60,7 @@ impl<'a> Standby<'a> {
                     Ok(start) => Ok(Takeover { lock, id, start }),
                     Err(error) => {
                         self.attempt += 1;
-                        lock.release(&**cluster, id).await;
+                        lock.release(cluster.revoke_lock(id)).await;
                         Err(error)
                     }
                 };
@@ -162,13 +154,4 @@ async fn read_id(archive: &Archive, cluster: ClusterId) -> Result<Option<i64>> {
         if_intact(archive.read(&id_path(cluster, id)).await)?;
     }
     Ok(id)
-}
-
-pub async fn list_ids(archive: &Archive, cluster: ClusterId) -> Result<Vec<i64>> {
-    let parse = |name: &str, _| i64::from_str_radix(name, 16).ok().filter(|id| *id > 0);
-    archive.list(&cluster.ids(), "", parse).await
-}
-
-pub fn id_path(cluster: ClusterId, id: i64) -> String {
-    format!("{}/{id:016x}", cluster.ids())
 }

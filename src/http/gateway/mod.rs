@@ -44,7 +44,7 @@ use self::json_pieces::{json_body, json_text, parse_request};
 use self::protobuf_json::{DynamicCodec, JsonObjectSplitter};
 use super::grpc::Grpc;
 use super::response::{read_body, status_code, text_response};
-use crate::server::auth::ClientName;
+use crate::server::client_name::ClientName;
 use crate::server::runtimes::LongWork;
 
 /// How long a client may take to send the first object of a request stream.

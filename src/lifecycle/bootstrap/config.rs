@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::survey::Address;
+use super::address::Address;
 use crate::config::ArchiveSource;
-use crate::lifecycle::data_dir::etcd_takeover::Takeover;
+use crate::lifecycle::data_dir::takeover_record::Takeover;
 use crate::lifecycle::decision::{Data, Member};
 use crate::lifecycle::kubernetes::Pod;
 use crate::raft::peer_service::PeerInfo;

@@ -44,6 +44,7 @@
 //! A member serves clients only once it is a voter, a permanent learner or a read replica.
 //! Until then, [`status`] reports what it is waiting for.
 
+pub mod address;
 mod config;
 pub mod dns_discovery;
 mod from_archive;

@@ -8,34 +8,12 @@ use futures::future::join_all;
 use pontoon_proto::pb::pontoon::peer;
 use pontoon_transport::root_cause::root_cause;
 
+use super::address::Address;
 use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use crate::lifecycle::decision::{Place, Report, Seed, Sought, Survey};
 use crate::raft::network::{ChannelKind, Peers, with_timeout};
 use crate::raft::peer_service::PeerInfo;
 use crate::raft::replica::Replica;
-
-/// A [`Place`] that has not been queried yet.
-#[derive(Debug, Clone)]
-pub struct Address {
-    pub name: String,
-    pub peer_urls: Vec<String>,
-    pub is_voter: bool,
-    pub may_have_data: bool,
-    pub recorded_cluster: u64,
-}
-
-impl Address {
-    /// A member about whose volume nothing is known.
-    pub fn new(name: String, peer_urls: Vec<String>, is_voter: bool) -> Address {
-        Address {
-            name,
-            peer_urls,
-            is_voter,
-            may_have_data: true,
-            recorded_cluster: 0,
-        }
-    }
-}
 
 /// Queries the addresses concurrently. Fails if the flags are wrong regardless of how the silent members
 /// would respond.

@@ -30,7 +30,7 @@ use super::config::{BootstrapConfig, RESPONSE_TIMEOUT};
 use super::new_cluster::bootstrap_with;
 use super::survey::identify;
 use crate::backup::etcd_members::EtcdMember;
-use crate::lifecycle::data_dir::etcd_takeover::{Hex, Takeover};
+use crate::lifecycle::data_dir::takeover_record::{Hex, Takeover};
 use crate::raft::identity::Identity;
 use crate::raft::network::{ChannelKind, with_timeout};
 use crate::raft::replica::Replica;

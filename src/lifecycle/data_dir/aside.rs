@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 
 use super::durable_fs::{cannot_write, create_dir_durably, ignore_missing, sync_dir};
-use super::layout::{self, OWN_DIR};
 use super::member_file::{COPY, MemberFile, parse_id};
+use super::own_files::{self, OWN_DIR};
 use super::{DataDir, Recovery};
 
 /// Followed by a number.
@@ -34,7 +34,7 @@ pub struct OldMember {
 impl OldMember {
     /// Deletes its files.
     pub fn delete(&self) -> io::Result<()> {
-        layout::discard(&self.path)?;
+        own_files::discard(&self.path)?;
         std::fs::remove_dir_all(&self.path)
     }
 }
@@ -113,7 +113,7 @@ pub(super) fn finish_recovery(root: &Path) -> anyhow::Result<()> {
         if has_cluster {
             rename_aside(&own, &next_path(root, &members))?;
         } else if own.exists() {
-            layout::discard(&own)?;
+            own_files::discard(&own)?;
             std::fs::remove_dir_all(&own)?;
         }
         std::fs::rename(&old.path, &own)?;

@@ -60,7 +60,7 @@ pub(super) fn has_etcd_data(root: &Path) -> bool {
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => false,
         // A WAL without its database must not be mistaken for an empty directory.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let is_used = root.join(KEPT_SNAP_DIR).exists() || super::layout::has_member(root);
+            let is_used = root.join(KEPT_SNAP_DIR).exists() || super::own_files::has_member(root);
             !is_used && etcd_wal::exists(&root.join(WAL_DIR))
         }
         Err(_) => root.join(SNAP_DIR).exists(),

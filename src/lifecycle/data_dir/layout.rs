@@ -16,20 +16,17 @@
 //! member that has no cluster yet is discarded, as it has neither voted nor accepted a write. Otherwise the
 //! operator must choose.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
-use super::durable_fs::{DirLock, cannot_write, create_dir_durably, ignore_missing, remove_dir, sync_dir};
+use super::durable_fs::{DirLock, cannot_write, create_dir_durably};
 use super::etcd_fence::{self, has_etcd_data};
-use super::member_file::{COPY, MemberFile, log_without_member};
+use super::member_file::{MemberFile, log_without_member};
 use super::migration::{self, TopLevel};
-use super::{RESTORE_MARKER, RESTORED_SNAPSHOT, restore, wal_dir};
-use crate::backup::{Backup, etcd_wal};
-
-/// The directory of the member's own files, relative to `--data-dir`.
-pub(super) const OWN_DIR: &str = "member/pontoon";
+use super::own_files::{OWN_DIR, discard};
+use super::{RESTORE_MARKER, initial_state, wal_dir};
+use crate::backup::Backup;
 
 /// Returns the directory of the member's own files, and creates it if necessary. If unfenced etcd data
 /// remains afterwards, that directory is empty. The caller must hold the [`DirLock`].
@@ -89,11 +86,6 @@ pub(super) fn find(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(own)
 }
 
-/// Whether a Pontoon member exists in either location.
-pub(super) fn has_member(root: &Path) -> bool {
-    MemberFile::exists(root) || MemberFile::exists(&root.join(OWN_DIR))
-}
-
 /// Whether Pontoon 0.1.0 created a member here, or started to.
 fn has_top_level_member(root: &Path) -> anyhow::Result<bool> {
     Ok(TopLevel::of(root)? == TopLevel::Member || root.join(RESTORE_MARKER).exists())
@@ -109,27 +101,8 @@ fn was_taken_over(root: &Path) -> anyhow::Result<bool> {
         return Ok(false);
     };
     let file = root.join(etcd_fence::DATABASE);
-    let hash = Backup::open(&file, true).and_then(|database| Ok(restore::hash_state(&database)?));
+    let hash = Backup::open(&file, true).and_then(|database| Ok(initial_state::hash_state(&database)?));
     Ok(hash.is_ok_and(|hash| hash == origin.hash))
-}
-
-/// Removes the files of a member that has no cluster, or whose data is no longer needed.
-pub(super) fn discard(dir: &Path) -> io::Result<()> {
-    for name in ["wal", "snapshots", "state"].map(|name| dir.join(name)) {
-        // etcd may have run with the same `--wal-dir` since.
-        if name.exists() && !etcd_wal::exists(&name) {
-            remove_dir(&name)?;
-        }
-        if name.is_symlink() {
-            std::fs::remove_file(name)?;
-        }
-    }
-    remove_dir(&dir.join("spool"))?;
-    // Remove these last, so that the next start completes an interrupted removal.
-    for name in ["running", RESTORED_SNAPSHOT, COPY, "member.toml", RESTORE_MARKER] {
-        ignore_missing(std::fs::remove_file(dir.join(name)))?;
-    }
-    sync_dir(dir)
 }
 
 fn two_members_error(root: &Path) -> String {

@@ -10,7 +10,7 @@ use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::durable_fs::{cannot_write, ignore_missing, replace_file};
-use super::etcd_takeover::Takeover;
+use super::takeover_record::Takeover;
 use crate::raft::identity::random_id;
 use crate::state::{HISTORY_LEVEL, USER_REVISION_LEVEL};
 

@@ -32,11 +32,14 @@ mod etcd_fence;
 pub mod etcd_takeover;
 pub mod force_new_cluster;
 mod history_id;
+pub mod initial_state;
 mod layout;
 mod member_file;
 mod migration;
+mod own_files;
 pub mod restore;
 mod running_marker;
+pub mod takeover_record;
 #[cfg(test)]
 mod tests;
 mod wal_dir;
@@ -51,9 +54,9 @@ use self::durable_fs::{
     DirLock, cannot_write, create_dir_durably, create_private_dir, make_private, remove_dir, sync_dir,
 };
 use self::etcd_fence::EtcdFence;
-use self::etcd_takeover::Takeover;
 use self::member_file::{MemberFile, parse_id};
 pub use self::member_file::{Recovery, RestoreOrigin};
+use self::takeover_record::Takeover;
 use crate::journal::PreviousExit;
 
 /// Present while a restore into the directory is in progress.
@@ -86,7 +89,7 @@ impl DataDir {
             )
         })?;
         let mut lock = DirLock::acquire(root)?;
-        for dir in [root, &root.join(layout::OWN_DIR)] {
+        for dir in [root, &root.join(own_files::OWN_DIR)] {
             MemberFile::restore_if_missing(dir)?;
         }
         aside::finish_recovery(root)?;

@@ -1,27 +1,20 @@
 //! `pontoon snapshot restore`: creates the data directory of a member whose new cluster starts from a backup.
 //!
-//! The restored state is kept in a separate file until its cluster exists ([`bootstrap_from_backup`]).
+//! The restored state is kept in a separate file until its cluster exists ([`super::initial_state`]).
 //! `member.toml` stores the hash of its content, which the members compare to check that they restored the
 //! same backup. While the directory is being written, a marker file prevents any member from starting on it.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use bytes::Bytes;
-use pontoon_proto::pb::pontoon::client::Parent;
-use prost::Message;
 
 use super::durable_fs::{DirLock, create_dir_durably, sync_dir};
 use super::etcd_fence::EtcdFence;
+use super::initial_state::{RestoreSummary, write_state};
 use super::member_file::{MemberFile, RestoreOrigin};
 use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, migration, wal_dir};
 use crate::backup::Backup;
 use crate::backup::etcd_wal::{self, EtcdWal};
-use crate::raft::bootstrap_from_backup;
-use crate::state::{FIRST_LEVEL, HISTORY_LEVEL, feature_level, snapshot_records};
-use crate::storage::fs::RealFs;
-use crate::storage::keys;
 
 /// Entries that a file system or `--auto-tls` may leave in a data directory that has no member.
 const LEFTOVERS: [&str; 3] = ["lost+found", "fixtures", "tls"];
@@ -50,19 +43,6 @@ pub struct Restore {
     /// Compacts everything before the newest revision, so that watchers of the old cluster detect that they
     /// missed events.
     pub mark_compacted: bool,
-}
-
-/// A summary of the restored state.
-#[derive(Debug, Clone, Copy)]
-pub struct RestoreSummary {
-    /// The newest revision.
-    pub revision: i64,
-    /// The compacted revision, −1 for none.
-    pub compacted: i64,
-    /// The number of key versions, including deletions.
-    pub versions: u64,
-    /// The newest revision before the bump.
-    backup_revision: i64,
 }
 
 impl Restore {
@@ -137,71 +117,4 @@ impl DataDir {
         sync_dir(&self.path)?;
         Ok(restored)
     }
-}
-
-impl RestoreSummary {
-    fn advanced(mut self, bump_revision: i64, mark_compacted: bool) -> anyhow::Result<RestoreSummary> {
-        let revision = self.revision.checked_add(bump_revision);
-        self.revision = revision.context("--bump-revision: the revision would be too large")?;
-        if mark_compacted {
-            self.compacted = self.revision;
-        }
-        Ok(self)
-    }
-
-    /// Reads all versions in the backup, which also verifies them.
-    pub(super) fn of(backup: &Backup) -> io::Result<RestoreSummary> {
-        let (revision, versions) = backup.revision()?;
-        Ok(RestoreSummary {
-            revision,
-            compacted: backup.compacted()?,
-            versions,
-            backup_revision: revision,
-        })
-    }
-}
-
-/// Writes the state of a backup into `dir`, durably, and returns its hash.
-pub(super) fn write_state(backup: &Backup, summary: RestoreSummary, dir: &Path) -> io::Result<String> {
-    bootstrap_from_backup::write_initial_state(
-        &RealFs,
-        &dir.join(RESTORED_SNAPSHOT),
-        feature_level_of(backup),
-        records(backup, summary)?,
-    )
-}
-
-/// The hash that a restore of the backup would have.
-pub(super) fn hash_state(backup: &Backup) -> io::Result<String> {
-    bootstrap_from_backup::hash_initial_state(records(backup, RestoreSummary::of(backup)?)?)
-}
-
-/// The level at which a restored cluster starts.
-fn feature_level_of(backup: &Backup) -> u32 {
-    if backup.has_stamps() {
-        HISTORY_LEVEL
-    } else {
-        FIRST_LEVEL
-    }
-}
-
-fn records(backup: &Backup, summary: RestoreSummary) -> io::Result<impl Iterator<Item = io::Result<Bytes>>> {
-    let mut unversioned = backup.unversioned_records()?;
-    if let Some(source) = backup.source(summary.backup_revision)? {
-        let parent = Parent {
-            first_revision: summary.revision,
-            ..source
-        };
-        unversioned.push((keys::parent(), parent.encode_to_vec().into()));
-    }
-    let level = feature_level_of(backup);
-    if level > FIRST_LEVEL {
-        unversioned.push(feature_level::record(level));
-    }
-    Ok(snapshot_records(
-        summary.revision,
-        summary.compacted,
-        unversioned,
-        backup.versions()?,
-    ))
 }

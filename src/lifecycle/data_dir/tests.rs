@@ -118,8 +118,8 @@ fn state_is_trusted_after_shutdown_or_kill_but_not_reboot() {
     assert!(killed.trust_state());
     killed.mark_clean().unwrap();
     drop(killed);
-    assert!(last_run(&dir.path().join(layout::OWN_DIR)) == (PreviousExit::Clean, true));
-    let marker = dir.path().join(layout::OWN_DIR).join("running");
+    assert!(last_run(&dir.path().join(own_files::OWN_DIR)) == (PreviousExit::Clean, true));
+    let marker = dir.path().join(own_files::OWN_DIR).join("running");
     std::fs::write(marker, "another boot").unwrap();
     // A start that exits before the state is rebuilt does not hide the loss.
     for _ in 0..2 {

@@ -28,7 +28,7 @@ use anyhow::Context;
 use http::StatusCode;
 
 use self::api::{ApiClient, ApiError, Scale};
-use super::bootstrap::survey::Address;
+use super::bootstrap::address::Address;
 use super::decision::Volume;
 use crate::config::{Config, StatefulSets, pod_ordinal};
 

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use super::Pod;
 use crate::config::pod_ordinal;
-use crate::lifecycle::bootstrap::survey::{Address, survey};
+use crate::lifecycle::bootstrap::address::Address;
+use crate::lifecycle::bootstrap::survey::survey;
 use crate::lifecycle::bootstrap::{BootstrapConfig, QuietPeriod, own_data};
 use crate::lifecycle::decision::{Data, Decision, Survey, Wait, decide};
 use crate::lifecycle::triggers::ShutdownReason;

@@ -48,7 +48,7 @@ use self::authority::AuthorityRewriter;
 use self::bind::{Encryption, Socket};
 use self::warnings::Warnings;
 use crate::config::Connections;
-use crate::server::auth::ClientName;
+use crate::server::client_name::ClientName;
 
 /// How long a new connection may stay silent, and how long an HTTP/1 client may take to send the head of its
 /// next request.

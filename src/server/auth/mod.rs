@@ -31,6 +31,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
 use self::jwt::{Claims, Jwt};
+use super::client_name::ClientName;
 use super::proposals::Proposer;
 use crate::state::auth::{Auth, LoginCredentials, Principal};
 use crate::state::{Reader, TokenChange};
@@ -60,23 +61,6 @@ pub struct Credentials {
     pub verified_user: Option<VerifiedUser>,
     /// The client to record in the history of keys. It grants no permissions.
     pub client: Option<ClientName>,
-}
-
-/// Identifies a connection's client in the history of keys, whether or not authentication is enabled.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClientName(Arc<str>);
-
-impl ClientName {
-    /// The name is stored with every version, so it is truncated to X.509's limit for a common name.
-    const MAX_CHARS: usize = 64;
-
-    pub fn new(name: &str) -> ClientName {
-        ClientName(name.chars().take(Self::MAX_CHARS).collect::<String>().into())
-    }
-
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
 }
 
 /// An authenticated user and their credentials at that time. The name alone is not enough, as it may later be

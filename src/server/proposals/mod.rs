@@ -28,7 +28,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::forwarder::{PendingProposal, Proposal, run_forwarder};
-use super::auth::ClientName;
+use super::client_name::ClientName;
 use crate::metrics::Metrics;
 use crate::raft::Reply;
 use crate::raft::proposals::forwarded::{ForwardedProposals, ProposalOutcome};

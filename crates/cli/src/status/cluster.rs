@@ -7,7 +7,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::event::Id;
-use super::failover::Leadership;
 use super::member::MemberStatus;
 
 /// A member whose status is older than this is considered down. `page/model.js` has the same limit.
@@ -59,6 +58,39 @@ impl MemberSnapshot {
         let is_recent = self.age_ms.is_some_and(|age| age < STALE_MS);
         self.figures.as_deref().filter(|_| is_recent)
     }
+}
+
+/// The result of [`analyze`](super::failover::analyze).
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Leadership {
+    /// The last failovers, oldest first.
+    pub failovers: Vec<Failover>,
+    /// The last change of leader in one line; `None` before the first election.
+    pub headline: Option<String>,
+}
+
+/// The end of a leader's term. Times are milliseconds since the Unix epoch.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Failover {
+    pub leader: Id,
+    pub term: u64,
+    /// When clients began to wait.
+    pub at: u64,
+    /// When the first voter recorded the loss.
+    pub noticed_at: u64,
+    /// What happened to the leader, as a predicate: "crashed".
+    pub cause: String,
+    /// The next leader, if there is one yet.
+    pub elected: Option<Election>,
+}
+
+/// A `leader-elected` record.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Election {
+    pub leader: Id,
+    pub term: u64,
+    pub at: u64,
 }
 
 /// The health summary.

@@ -10,9 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
-
-use super::cluster::MemberSnapshot;
+use super::cluster::{Election, Failover, Leadership, MemberSnapshot};
 use super::event::{Event, Id, LeaderLossReason, PreviousExit, Record, TransferReason};
 use super::time_of_day;
 
@@ -22,39 +20,6 @@ const CLOCK_SLACK_MS: u64 = 2000;
 const PROBLEM_DELAY_MS: u64 = 1000;
 /// The number of failovers that are reported.
 const MAX_FAILOVERS: usize = 16;
-
-/// The result of [`analyze`].
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Leadership {
-    /// The last failovers, oldest first.
-    pub failovers: Vec<Failover>,
-    /// The last change of leader in one line; `None` before the first election.
-    pub headline: Option<String>,
-}
-
-/// The end of a leader's term. Times are milliseconds since the Unix epoch.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Failover {
-    pub leader: Id,
-    pub term: u64,
-    /// When clients began to wait.
-    pub at: u64,
-    /// When the first voter recorded the loss.
-    pub noticed_at: u64,
-    /// What happened to the leader, as a predicate: "crashed".
-    pub cause: String,
-    /// The next leader, if there is one yet.
-    pub elected: Option<Election>,
-}
-
-/// A `leader-elected` record.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct Election {
-    pub leader: Id,
-    pub term: u64,
-    pub at: u64,
-}
 
 /// Each record comes with the member that recorded it. Without `members`, the records provide the voters.
 pub fn analyze<'a>(

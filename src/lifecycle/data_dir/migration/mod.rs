@@ -24,8 +24,8 @@ use anyhow::{Context, ensure};
 use super::duplicate::{is_duplicate, leads_into};
 use super::durable_fs::{DirLock, cannot_write, sync_dir};
 use super::history_id;
-use super::layout::OWN_DIR;
 use super::member_file::MemberFile;
+use super::own_files::OWN_DIR;
 
 const MEMBER_FILE: &str = "member.toml";
 const LINKS: [&str; 5] = ["running", "lock", "wal", "snapshots", MEMBER_FILE];

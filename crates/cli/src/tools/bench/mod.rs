@@ -23,6 +23,7 @@ pub mod fan_out;
 pub mod grpc_client;
 pub mod keys;
 pub mod kubernetes;
+mod kubernetes_requests;
 pub mod load;
 pub mod plan;
 pub mod prepare;

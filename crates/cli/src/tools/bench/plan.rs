@@ -7,10 +7,24 @@ use bytes::Bytes;
 
 use super::args::{Args, Consistency, DistributionKind, KeyArgs, LoadArgs, Preload, Target, WorkloadArgs};
 use super::keys::{Distribution, KeySpace};
-use super::kubernetes;
 use super::schedule::{End, Length};
 use crate::terminal::args::parse_duration;
 use crate::terminal::error::CommandError;
+
+/// The sizes of Kubernetes objects.
+const OBJECT_SIZES: RangeInclusive<usize> = (2 << 10)..=(8 << 10);
+
+/// The default of kube-apiserver's `--event-ttl`.
+const EVENT_TTL_S: i64 = 3600;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct KubernetesSettings {
+    pub watchers: u64,
+    /// Lists per 1,000 operations.
+    pub lists: u64,
+    /// Zero disables compaction.
+    pub compact_every: Duration,
+}
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Workload {
@@ -33,7 +47,7 @@ pub enum Workload {
     LeaseGrant,
     /// Renew a lease; each client has its own.
     LeaseKeepAlive,
-    Kubernetes(kubernetes::Settings),
+    Kubernetes(KubernetesSettings),
 }
 
 #[derive(Debug, Clone)]
@@ -73,7 +87,7 @@ impl Plan {
         };
         let ttl_s = match &args.workload {
             WorkloadArgs::LeaseGrant(lease) | WorkloadArgs::LeaseKeepAlive(lease) => lease.ttl as i64,
-            WorkloadArgs::Kubernetes { .. } => kubernetes::EVENT_TTL_S,
+            WorkloadArgs::Kubernetes { .. } => EVENT_TTL_S,
             _ => 0,
         };
         let (name, workload, args) = match args.workload {
@@ -104,7 +118,7 @@ impl Plan {
                 compact_every,
                 common,
             } => {
-                let settings = kubernetes::Settings {
+                let settings = KubernetesSettings {
                     watchers,
                     lists,
                     compact_every: parse_duration("compact-every", &compact_every)?,
@@ -199,7 +213,7 @@ impl Plan {
     /// The sizes of the values in the key space.
     pub fn value_sizes(&self) -> RangeInclusive<usize> {
         match self.workload {
-            Workload::Kubernetes(_) => kubernetes::OBJECT_SIZES,
+            Workload::Kubernetes(_) => OBJECT_SIZES,
             _ => self.value_size..=self.value_size,
         }
     }

@@ -11,9 +11,9 @@ use pontoon_client::{Client, Options};
 use serde::de::DeserializeOwned;
 
 use super::members::Member;
-use crate::status::cluster::ClusterSnapshot;
+use crate::status::cluster::{ClusterSnapshot, Failover};
 use crate::status::event::{Id, Record};
-use crate::status::failover::{Failover, analyze};
+use crate::status::failover::analyze;
 
 /// Under load, a single response can be delayed for longer than a whole failover takes.
 const CLOCK_SAMPLES: usize = 8;
@@ -85,7 +85,7 @@ fn milliseconds(time: SystemTime) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status::failover::Election;
+    use crate::status::cluster::Election;
 
     #[test]
     fn times_are_those_of_the_first_failover_after_the_fault() {

@@ -19,8 +19,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use super::journal::JournalEvent;
-use crate::status::cluster::ClusterSnapshot;
-use crate::status::failover::Leadership;
+use crate::status::cluster::{ClusterSnapshot, Leadership};
 use crate::terminal::error::{CommandError, exit};
 
 /// The newest known version of the format.

@@ -8,7 +8,8 @@ use pontoon_proto::pb::etcdserverpb::WatchCreateRequest;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::migration::{Migration, REPORT_INTERVAL, all_keys, current_revision};
+use super::migration::{Migration, REPORT_INTERVAL, all_keys};
+use super::revision::current_revision;
 use super::writer::Writer;
 use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;

@@ -21,7 +21,7 @@ use pontoon_proto::pb::etcdserverpb::{
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::migration::current_revision;
+use super::revision::current_revision;
 use crate::tools::replication::report_retry;
 
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);

@@ -41,14 +41,3 @@ pub async fn count(client: &Client, revision: i64) -> Result<i64, ClientError> {
     };
     Ok(client.range(request).await?.count)
 }
-
-/// The cluster's revision, from a linearizable read of one key.
-pub async fn current_revision(client: &Client) -> Result<i64, ClientError> {
-    let request = RangeRequest {
-        range_end: Bytes::new(),
-        count_only: true,
-        ..all_keys()
-    };
-    let response = client.range(request).await?;
-    Ok(response.header.map_or(0, |header| header.revision))
-}

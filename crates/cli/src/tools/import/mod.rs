@@ -20,6 +20,7 @@ mod copy;
 mod follow;
 mod leases;
 mod migration;
+mod revision;
 mod writer;
 
 use std::process::ExitCode;

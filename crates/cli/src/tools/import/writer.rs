@@ -28,7 +28,8 @@ use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, Tar
 use pontoon_proto::pb::etcdserverpb::{Compare, TxnRequest};
 use tonic::Code;
 
-use super::migration::{Migration, current_revision};
+use super::migration::Migration;
+use super::revision::current_revision;
 use crate::terminal::error::CommandError;
 use crate::tools::replication::batch::{Batch, Batches, Change, Overwrites};
 use crate::tools::replication::report_retry;
