@@ -25,6 +25,7 @@ use pontoon_cli::commands;
 use pontoon_cli::terminal::context::GlobalOptions;
 use pontoon_cli::terminal::error::exit;
 use pontoon_cli::terminal::output;
+use pontoon_cli::terminal::time::Time;
 use pontoon_cli::tools::cluster;
 use pontoon_cli::tools::cluster::playground::{self, Playground};
 use rustix::fs::Mode;
@@ -203,7 +204,8 @@ async fn dispatch(invocation: Invocation) -> ExitCode {
 async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     // Files contain keys, password hashes and values, so make every new file private to the user.
     rustix::process::umask(Mode::from_raw_mode(0o077));
-    let values = Values::gather(matches, &|name| std::env::var(name).ok());
+    let parse_time = |text: &str| text.parse().map(|time: Time| time.millis);
+    let values = Values::gather(matches, &|name| std::env::var(name).ok(), parse_time);
     if matches.get_flag("version") {
         // Scripts read etcd's version from the first line.
         let etcd = match &values {
@@ -219,7 +221,9 @@ async fn serve(matches: &ArgMatches) -> anyhow::Result<()> {
     let values = values?;
     let mut config = values.config()?;
     let log_settings = values.logging()?;
-    let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let variables = std::env::vars_os()
+        .filter_map(|(name, _)| name.into_string().ok())
+        .filter(|name| name != playground::VARIABLE);
     let warnings = [values.warnings(), config::unknown_variables(variables)].concat();
     if matches.get_flag("print-config") {
         for warning in warnings {

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use pontoon_cli::commands::ClusterSelector;
-use pontoon_cli::terminal::time::Time;
+use pontoon_proto::input::ClusterSelector;
 use pontoon_transport::dns::parse_servers;
 use pontoon_transport::tls::protocol::is_weak;
 
@@ -217,7 +216,7 @@ impl Values {
         };
         let at = self
             .optional("restore-at")
-            .map(|text: String| text.parse::<Time>());
+            .map(|text: String| (self.parse_time)(&text));
         let at = at.transpose().map_err(anyhow::Error::msg);
         let cluster = |name| {
             let selector = self
@@ -230,9 +229,7 @@ impl Values {
         };
         Ok(Some(ArchiveSource {
             location,
-            at_ms: at
-                .with_context(|| self.label("restore-at"))?
-                .map(|time| time.millis),
+            at_ms: at.with_context(|| self.label("restore-at"))?,
             key_file: self.optional("restore-key-file"),
             at_text: self.optional("restore-at").unwrap_or_default(),
             cluster: cluster("restore-cluster")?,

@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use pontoon_cli::terminal::text_file::decode;
+use pontoon_proto::input::decode_text;
 
 /// bcrypt's limit, without its terminating zero byte.
 const MAX_PASSWORD_BYTES: usize = 71;
 
 /// Returns the password in a file, without the line ending that editors add.
 pub fn read_password(file: &Path) -> anyhow::Result<String> {
-    let text = decode(&std::fs::read(file).context("cannot read the file")?)?;
+    let text = decode_text(&std::fs::read(file).context("cannot read the file")?)?;
     let password = text.trim_end_matches(['\r', '\n']);
     ensure!(
         (1..=MAX_PASSWORD_BYTES).contains(&password.len()) && !password.contains('\n'),

@@ -76,7 +76,7 @@ pub struct ArchiveSource {
     /// `--restore-key-file`.
     pub key_file: Option<PathBuf>,
     /// `--restore-cluster`.
-    pub cluster: Option<pontoon_cli::commands::ClusterSelector>,
+    pub cluster: Option<pontoon_proto::input::ClusterSelector>,
     /// `--restore-discard`.
     pub discard: Option<u64>,
     /// `--restore-instance-credentials`.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::ArgMatches;
-use pontoon_cli::tools::cluster::playground;
 
 use super::file;
 use super::kind::{Kind, Value};
@@ -89,14 +88,23 @@ fn label(name: &str, text: &str, origin: &Origin) -> String {
 /// The value of each setting, parsed by its type, with its source.
 pub struct Values {
     entries: BTreeMap<&'static str, Entry>,
+    pub(super) parse_time: ParseTime,
 }
+
+/// Converts a time such as `15m` or `09:14` to milliseconds since the Unix epoch. The caller supplies it,
+/// because the result depends on the clock and the time zone.
+pub type ParseTime = fn(&str) -> Result<i64, String>;
 
 /// The environment, as a function from a name to its value.
 pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 impl Values {
     /// Collects and parses the values of all settings.
-    pub fn gather(matches: &ArgMatches, environment: Environment<'_>) -> anyhow::Result<Values> {
+    pub fn gather(
+        matches: &ArgMatches,
+        environment: Environment<'_>,
+        parse_time: ParseTime,
+    ) -> anyhow::Result<Values> {
         let file = matches
             .get_one::<String>("config-file")
             .filter(|path| !path.is_empty())
@@ -106,7 +114,7 @@ impl Values {
             Some(path) => file::read(Path::new(&path))?,
             None => file::FileValues::new(),
         };
-        Values::parse(|setting| {
+        Values::parse(parse_time, |setting| {
             let flag = matches
                 .get_one::<String>(setting.name)
                 .map(|value| (value.clone(), Origin::Flag));
@@ -119,7 +127,10 @@ impl Values {
         })
     }
 
-    fn parse(given: impl Fn(&Setting) -> Option<(String, Origin)>) -> anyhow::Result<Values> {
+    fn parse(
+        parse_time: ParseTime,
+        given: impl Fn(&Setting) -> Option<(String, Origin)>,
+    ) -> anyhow::Result<Values> {
         let mut entries = BTreeMap::new();
         for setting in SETTINGS {
             let entry = match given(setting) {
@@ -128,7 +139,7 @@ impl Values {
             };
             entries.insert(setting.name, entry);
         }
-        Ok(Values { entries })
+        Ok(Values { entries, parse_time })
     }
 
     /// Whether the setting has its default value because no source sets it.
@@ -218,10 +229,7 @@ fn from_environment(name: &str, environment: Environment<'_>) -> Option<(String,
 pub fn unknown_variables(variables: impl Iterator<Item = String>) -> Vec<String> {
     let unknown = |variable: String| {
         let name = name_of_variable(&variable)?;
-        let is_known = variable == playground::VARIABLE
-            || name == "config-file"
-            || find(&name).is_some()
-            || is_set_by_platform(&name);
+        let is_known = name == "config-file" || find(&name).is_some() || is_set_by_platform(&name);
         (!is_known).then(|| {
             format!(
                 "environment variable {variable}: unknown setting{}",
@@ -257,7 +265,10 @@ mod tests {
         crate::testing::fuzz::fuzz(&samples, |bytes| {
             let text = String::from_utf8_lossy(bytes);
             let given: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once('=')).collect();
-            let values = Values::parse(|setting| Some((given.get(setting.name)?.to_string(), Origin::Flag)));
+            let values = Values::parse(
+                |_| Ok(0),
+                |setting| Some((given.get(setting.name)?.to_string(), Origin::Flag)),
+            );
             if let Ok(values) = values {
                 let _ = (values.config(), values.logging(), values.warnings());
             }

@@ -16,7 +16,7 @@ pub fn gather(arguments_given: &[&str], environment: &[(&str, &str)]) -> anyhow:
             .find(|(key, _)| *key == name)
             .map(|(_, value)| value.to_string())
     };
-    Values::gather(&matches, &get)
+    Values::gather(&matches, &get, |_| Err("expected RFC 3339".to_string()))
 }
 
 pub fn refusal(arguments_given: &[&str]) -> String {

@@ -4,6 +4,7 @@
 
 pub mod codec;
 pub mod error;
+pub mod input;
 pub mod lock_queue;
 pub mod login_proof;
 pub mod pb;

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use pontoon_cli::terminal::text_file::decode;
+use pontoon_proto::input::decode_text;
 
 use self::tree::{Entry, Node};
 use super::kind::Kind;
@@ -95,7 +95,7 @@ pub type FileValues = BTreeMap<&'static str, (String, String)>;
 pub fn read(path: &Path) -> anyhow::Result<FileValues> {
     let context = || format!("--config-file {}", path.display());
     let bytes = std::fs::read(path).with_context(context)?;
-    let text = decode(&bytes).with_context(context)?;
+    let text = decode_text(&bytes).with_context(context)?;
     let (form, entries) = parse(path, &text).with_context(context)?;
     let mut file = File {
         path,

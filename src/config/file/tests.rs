@@ -314,7 +314,9 @@ fn fuzzed_files_do_not_panic() {
         "{\"name\": \"n1\", \"client-transport-security\": {\"cert-file\": \"a\", \"auto-tls\": true}}",
     ];
     crate::testing::fuzz::fuzz(&samples, |bytes| {
-        let Ok(text) = super::decode(bytes) else { return };
+        let Ok(text) = super::decode_text(bytes) else {
+            return;
+        };
         for name in ["a.toml", "a.yml", "a"] {
             let _ = super::parse(std::path::Path::new(name), &text);
         }

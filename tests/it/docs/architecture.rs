@@ -140,7 +140,7 @@ fn libraries_are_used_only_in_permitted_modules() {
             let is_shared_type = file.starts_with("journal") && has("pontoon_cli::status::");
             let tools = has("pontoon_cli::")
                 && !is_shared_type
-                && !["cli", "config", "simulation"]
+                && !["cli", "simulation"]
                     .iter()
                     .any(|module| file.starts_with(module));
             if openraft || sled || blocks || (pure && outside) || random || tools {

@@ -4,9 +4,9 @@
 //! implements [`LocalData`] and passes it to [`Command::run`](super::Command::run).
 
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 
 use bytes::Bytes;
+use pontoon_proto::input::ClusterSelector;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_proto::pb::pontoon::client::Change;
 
@@ -77,27 +77,4 @@ pub struct ArchiveOptions {
     /// S3: get credentials from the metadata service of this instance or container
     #[arg(long)]
     pub instance_credentials: bool,
-}
-
-/// A cluster in an archive, and optionally one of its timelines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClusterSelector {
-    pub id: u64,
-    pub timeline: Option<u32>,
-}
-
-impl FromStr for ClusterSelector {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<ClusterSelector, &'static str> {
-        const EXPECTED: &str =
-            "expected a hexadecimal cluster ID, optionally followed by a timeline such as .2";
-        let (id, timeline) = text
-            .split_once('.')
-            .map_or((text, None), |(id, number)| (id, Some(number)));
-        Ok(ClusterSelector {
-            id: u64::from_str_radix(id, 16).map_err(|_| EXPECTED)?,
-            timeline: timeline.map(str::parse).transpose().map_err(|_| EXPECTED)?,
-        })
-    }
 }

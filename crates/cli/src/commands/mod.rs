@@ -25,7 +25,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, Subcommand};
 use pontoon_proto::ETCD_VERSION;
 
-pub use self::local_data::{ArchiveOptions, ArchiveQuery, BackupPairs, ClusterSelector, KeyRange, LocalData};
+pub use self::local_data::{ArchiveOptions, ArchiveQuery, BackupPairs, KeyRange, LocalData};
 use crate::terminal::context::{Context, GlobalOptions};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;

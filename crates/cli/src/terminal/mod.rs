@@ -14,5 +14,4 @@ pub mod output;
 pub(crate) mod password;
 pub(crate) mod shown;
 pub(crate) mod signals;
-pub mod text_file;
 pub mod time;

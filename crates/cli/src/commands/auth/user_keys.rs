@@ -51,7 +51,7 @@ pub fn read_keys(path: &str) -> Result<Vec<PublicKey>, CommandError> {
         _ => std::fs::read(Path::new(path)),
     };
     let bytes = bytes.map_err(|error| invalid(error.to_string()))?;
-    let file = crate::terminal::text_file::decode(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let file = pontoon_proto::input::decode_text(&bytes).map_err(|error| invalid(error.to_string()))?;
     let lines = file.lines().map(str::trim);
     let keys: Result<Vec<_>, _> = lines
         .filter(|line| !line.is_empty() && !line.starts_with('#'))
