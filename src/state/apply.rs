@@ -34,7 +34,7 @@ pub(super) fn apply_op(
     auth: &mut Arc<Auth>,
     position: EntryPosition,
     command: &Command,
-    is_answered: bool,
+    has_waiter: bool,
     (leases, counts): (&mut LeaseChanges, &mut OpCounts),
 ) -> Result<Response, ApplyError> {
     let none = Header::default();
@@ -60,19 +60,12 @@ pub(super) fn apply_op(
     alarm::admit(write, command.op.as_ref())?;
     match command.op.as_ref() {
         Some(Op::Alarm(request)) => Ok(Response::Alarm(alarm::apply(write, request))),
-        Some(Op::Put(request)) => Ok(Response::Put(txn::put(write, request, is_answered, counts)?)),
+        Some(Op::Put(request)) => Ok(Response::Put(txn::put(write, request, has_waiter, counts)?)),
         Some(Op::DeleteRange(request)) => Ok(Response::DeleteRange(txn::delete_range(
-            write,
-            request,
-            is_answered,
-            counts,
+            write, request, has_waiter, counts,
         )?)),
         Some(Op::Txn(request)) => Ok(Response::Txn(txn::txn(
-            write,
-            request,
-            max_ops,
-            is_answered,
-            counts,
+            write, request, max_ops, has_waiter, counts,
         )?)),
         Some(Op::Compact(request)) => Ok(Response::Compact(compact(write, request, counts)?)),
         Some(Op::SetMember(member)) => {

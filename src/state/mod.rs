@@ -159,13 +159,13 @@ impl State {
 
     /// Like `apply`, but returns `None` and changes nothing if the command exhausts `budget`.
     ///
-    /// If `is_answered` is false, no client is waiting for the response on this member, so the key-value
+    /// If `has_waiter` is false, no client is waiting for the response on this member, so the key-value
     /// pairs that the response would contain are not read.
     pub fn try_apply(
         &mut self,
         position: EntryPosition,
         command: &Command,
-        is_answered: bool,
+        has_waiter: bool,
         budget: WriteBudget,
     ) -> storage::Result<Option<ApplyOutcome>> {
         let mut write = self.store.write_within(budget);
@@ -175,14 +175,7 @@ impl State {
         let mut leases = LeaseChanges::new();
         let mut counts = OpCounts::default();
         let outputs = (&mut leases, &mut counts);
-        let result = apply_op(
-            &mut write,
-            &mut self.auth,
-            position,
-            command,
-            is_answered,
-            outputs,
-        );
+        let result = apply_op(&mut write, &mut self.auth, position, command, has_waiter, outputs);
         let header = command.header.as_ref();
         let time_ms = header
             .filter(|_| self.feature_level >= HISTORY_LEVEL)

@@ -5,7 +5,7 @@
 //! those branches are checked for every possible failure. Only then is anything changed. A rejected
 //! transaction therefore has no effect, and all members agree on the result.
 //!
-//! If no client is waiting for the response (`is_answered` is false), the key-value pairs that the response
+//! If no client is waiting for the response (`has_waiter` is false), the key-value pairs that the response
 //! would contain are not read. The `prev_kvs` of a range delete are never read here, because they may be the
 //! whole store: see [`defers_prev_kvs`].
 
@@ -38,7 +38,7 @@ use crate::storage;
 pub fn put(
     write: &mut Write<'_>,
     request: &PutRequest,
-    is_answered: bool,
+    has_waiter: bool,
     counts: &mut OpCounts,
 ) -> Result<PutResponse, ApplyError> {
     check_put(request)?;
@@ -47,17 +47,17 @@ pub fn put(
         counts.range();
         return Err(Error::KeyNotFound.into());
     }
-    Ok(do_put(write, request, is_answered, counts)?)
+    Ok(do_put(write, request, has_waiter, counts)?)
 }
 
 pub fn delete_range(
     write: &mut Write<'_>,
     request: &DeleteRangeRequest,
-    is_answered: bool,
+    has_waiter: bool,
     counts: &mut OpCounts,
 ) -> Result<DeleteRangeResponse, ApplyError> {
     check_delete_range(request)?;
-    Ok(do_delete_range(write, request, is_answered, counts)?)
+    Ok(do_delete_range(write, request, has_waiter, counts)?)
 }
 
 /// Evaluates the compares, and runs one branch.
@@ -65,14 +65,14 @@ pub fn txn(
     write: &mut Write<'_>,
     request: &TxnRequest,
     max_ops: usize,
-    is_answered: bool,
+    has_waiter: bool,
     counts: &mut OpCounts,
 ) -> Result<TxnResponse, ApplyError> {
     check_txn(request, max_ops)?;
     let mut path = path(write, request, counts)?;
     check_taken_ops(write, request, &path, counts)?;
     counts.end_pass();
-    let mut response = execute(write, request, &mut path, is_answered, counts)?;
+    let mut response = execute(write, request, &mut path, has_waiter, counts)?;
     response.header = header(write.revision());
     Ok(response)
 }
@@ -345,7 +345,7 @@ fn execute(
     write: &mut Write<'_>,
     request: &TxnRequest,
     path: &mut Path,
-    is_answered: bool,
+    has_waiter: bool,
     counts: &mut OpCounts,
 ) -> storage::Result<TxnResponse> {
     let succeeded = path.pop_front().unwrap_or_default();
@@ -355,7 +355,7 @@ fn execute(
         .filter_map(|op| op.request.as_ref())
     {
         responses.push(ResponseOp {
-            response: Some(execute_op(write, request, path, is_answered, counts)?),
+            response: Some(execute_op(write, request, path, has_waiter, counts)?),
         });
     }
     // The header of a nested response is present but empty.
@@ -370,7 +370,7 @@ fn execute_op(
     write: &mut Write<'_>,
     request: &Request,
     path: &mut Path,
-    is_answered: bool,
+    has_waiter: bool,
     counts: &mut OpCounts,
 ) -> storage::Result<Response> {
     Ok(match request {
@@ -381,7 +381,7 @@ fn execute_op(
             } else {
                 write.revision()
             };
-            let mut response = if is_answered {
+            let mut response = if has_waiter {
                 range(write, request, at)?
             } else {
                 RangeResponse::default()
@@ -389,12 +389,12 @@ fn execute_op(
             response.header = header(write.revision());
             Response::ResponseRange(response)
         }
-        Request::RequestPut(request) => Response::ResponsePut(do_put(write, request, is_answered, counts)?),
+        Request::RequestPut(request) => Response::ResponsePut(do_put(write, request, has_waiter, counts)?),
         Request::RequestDeleteRange(request) => {
-            Response::ResponseDeleteRange(do_delete_range(write, request, is_answered, counts)?)
+            Response::ResponseDeleteRange(do_delete_range(write, request, has_waiter, counts)?)
         }
         Request::RequestTxn(request) => {
-            Response::ResponseTxn(execute(write, request, path, is_answered, counts)?)
+            Response::ResponseTxn(execute(write, request, path, has_waiter, counts)?)
         }
     })
 }
@@ -402,14 +402,14 @@ fn execute_op(
 fn do_put(
     write: &mut Write<'_>,
     request: &PutRequest,
-    is_answered: bool,
+    has_waiter: bool,
     counts: &mut OpCounts,
 ) -> storage::Result<PutResponse> {
     if request.prev_kv || needs_key(request) {
         counts.range();
     }
     counts.put();
-    let needs_previous = (request.prev_kv && is_answered) || request.ignore_value;
+    let needs_previous = (request.prev_kv && has_waiter) || request.ignore_value;
     let previous = if needs_previous {
         write.get(&request.key)?
     } else {
@@ -434,7 +434,7 @@ fn do_put(
 fn do_delete_range(
     write: &mut Write<'_>,
     request: &DeleteRangeRequest,
-    is_answered: bool,
+    has_waiter: bool,
     counts: &mut OpCounts,
 ) -> storage::Result<DeleteRangeResponse> {
     if request.prev_kv {
@@ -443,7 +443,7 @@ fn do_delete_range(
     counts.delete();
     let keys = KeyRange::new(&request.key, &request.range_end);
     let mut prev_kvs = Vec::new();
-    if request.prev_kv && is_answered && !defers_prev_kvs(request) {
+    if request.prev_kv && has_waiter && !defers_prev_kvs(request) {
         prev_kvs.extend(write.get(&request.key)?);
     }
     let deleted = write.delete_range(&keys);

@@ -123,7 +123,7 @@ impl Cluster {
         };
         let all = cluster.initial_cluster();
         for member in 0..size {
-            cluster.set_finds(member, &["--initial-cluster", &all]);
+            cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]);
         }
         cluster
     }
@@ -146,13 +146,13 @@ impl Cluster {
     pub async fn add_read_replica(&mut self, flags: &[&str]) -> usize {
         let replica = self.one_more().await;
         let url = self.members[0].client_url.clone();
-        self.set_finds(replica, &[&["--read-replica", "--join", &url], flags].concat());
+        self.set_bootstrap_flags(replica, &[&["--read-replica", "--join", &url], flags].concat());
         self.restart(replica).await;
         replica
     }
 
     /// Sets the flags with which a member finds its cluster, from its next start on.
-    pub fn set_finds(&mut self, member: usize, flags: &[&str]) {
+    pub fn set_bootstrap_flags(&mut self, member: usize, flags: &[&str]) {
         self.members[member].bootstrap_flags = flags.iter().map(ToString::to_string).collect();
     }
 

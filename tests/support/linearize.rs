@@ -1,4 +1,4 @@
-//! Checker B: verifies that each key is a linearizable register, without trusting revisions.
+//! Verifies that each key is a linearizable register, without trusting revisions.
 //!
 //! This is the Wing and Gong search with Lowe's memoization ("Testing for linearizability", 2017). It
 //! linearizes operations one at a time. Any operation that began before the earliest end of the remaining
@@ -7,7 +7,7 @@
 //! outcomes of unknown writes come from the store's history, so they never have to be guessed.
 //!
 //! Linearizability is a local property, so keys are checked separately. A transaction over several keys
-//! counts as one operation on each, and checker A verifies its atomicity. The search can grow exponentially,
+//! counts as one operation on each, and `order` verifies its atomicity. The search can grow exponentially,
 //! so it is bounded, and a history that is undecided within the bound fails.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};

@@ -1,4 +1,4 @@
-//! Checker A: verifies that the revisions in the responses form a valid serial order.
+//! Verifies that the revisions in the responses form a valid serial order.
 //!
 //! Every response carries a revision, so the store itself reports the order of all operations: a write at
 //! revision r comes after all reads at r − 1 and before all reads at r. The checker replays that order

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::follower::Follower;
 use super::session::Session;
-use super::standby::Takeover;
+use super::standby::Activation;
 use super::{Archiver, monitor, uploader};
 
 /// At shutdown, how long to wait for the newest changes, and then for their upload.
@@ -19,8 +19,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Archives until shutdown, or until a takeover is needed.
-pub async fn run(archiver: &Archiver, takeover: Takeover) -> Result<()> {
-    let Takeover { lock, id, start } = takeover;
+pub async fn run(archiver: &Archiver, activation: Activation) -> Result<()> {
+    let Activation { lock, id, start } = activation;
     let revision = start.end.map(|end| end.tip.last);
     tracing::info!(timeline = %start.timeline, revision, "became the active archiver");
     let session = Arc::new(Session::new(archiver, id, &start));

@@ -77,11 +77,11 @@ impl Archiver {
             .transpose()?;
         let mut standby = Standby::new(self);
         let mut failures = self.failure_log();
-        while let Some(takeover) = self.stop.run_until_cancelled(standby.take_over()).await {
-            match takeover {
-                Ok(takeover) => {
+        while let Some(activation) = self.stop.run_until_cancelled(standby.take_over()).await {
+            match activation {
+                Ok(activation) => {
                     failures = self.failure_log();
-                    jobs::run(self, takeover).await?;
+                    jobs::run(self, activation).await?;
                 }
                 Err(error) if is_permanent(&error) => return Err(error),
                 Err(error) => failures.report("failed to start archiving", &error),

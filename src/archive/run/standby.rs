@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_HOLDER_STALL: Duration = Duration::from_secs(30);
 
 /// The result of becoming the active archiver.
-pub struct Takeover {
+pub struct Activation {
     pub lock: Lock,
     /// The archive's ID.
     pub id: i64,
@@ -44,7 +44,7 @@ impl<'a> Standby<'a> {
         }
     }
 
-    pub async fn take_over(&mut self) -> Result<Takeover> {
+    pub async fn take_over(&mut self) -> Result<Activation> {
         let Archiver {
             cluster, settings, ..
         } = self.archiver;
@@ -57,7 +57,7 @@ impl<'a> Standby<'a> {
         loop {
             if let Some(lock) = cluster.try_lock(id).await? {
                 return match self.find_start(cluster_id).await {
-                    Ok(start) => Ok(Takeover { lock, id, start }),
+                    Ok(start) => Ok(Activation { lock, id, start }),
                     Err(error) => {
                         self.attempt += 1;
                         lock.release(cluster.revoke_lock(id)).await;

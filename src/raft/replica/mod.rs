@@ -485,8 +485,7 @@ impl Replica {
         self.inner.read_indexes.read_index().await
     }
 
-    /// The read index for another member. `asker` is its id and the vote that it held when it sent the
-    /// request.
+    /// The read index for another member. `vote` is the vote that it held when it sent the request.
     pub async fn read_index_for(&self, follower: u64, vote: Option<Vote>) -> Result<LogId, ReadIndexError> {
         self.inner.read_indexes.read_index_for(follower, vote).await
     }

@@ -122,7 +122,7 @@ async fn ipv4_peer_of_a_wildcard_is_checked_and_logged_as_ipv4() {
 async fn start_prepared(cluster: &mut Cluster) {
     let all = cluster.initial_cluster();
     for member in 0..cluster.members.len() {
-        cluster.set_finds(member, &["--initial-cluster", &all]);
+        cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]);
         cluster.spawn(member);
     }
     cluster.await_ready().await;

@@ -94,7 +94,7 @@ async fn srv_discovery_bootstraps_and_rejoins() {
     ];
     let mut cluster = Cluster::prepare(3, &[]).await;
     for member in 0..3 {
-        cluster.set_finds(member, &flags);
+        cluster.set_bootstrap_flags(member, &flags);
         cluster.spawn(member);
     }
     // The members wait for the records, and log that they are waiting.
@@ -175,7 +175,7 @@ async fn member_without_srv_record_does_not_bootstrap() {
     let mut cluster = Cluster::prepare(2, &[]).await;
     let server = dns.address.to_string();
     for member in 0..2 {
-        cluster.set_finds(
+        cluster.set_bootstrap_flags(
             member,
             &[
                 "--discovery-srv",

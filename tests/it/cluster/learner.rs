@@ -45,7 +45,7 @@ async fn learner_rejects_voter_only_requests_until_promoted() {
     let id = added["member"]["ID"].clone();
     assert_eq!(added["member"]["isLearner"], true, "{added}");
     let all = cluster.initial_cluster();
-    cluster.set_finds(
+    cluster.set_bootstrap_flags(
         LEARNER,
         &["--initial-cluster", &all, "--initial-cluster-state", "existing"],
     );

@@ -114,16 +114,16 @@ async fn read_replica_keeps_its_role_and_has_its_own_limit() {
 
     let third = cluster.one_more().await;
     let url = cluster.members[second].client_url.clone();
-    cluster.set_finds(third, &["--join", &url, "--read-replica"]);
+    cluster.set_bootstrap_flags(third, &["--join", &url, "--read-replica"]);
     cluster.spawn(third);
     cluster.await_logged(third, "raise --max-read-replicas").await;
     // Read replicas do not count towards `--max-learners`, which also limits joining voters.
     cluster.kill(third);
-    cluster.set_finds(third, &["--join", &url]);
+    cluster.set_bootstrap_flags(third, &["--join", &url]);
     cluster.restart(third).await;
 
     cluster.kill(second);
-    cluster.set_finds(second, &[]);
+    cluster.set_bootstrap_flags(second, &[]);
     cluster.restart(second).await;
     assert!(
         cluster.members[second]
@@ -163,7 +163,7 @@ async fn read_replica_without_space_is_unready_and_raises_no_alarm() {
     let full = cluster.add_read_replica(&[]).await;
     assert!(cluster.terminate(full).await.success());
     cluster.kill(0);
-    cluster.set_finds(full, &["--disk-reserve-bytes", "1000TB"]);
+    cluster.set_bootstrap_flags(full, &["--disk-reserve-bytes", "1000TB"]);
     cluster.spawn(full);
     cluster.await_logged(full, "the disk is full").await;
     cluster.restart(0).await;
@@ -203,7 +203,7 @@ async fn unreachable_read_replica_names_its_peer_url() {
     let mut cluster = Cluster::start(1).await;
     let replica = cluster.one_more().await;
     let url = cluster.members[0].client_url.clone();
-    cluster.set_finds(replica, &["--read-replica", "--join", &url]);
+    cluster.set_bootstrap_flags(replica, &["--read-replica", "--join", &url]);
     cluster.set_link(replica, Link::Cut);
     cluster.spawn(replica);
     let peer_url = &cluster.members[replica].peer_url;
@@ -235,7 +235,7 @@ async fn read_replica_finds_the_cluster_after_all_peer_urls_change() {
         cluster.relocate(member).await;
     }
     cluster.members[0].client_url = client_url;
-    cluster.set_finds(0, &[]);
+    cluster.set_bootstrap_flags(0, &[]);
     cluster.restart(0).await;
     cluster.restart(replica).await;
 }

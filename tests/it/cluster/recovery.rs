@@ -138,7 +138,7 @@ async fn survivor_recovers_with_all_data_and_grows_again() {
     let url = cluster.members[2].client_url.clone();
     for member in [0, 1] {
         cluster.wipe(member);
-        cluster.set_finds(member, &["--join", &url]);
+        cluster.set_bootstrap_flags(member, &["--join", &url]);
         cluster.restart(member).await;
         assert_has_keys(&cluster, member, KEYS + 2).await;
     }
@@ -158,14 +158,14 @@ async fn force_new_cluster_applies_only_once() {
     let mut cluster = lose_two(KEYS, 0).await;
     cluster.kill(0);
     let all = cluster.initial_cluster();
-    cluster.set_finds(0, &["--initial-cluster", &all, "--force-new-cluster"]);
+    cluster.set_bootstrap_flags(0, &["--initial-cluster", &all, "--force-new-cluster"]);
     cluster.restart(0).await;
     assert_has_keys(&cluster, 0, KEYS).await;
     assert_eq!(names(&cluster, 0).await, ["n1"]);
     let id = cluster_id(&cluster, 0).await;
     let new = cluster.one_more().await;
     let url = cluster.members[0].peer_url.clone();
-    cluster.set_finds(new, &["--join", &url]);
+    cluster.set_bootstrap_flags(new, &["--join", &url]);
     cluster.restart(new).await;
     // Restart with the flag still set.
     cluster.kill(0);
@@ -197,7 +197,7 @@ async fn removed_member_can_be_recovered_as_a_last_resort() {
     cluster.restart(1).await;
     assert_has_keys(&cluster, 1, 1).await;
     let url = cluster.members[1].client_url.clone();
-    cluster.set_finds(0, &["--join", &url]);
+    cluster.set_bootstrap_flags(0, &["--join", &url]);
     cluster.restart(0).await;
     cluster.kill(1);
     cluster.restart(1).await;

@@ -355,7 +355,7 @@ async fn previous_release_and_this_one_exchange_their_data() {
     // A restored cluster has no log before its first snapshot, so a new member receives that snapshot.
     let joining = cluster.one_more().await;
     let url = cluster.members[0].peer_url.clone();
-    cluster.set_finds(joining, &["--join", &url]);
+    cluster.set_bootstrap_flags(joining, &["--join", &url]);
     cluster.restart(joining).await;
     let history = all_changes(channel(&cluster.members[joining].client_url), 0).await;
     assert_eq!(summaries(&history), expected);

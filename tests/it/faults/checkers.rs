@@ -32,7 +32,7 @@ enum Verdict {
 }
 use Verdict::{Bad, Good};
 
-/// Name, expected verdict of checker A (`order`), expected verdict of checker B (`linearize`), changes,
+/// Name, expected verdict of `order`, expected verdict of `linearize`, changes,
 /// operations.
 type Case = (&'static str, Verdict, Verdict, &'static str, &'static str);
 
@@ -372,14 +372,14 @@ fn each_history_gets_the_expected_verdict() {
         let past = read_changes(changes);
         let operations: Vec<Operation> = script.lines().map(|line| read_operation(line, &past)).collect();
         let order = order::check(&operations, &past);
-        // Without the positions from checker A, checker B considers only acknowledged operations.
+        // Without the positions from `order`, `linearize` considers only acknowledged operations.
         let places = order.clone().unwrap_or_else(|_| vec![None; operations.len()]);
         let registers = linearize::check(&operations, &places);
         if verdict(&order) != *expect_order {
-            wrong.push(format!("{name}: checker A returned {order:?}"));
+            wrong.push(format!("{name}: order checker returned {order:?}"));
         }
         if verdict(&registers) != *expect_registers {
-            wrong.push(format!("{name}: checker B returned {registers:?}"));
+            wrong.push(format!("{name}: linearizability checker returned {registers:?}"));
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));

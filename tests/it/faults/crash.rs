@@ -132,8 +132,9 @@ pub async fn check_history(client: &Client, recorder: &Recorder, seed: u64) -> i
         "too few operations for a meaningful check"
     );
     let places =
-        order::check(&operations, &past).unwrap_or_else(|why| panic!("checker A, seed {seed}: {why}"));
-    linearize::check(&operations, &places).unwrap_or_else(|why| panic!("checker B, seed {seed}: {why}"));
+        order::check(&operations, &past).unwrap_or_else(|why| panic!("order checker, seed {seed}: {why}"));
+    linearize::check(&operations, &places)
+        .unwrap_or_else(|why| panic!("linearizability checker, seed {seed}: {why}"));
     past.last()
 }
 

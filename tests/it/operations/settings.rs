@@ -95,7 +95,7 @@ async fn member_with_data_ignores_an_outdated_initial_cluster() {
     cluster.client(0).put("k", "v").await.unwrap();
     cluster.kill(0);
     let other = format!("other={}", cluster.members[0].peer_url);
-    cluster.set_finds(0, &["--initial-cluster", &other]);
+    cluster.set_bootstrap_flags(0, &["--initial-cluster", &other]);
     cluster.restart(0).await;
     assert_eq!(cluster.client(0).get("k").await.unwrap().as_deref(), Some("v"));
 }

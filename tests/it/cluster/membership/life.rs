@@ -228,7 +228,7 @@ async fn members_reconnect_after_their_addresses_change() {
         cluster.terminate(moved).await;
         cluster.relocate(moved).await;
         let all = cluster.initial_cluster();
-        cluster.set_finds(moved, &["--initial-cluster", &all]);
+        cluster.set_bootstrap_flags(moved, &["--initial-cluster", &all]);
         cluster.restart(moved).await;
         let url = cluster.members[moved].peer_url.clone();
         wait_for(PATIENCE, "the new address to be listed", || async {
@@ -262,7 +262,7 @@ async fn members_reconnect_after_their_addresses_change() {
     }
     let all = cluster.initial_cluster();
     for member in 0..3 {
-        cluster.set_finds(member, &["--initial-cluster", &all]);
+        cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]);
         cluster.spawn(member);
     }
     cluster.await_ready().await;

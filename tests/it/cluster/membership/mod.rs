@@ -142,14 +142,14 @@ async fn await_put(cluster: &Cluster, member: usize, key: &str, value: &str) {
 /// Sets the flags that etcd's documentation gives for starting an added member.
 fn existing(cluster: &mut Cluster, member: usize) {
     let all = cluster.initial_cluster();
-    cluster.set_finds(
+    cluster.set_bootstrap_flags(
         member,
         &["--initial-cluster", &all, "--initial-cluster-state", "existing"],
     );
 }
 
 fn join(cluster: &mut Cluster, member: usize, url: &str) {
-    cluster.set_finds(member, &["--join", url]);
+    cluster.set_bootstrap_flags(member, &["--join", url]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

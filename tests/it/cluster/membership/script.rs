@@ -205,7 +205,7 @@ async fn etcdctl_member_add_works_for_a_voter_and_a_learner() {
             .filter(|flag| flag[0].starts_with("--initial-cluster"));
         let cluster_flags: Vec<&str> = cluster_flags.flatten().map(String::as_str).collect();
         assert_eq!(cluster_flags.len(), 4, "{flags:?}");
-        cluster.set_finds(new, &cluster_flags);
+        cluster.set_bootstrap_flags(new, &cluster_flags);
         cluster.spawn(new);
         assert_eq!(
             id_of(&cluster, new).await,

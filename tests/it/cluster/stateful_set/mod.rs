@@ -32,7 +32,7 @@ async fn prepare() -> (Cluster, ApiServer) {
         };
         // A peer URL must contain the pod's name, which on one machine only a socket's path can.
         let url = format!("unix://{}/{name}.sock", cluster.dir().display());
-        cluster.set_finds(pod, flags);
+        cluster.set_bootstrap_flags(pod, flags);
         let member = &mut cluster.members[pod];
         (member.name, member.listen_peer_url, member.peer_url) = (name, url.clone(), url);
     }

@@ -61,7 +61,7 @@ async fn start_at(flags: &[&str], urls: impl Fn(&Cluster, usize) -> (String, Str
     }
     let all = cluster.initial_cluster();
     for member in 0..3 {
-        cluster.set_finds(member, &["--initial-cluster", &all]);
+        cluster.set_bootstrap_flags(member, &["--initial-cluster", &all]);
         cluster.spawn(member);
     }
     cluster.await_ready().await;

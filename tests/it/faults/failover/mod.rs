@@ -2,8 +2,8 @@
 
 mod connections;
 mod crash_detection;
-mod sick_leader;
-mod sick_machine;
+mod unhealthy_leader;
+mod unhealthy_machine;
 
 use std::time::Duration;
 
