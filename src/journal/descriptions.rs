@@ -80,7 +80,7 @@ pub fn describe(event: &Event, names: &Names) -> String {
             format!("{name} started {after}, version {version}")
         }
         Event::Serving {} => "started serving clients".to_string(),
-        Event::Stopping {} => "is shutting down".to_string(),
+        Event::Stopping {} => "started a graceful shutdown".to_string(),
         Event::Failed { why } => format!("stopping after a fatal error: {why}"),
         Event::Damaged { what } => format!("found damaged data: {what}"),
         Event::Mismatch { what } => format!("found that {what}"),
@@ -88,6 +88,12 @@ pub fn describe(event: &Event, names: &Names) -> String {
         Event::Repaired { source, took_ms, .. } => {
             format!("repaired damaged data from {source} in {}", format_ms(*took_ms))
         }
+        // `LeaderElected` follows once the leader is established.
+        Event::Role {
+            to: Role::Leader,
+            term,
+            ..
+        } => format!("won the election for term {term}"),
         // Every member starts as a learner in Raft.
         Event::Role {
             from: Role::Learner,
@@ -97,6 +103,8 @@ pub fn describe(event: &Event, names: &Names) -> String {
         Event::Role { from, to, term } => {
             format!("became {} in term {term}, was {}", role(*to), role(*from))
         }
+        // The journal of each run starts at term 0, whichever term the member has stored.
+        Event::Term { from: 0, to } => format!("started in term {to}"),
         Event::Term { from, to } => format!("entered term {to}, was in {from}"),
         Event::Campaign { term, pre: true } => format!("started pre-vote for term {term}"),
         Event::Campaign { term, pre: false } => format!("started election for term {term}"),

@@ -131,6 +131,9 @@ fn log(record: &Record) {
     let kind = record.event.kind();
     if record.event.is_warning() {
         tracing::warn!(target: "pontoon::journal", kind, "{}", record.says)
+    } else if matches!(record.event, Event::Serving {}) {
+        // The member has just logged etcd's line for this event, which scripts wait for.
+        tracing::debug!(target: "pontoon::journal", kind, "{}", record.says)
     } else {
         tracing::info!(target: "pontoon::journal", kind, "{}", record.says)
     }

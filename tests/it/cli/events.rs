@@ -48,6 +48,25 @@ async fn wait_for_event(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_logs_each_event_once_and_no_false_term() {
+    let mut cluster = Cluster::start(1).await;
+    cluster.await_logged(0, "became leader in term 1").await;
+    cluster.terminate(0).await;
+    let log = cluster.members[0].log();
+    for (text, count) in [
+        ("became leader", 1),
+        ("ready to serve", 1),
+        ("started serving", 0),
+        ("started a graceful shutdown", 1),
+    ] {
+        assert_eq!(log.matches(text).count(), count, "{text}: {log}");
+    }
+    cluster.restart(0).await;
+    let term = wait_for_event(&cluster, 0, "the term", |event| event["kind"] == "term").await;
+    assert_eq!(term["says"], format!("started in term {}", term["to"]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failover_events_include_every_vote() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
