@@ -16,9 +16,9 @@
 //!    it to openraft. openraft writes it with [`LogStore`](raft::log::log_store::LogStore) to the write-ahead
 //!    log ([`Wal::append`](storage::wal::Wal::append)), and replicates it through [`raft::network`].
 //! 5. Once a majority has the entry on disk, it is committed. Every member then applies it:
-//!    [`StateMachine`](raft::apply::state_machine::StateMachine) calls [`State::apply`](state::State::apply),
-//!    which writes a new revision to [`mvcc`], and [`State::publish`](state::State::publish), which makes it
-//!    visible.
+//!    [`StateMachine`](raft::apply::state_machine::StateMachine) passes it to `Applier::apply`. That calls
+//!    [`State::try_apply`](state::State::try_apply), which writes a new revision to [`mvcc`], and later
+//!    [`State::publish`](state::State::publish), which makes it visible.
 //! 6. The member that received the request returns the response after it has applied the entry itself.
 //! 7. Later, `raft::apply::persist_thread` writes the changes and the applied index to the storage engine.
 //!

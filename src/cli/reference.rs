@@ -210,7 +210,7 @@ fn flags(which: impl Fn(&&Setting) -> bool) -> String {
 
 const COMMANDS_TEXT: &str = "\
 This page collects the output of `pontoon COMMAND --help`. A binary or link named `etcdctl` has the same \
-commands, except for `serve`, `cluster` and `recover`.
+commands, except for `serve`, `cluster`, `recover` and `archive`.
 
 For compatibility with etcdctl scripts, `--flag=true` is the same as `--flag`, and `--flag=false` is the \
 same as omitting the flag. Arguments after `--` are never parsed as options.";

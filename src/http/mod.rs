@@ -12,8 +12,8 @@
 //! | `/debug/vars` | Raft's state for other collectors ([`debug_vars`]) |
 //! | `/`, `/ui/…` | the web page ([`page`]), and the cluster state that it shows ([`cluster_view`]) |
 //!
-//! All reads and writes of data go through the gRPC services, in process. This module has no direct access to
-//! the store or to Raft.
+//! The gateway and `/kv/` call the gRPC services in process, so the same permissions and limits apply. Health
+//! checks, metrics and the cluster view read the member's state directly.
 //!
 //! Before a request to the client port is routed, its `Host` is checked against `--host-whitelist`. Every
 //! response has CORS headers, as a member's web page also sends requests to the other members ([`access`]).

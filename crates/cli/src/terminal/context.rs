@@ -68,7 +68,7 @@ pub struct GlobalOptions {
     /// How long to wait for a ping response
     #[arg(long, value_name = "VALUE", default_value = "6s")]
     keepalive_timeout: String,
-    /// TLS: CA certificates to trust (PEM) [default: the public web CAs]
+    /// TLS: CA certificates to trust (PEM) [default: the system's CAs]
     #[arg(long, value_name = "VALUE")]
     cacert: Option<String>,
     /// TLS: client certificate (PEM)
