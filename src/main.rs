@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// Requests make many small, short-lived allocations. With glibc's allocator they take a tenth of a member's CPU time.
+/// Requests make many small, short-lived allocations. With glibc's allocator they take a tenth of a member's
+/// CPU time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,8 +1,8 @@
 //! Restricts a learner to status requests, serializable reads and backups.
 //!
 //! A learner may lag arbitrarily far behind, as it is not part of any quorum. It rejects all other requests,
-//! and etcd's clients retry them on a voter. `kv/mod.rs` checks whether a read is serializable. A read replica
-//! is exempt.
+//! and etcd's clients retry them on a voter. `kv/mod.rs` checks whether a read is serializable. A read
+//! replica is exempt.
 
 use http::{HeaderMap, Response};
 use pontoon_proto::error::Error;

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Both the checksum and the tag cover the file's path, so a renamed file is rejected. The checksum needs no
-//! key, which distinguishes a damaged file from a wrong key. Records that hold only names, revisions and times
-//! are authenticated but not encrypted, so that monitoring needs no key.
+//! key, which distinguishes a damaged file from a wrong key. Records that hold only names, revisions and
+//! times are authenticated but not encrypted, so that monitoring needs no key.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! The identity of a revision: a hash of its stamp and its changes.
 //!
 //! The stamp has the leader's time in milliseconds, so two histories that have diverged never agree on a
-//! later revision, even if a client repeats the same writes. Equal fingerprints at one revision therefore show
-//! that all earlier revisions are equal too.
+//! later revision, even if a client repeats the same writes. Equal fingerprints at one revision therefore
+//! show that all earlier revisions are equal too.
 
 use pontoon_proto::pb::pontoon::client::Change;
 use prost::Message;

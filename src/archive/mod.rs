@@ -16,8 +16,8 @@
 //! starts a new timeline, whose *origin* names its parent. A restored cluster does the same, so the timelines
 //! of a store form a family tree. A timeline's *mark* states until when it is complete.
 //!
-//! Correctness never depends on there being a single archiver. The archiver is a client: members hold no bucket
-//! credentials and never wait for it.
+//! Correctness never depends on there being a single archiver. The archiver is a client: members hold no
+//! bucket credentials and never wait for it.
 //!
 //! | module | purpose |
 //! |---|---|

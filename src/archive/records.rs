@@ -20,7 +20,8 @@ pub struct Origin {
     /// The first revision that belongs to this timeline. A restore skips those in between.
     #[prost(int64, tag = "4")]
     pub first_revision: i64,
-    /// The cluster at the root of the family tree. It keeps a family together after its ancestors have expired.
+    /// The cluster at the root of the family tree. It keeps a family together after its ancestors have
+    /// expired.
     #[prost(uint64, tag = "5")]
     pub family: u64,
     /// Orders the timelines of a location without a clock.

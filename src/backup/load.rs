@@ -240,8 +240,8 @@ impl Backup {
     }
 }
 
-/// Looks up the stamps of ascending revisions. Either side may have gaps: etcd adds no stamps to a database that
-/// it restored, and its compactions remove none.
+/// Looks up the stamps of ascending revisions. Either side may have gaps: etcd adds no stamps to a database
+/// that it restored, and its compactions remove none.
 struct Stamps<I> {
     rest: I,
     /// The last main revision that was read, and its stamp.

@@ -26,7 +26,8 @@ const CLUSTER_VERSION: &str = "3.5.0";
 const FIRST_PASS: &str = "writing a backup (pass 1 of 2)";
 const SECOND_PASS: &str = "writing a backup (pass 2 of 2)";
 
-/// The cluster that a backup was taken from. Only `source` is used by a restore; the rest is for etcd's tools.
+/// The cluster that a backup was taken from. Only `source` is used by a restore; the rest is for etcd's
+/// tools.
 #[derive(Debug, Clone, Default)]
 pub struct Origin {
     pub source: Option<Parent>,
@@ -45,8 +46,8 @@ pub fn save(out: impl Write + Seek, source: &SnapshotSource, origin: &Origin) ->
     save_versions(out, source, origin, versions(FIRST_PASS), versions(SECOND_PASS))
 }
 
-/// Like [`save`], but passes each damaged version to `skipped`, and records it as a deletion of its key. If it
-/// were only left out, an older value would take its place.
+/// Like [`save`], but passes each damaged version to `skipped`, and records it as a deletion of its key. If
+/// it were only left out, an older value would take its place.
 pub fn save_skipping_damaged(
     out: impl Write + Seek,
     source: &SnapshotSource,

@@ -12,7 +12,8 @@ use crate::lifecycle::data_dir::force_new_cluster::Report;
 /// surviving data directory, choose the one whose last entry has the highest term (then the highest index),
 /// and recover only that member. The other old members must not run again: move their data directories aside.
 ///
-/// If the log is corrupt, the applied state or the snapshot is used instead, with all entries that continue it.
+/// If the log is corrupt, the applied state or the snapshot is used instead, with all entries that continue
+/// it.
 #[derive(clap::Args)]
 pub struct Args {
     /// The member's data directory

@@ -7,10 +7,10 @@
 //!                                                       repair ──► no healthy copy: stop
 //! ```
 //!
-//! These repairs run at startup, when nothing else uses the files, so a member restarts for any damage that it
-//! cannot repair while it runs. It replaces its own process image, which needs no service manager and leaves no
-//! tasks or open files behind. If the restart is interrupted, corruption is detected again. A divergence might
-//! not be, as the other members may be down, so it is recorded on disk.
+//! These repairs run at startup, when nothing else uses the files, so a member restarts for any damage that
+//! it cannot repair while it runs. It replaces its own process image, which needs no service manager and
+//! leaves no tasks or open files behind. If the restart is interrupted, corruption is detected again. A
+//! divergence might not be, as the other members may be down, so it is recorded on disk.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;

@@ -1,11 +1,11 @@
 //! Bootstraps a cluster whose initial state is a restored backup.
 //!
 //! `restore` leaves each member with a snapshot file that has neither a log id nor members. When the members
-//! have discovered each other (`lifecycle/bootstrap`), one of them bootstraps the cluster: it rewrites the file
-//! as a snapshot of entry 1 in term 1, with the initial members as voters, and installs it as if an earlier
-//! leader had sent it (member 0, which does not exist). From then on this is ordinary Raft: the member
-//! campaigns, the others have empty logs and vote for it, and as the log before its snapshot is purged, it
-//! sends them the snapshot.
+//! have discovered each other (`lifecycle/bootstrap`), one of them bootstraps the cluster: it rewrites the
+//! file as a snapshot of entry 1 in term 1, with the initial members as voters, and installs it as if an
+//! earlier leader had sent it (member 0, which does not exist). From then on this is ordinary Raft: the
+//! member campaigns, the others have empty logs and vote for it, and as the log before its snapshot is
+//! purged, it sends them the snapshot.
 //!
 //! ```text
 //! bootstrapping member   snapshot at 1 {a,b,c}   votes for itself in term 2   2 blank …

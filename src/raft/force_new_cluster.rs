@@ -12,13 +12,13 @@
 //! elections use the same order.
 //!
 //! **A corrupt log** is replaced first, by the newer of the snapshot and the applied state, and the readable
-//! entries that continue it. Unlike a [repair](super::replica::repair), this may lose entries, so the old segments
-//! are kept.
+//! entries that continue it. Unlike a [repair](super::replica::repair), this may lose entries, so the old
+//! segments are kept.
 //!
 //! **Isolation from the old members.** The survivor gets a new cluster id first
-//! (`lifecycle/data_dir/force_new_cluster.rs`), and members refuse requests from another cluster. If a majority
-//! of the old members returns, they form the old cluster with the old id. Then there are two stores, which
-//! clients can distinguish by the cluster id. For this reason the recovery is never automatic.
+//! (`lifecycle/data_dir/force_new_cluster.rs`), and members refuse requests from another cluster. If a
+//! majority of the old members returns, they form the old cluster with the old id. Then there are two stores,
+//! which clients can distinguish by the cluster id. For this reason the recovery is never automatic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -16,7 +16,8 @@ struct Wait {
 }
 
 impl StartupStatus {
-    /// Replaces the description. Once `has_no_cluster` was set, clients get it as an error instead of waiting.
+    /// Replaces the description. Once `has_no_cluster` was set, clients get it as an error instead of
+    /// waiting.
     pub fn update(&self, problem: &str, has_no_cluster: bool) {
         self.0.send_modify(|wait| {
             wait.problem = problem.to_string();

@@ -29,8 +29,8 @@ pub struct ChangeCursor {
     unsent: VecDeque<Version>,
     /// The users and roles that were returned last.
     sent_auth: Option<Arc<Auth>>,
-    /// Newer users and roles, and the revision at which they changed or else were observed. They are held back
-    /// until the cursor reaches that revision.
+    /// Newer users and roles, and the revision at which they changed or else were observed. They are held
+    /// back until the cursor reaches that revision.
     unsent_auth: Option<(i64, Arc<Auth>)>,
     /// A time, and a revision that includes every write that was acknowledged before it.
     unsent_mark: Option<(i64, i64)>,

@@ -129,8 +129,8 @@ impl Reader {
         (result, counts)
     }
 
-    /// Makes all later reads and writes of keys fail, because this state is known to be wrong. The error makes
-    /// clients try another member.
+    /// Makes all later reads and writes of keys fail, because this state is known to be wrong. The error
+    /// makes clients try another member.
     pub fn refuse_clients(&self) {
         self.refuses_clients.store(true, Ordering::Relaxed);
     }

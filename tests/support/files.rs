@@ -53,7 +53,8 @@ pub fn flip_bit_of(files: &[PathBuf], needle: &[u8]) -> Option<PathBuf> {
     })
 }
 
-/// Replaces the only occurrence of `from` in a log segment with as many other bytes, and recomputes all checksums.
+/// Replaces the only occurrence of `from` in a log segment with as many other bytes, and recomputes all
+/// checksums.
 pub fn edit_segment(path: &Path, from: &[u8], to: &[u8]) {
     let mut bytes = std::fs::read(path).unwrap();
     let number = |bytes: &[u8], at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().unwrap());

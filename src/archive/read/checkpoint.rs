@@ -1,8 +1,8 @@
 //! Tamper evidence: a summary of the archive that an auditor stores elsewhere.
 //!
 //! A *period* is a base and the chain of segments up to the next base. Files expire a whole period at a time,
-//! so the checkpoint has one hash per period, over the checksums of its files. A period must match its hash for
-//! as long as it must be kept. Only the checkpoint and the auditor's clock determine how long that is.
+//! so the checkpoint has one hash per period, over the checksums of its files. A period must match its hash
+//! for as long as it must be kept. Only the checkpoint and the auditor's clock determine how long that is.
 //!
 //! Files that were added since are checked by the replay: they must agree with the files that are covered.
 
@@ -30,7 +30,8 @@ const MAX_CLOCK_DIFFERENCE_MS: i64 = 300_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     format: u32,
-    /// The longest `--keep` that the archive has had. Whoever controls the archive could report a shorter one.
+    /// The longest `--keep` that the archive has had. Whoever controls the archive could report a shorter
+    /// one.
     keep_ms: Option<i64>,
     timelines: Vec<CoveredTimeline>,
 }
@@ -89,8 +90,8 @@ impl Checkpoint {
         written.with_context(|| format!("--checkpoint: cannot write {}", path.display()))
     }
 
-    /// Summarizes an archive that was listed at `listed_ms`. It keeps what `previous` has about timelines that
-    /// are not in `verified`, if they still exist.
+    /// Summarizes an archive that was listed at `listed_ms`. It keeps what `previous` has about timelines
+    /// that are not in `verified`, if they still exist.
     pub fn of(
         location: &Location,
         verified: &[Verified<'_>],
@@ -130,8 +131,8 @@ impl Checkpoint {
             .any(|covered| covered.name == timeline.to_string())
     }
 
-    /// Returns the ways in which the archive contradicts the checkpoint. Timelines that exist in `location` but
-    /// not in `verified` are skipped.
+    /// Returns the ways in which the archive contradicts the checkpoint. Timelines that exist in `location`
+    /// but not in `verified` are skipped.
     pub fn check(&self, location: &Location, verified: &[Verified<'_>], now_ms: i64) -> Vec<Problem> {
         let keep_ms = self.keep_ms.unwrap_or(DEFAULT_KEEP_MS);
         let mut problems = Vec::new();

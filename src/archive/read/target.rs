@@ -35,7 +35,8 @@ impl Target {
 }
 
 impl<'a> Reader<'a> {
-    /// The timeline that has the target. Unless `is_pinned`, that can be any timeline in the family of `head`.
+    /// The timeline that has the target. Unless `is_pinned`, that can be any timeline in the family of
+    /// `head`.
     pub(super) fn timeline_for(
         self,
         head: &'a Timeline,
@@ -107,8 +108,8 @@ impl TimelineReader<'_> {
         Ok((revision, span.ok_or_else(|| self.explain(revision))?))
     }
 
-    /// Finds the last revision before the first one with a later time. The caller must check that revision's own
-    /// time with [`check_time`](Self::check_time).
+    /// Finds the last revision before the first one with a later time. The caller must check that revision's
+    /// own time with [`check_time`](Self::check_time).
     fn revision_at(&self, time_ms: i64, now_ms: i64) -> Result<i64> {
         let mut segments = self.coverage.history();
         segments.retain(|segment| segment.has_revisions());

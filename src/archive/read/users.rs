@@ -1,8 +1,8 @@
 //! Finds the users and roles at a revision or a time.
 //!
-//! A segment has all users and roles whenever they have changed, with the date of that change. It is stored at
-//! or after the revision of the change, and its name has their version. If they changed several times between
-//! two such states, as during an outage of the archiver, the states in between are unknown.
+//! A segment has all users and roles whenever they have changed, with the date of that change. It is stored
+//! at or after the revision of the change, and its name has their version. If they changed several times
+//! between two such states, as during an outage of the archiver, the states in between are unknown.
 
 use anyhow::Result;
 use bytes::Bytes;

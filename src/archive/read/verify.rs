@@ -1,5 +1,5 @@
-//! Reads and [replays](super::replay) every file of a timeline, and reports all problems instead of stopping at
-//! the first.
+//! Reads and [replays](super::replay) every file of a timeline, and reports all problems instead of stopping
+//! at the first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,7 +1,7 @@
 //! Takes a base.
 //!
-//! Its manifest is written only once the base is known to be good: the member that sent it has the same history
-//! as the segments, and all parts have been read back. A failed attempt deletes its parts.
+//! Its manifest is written only once the base is known to be good: the member that sent it has the same
+//! history as the segments, and all parts have been read back. A failed attempt deletes its parts.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Everything that the archiver needs besides the archive: the cluster, the time and random numbers. The model
-//! test supplies its own.
+//! Everything that the archiver needs besides the archive: the cluster, the time and random numbers. The
+//! model test supplies its own.
 
 use std::sync::Arc;
 use std::time::Duration;

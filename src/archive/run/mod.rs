@@ -1,7 +1,8 @@
 //! The archiver: copies every change of a cluster to the archive.
 //!
 //! Any number of archivers can run. The one that holds the [`lock`] is active, and the others wait as
-//! [`standby`]s. After a takeover, it finds the place to [`resume`], and runs a [`session`] of concurrent jobs:
+//! [`standby`]s. After a takeover, it finds the place to [`resume`], and runs a [`session`] of concurrent
+//! jobs:
 //!
 //! ```text
 //! follower ──segments──▶ uploader ──progress──▶ monitor ──▶ bases
@@ -10,7 +11,8 @@
 //! ```
 //!
 //! No job waits for a later one, so a base never delays segments, and files expire while uploads fail. The
-//! queue holds one segment, so memory use does not depend on the backlog. The only state is the archive itself.
+//! queue holds one segment, so memory use does not depend on the backlog. The only state is the archive
+//! itself.
 
 mod bases;
 pub mod cluster;

@@ -25,7 +25,8 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// A listing returns this many files per request. Older segments are listed only so often that this costs one
 /// request per check.
 const FILES_PER_REQUEST: usize = 1000;
-/// For this long, the previous archiver may still finish a base, unless that base is older than [`MAX_BASE_MS`].
+/// For this long, the previous archiver may still finish a base, unless that base is older than
+/// [`MAX_BASE_MS`].
 const LATE_REQUEST: Duration = Duration::from_secs(35);
 const MAX_BASE_MS: i64 = 3_600_000;
 const MAX_BASE_DELAY: Duration = Duration::from_secs(60);
@@ -196,7 +197,8 @@ impl Monitor {
         timeline.context("the timeline has no files")
     }
 
-    /// Lists the archive, which has at least the files in `progress`. Returns `None` if it is another archive.
+    /// Lists the archive, which has at least the files in `progress`. Returns `None` if it is another
+    /// archive.
     async fn list(&mut self, progress: &Progress) -> Result<Option<Health>> {
         let session = &self.session;
         let archive = &session.archiver.archive;
@@ -216,7 +218,8 @@ impl Monitor {
             return Ok(None);
         };
         if timeline.sessions.last() > Some(&session.number) {
-            // During a NOSPACE alarm there is no lock. The later session maintains the archive while it lives.
+            // During a NOSPACE alarm there is no lock. The later session maintains the archive while it
+            // lives.
             if std::mem::replace(&mut self.later_mark, timeline.mark.clone()) == timeline.mark {
                 session.give_up.cancel();
             }

@@ -52,8 +52,8 @@ pub enum Discontinuity {
     Damaged,
 }
 
-/// Takes a stream that was opened at the last revision of a chain, and returns it with the first changes after
-/// that revision. Fails with a [`Discontinuity`] unless the member has the end of the chain.
+/// Takes a stream that was opened at the last revision of a chain, and returns it with the first changes
+/// after that revision. Fails with a [`Discontinuity`] unless the member has the end of the chain.
 pub async fn continue_chain(opened: Result<Changes>, end: ChainEnd) -> Result<(Changes, FollowResponse)> {
     let read = async {
         let mut changes = opened?;

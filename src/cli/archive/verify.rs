@@ -21,7 +21,8 @@ pub struct Args {
     /// Also compare the newest restorable state with each endpoint, key by key
     #[arg(long)]
     compare_cluster: bool,
-    /// Fail if anything that this file covers was altered or removed early; otherwise create or update the file
+    /// Fail if anything that this file covers was altered or removed early; otherwise create or update the
+    /// file
     #[arg(long, value_name = "FILE")]
     checkpoint: Option<PathBuf>,
 }

@@ -1,7 +1,7 @@
 //! `member.toml`, which identifies the member that a data directory belongs to.
 //!
-//! No other member can replace it, so it has a checksum and, once the member has a log, a second copy. Files of
-//! 0.2.0 and earlier have neither, and get both at the next start.
+//! No other member can replace it, so it has a checksum and, once the member has a log, a second copy. Files
+//! of 0.2.0 and earlier have neither, and get both at the next start.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -180,7 +180,8 @@ impl Peers {
     }
 
     /// Members that lack the last entry of a purge get a snapshot instead of the entries, because openraft
-    /// postpones the purge while it sends them. Unless the purge is forced, this applies only to read replicas.
+    /// postpones the purge while it sends them. Unless the purge is forced, this applies only to read
+    /// replicas.
     pub fn send_snapshots_before(&self, purge: &Purge) {
         let update = |oldest: &mut u64| std::mem::replace(oldest, purge.upto) != purge.upto;
         self.oldest_sent_to_read_replicas.send_if_modified(update);

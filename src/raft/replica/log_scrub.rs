@@ -1,7 +1,7 @@
 //! Finds damage in the log while the member runs, and heals it without another member.
 //!
-//! A running member has its vote in memory, and the applied state holds the effect of its entries. So it stops
-//! appending to the damaged segment, takes a snapshot, and purges the log past that segment.
+//! A running member has its vote in memory, and the applied state holds the effect of its entries. So it
+//! stops appending to the damaged segment, takes a snapshot, and purges the log past that segment.
 
 use std::time::Duration;
 
@@ -64,8 +64,8 @@ impl Replica {
         0
     }
 
-    /// Waits for as long as the entries are not applied, a member that is catching up needs them, or the disk has
-    /// no room for a snapshot.
+    /// Waits for as long as the entries are not applied, a member that is catching up needs them, or the disk
+    /// has no room for a snapshot.
     async fn remove_segments_up_to(&self, segment: u64) {
         let wal = &self.inner.wal;
         loop {

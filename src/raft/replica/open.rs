@@ -18,8 +18,8 @@
 //!
 //! The last entry may be missing from the log: entries that a majority of other members has on disk are
 //! applied before this member's own disk has them, and a crash then leaves a state that is ahead of the log.
-//! Damage to the end of the log does too, and the state may then be the only copy of acknowledged writes. Applied
-//! entries are committed, so such a state becomes the snapshot, as if a leader had sent it.
+//! Damage to the end of the log does too, and the state may then be the only copy of acknowledged writes.
+//! Applied entries are committed, so such a state becomes the snapshot, as if a leader had sent it.
 //!
 //! ```text
 //!   the snapshot ends at 40, the log at 60; the last entry in the engine is
@@ -215,7 +215,8 @@ pub(super) fn open_engine(
     Ok((state, applied_meta))
 }
 
-/// Makes a state that is ahead of the log the current snapshot, unless the log has also lost the vote for its leader.
+/// Makes a state that is ahead of the log the current snapshot, unless the log has also lost the vote for its
+/// leader.
 fn snapshot_if_ahead(
     state: &State,
     meta: &AppliedMeta,

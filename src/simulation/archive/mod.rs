@@ -3,8 +3,8 @@
 //! Each seed selects some kinds of [`Fault`], and mixes them with writes. Throughout the run:
 //!
 //! * An extraction that succeeds returns a state that the cluster held at its target.
-//! * A revision that `status` or the metric calls restorable can be extracted, unless a file was damaged and no
-//!   check has seen that yet.
+//! * A revision that `status` or the metric calls restorable can be extracted, unless a file was damaged and
+//!   no check has seen that yet.
 //! * A restorable revision stays restorable for `--keep`, and `verify --checkpoint` raises no false alarm.
 //! * After the faults have ended, the archive catches up with the live history.
 

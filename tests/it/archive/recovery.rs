@@ -279,8 +279,8 @@ async fn format_1_archive_stays_readable() {
     }
 }
 
-/// The fixture is encrypted. Its first cluster wrote `k` = 1, 2 and `discarded`, was rolled back to revision 3,
-/// and wrote 3. The second cluster was restored from that, and wrote 4.
+/// The fixture is encrypted. Its first cluster wrote `k` = 1, 2 and `discarded`, was rolled back to revision
+/// 3, and wrote 3. The second cluster was restored from that, and wrote 4.
 #[tokio::test]
 async fn format_2_archive_stays_readable() {
     let cluster = Cluster::prepare(1, &[]).await;

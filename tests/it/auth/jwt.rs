@@ -225,7 +225,8 @@ async fn token_is_valid_on_every_member_until_expiry_or_auth_change() {
         .await
         .unwrap();
     for member in 0..3 {
-        // The user's own change is checked at the write's position in the log, even if this member is lagging.
+        // The user's own change is checked at the write's position in the log, even if this member is
+        // lagging.
         assert_rejected(put(&cluster, member, &again).await, OLD);
     }
 }

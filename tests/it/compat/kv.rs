@@ -2,7 +2,8 @@
 //!
 //! The stores are a Pontoon member, a real etcd and the sequential model. One test compares Pontoon with the
 //! model, and another compares all three. Comparing the model with etcd is what lets other tests rely on
-//! the model. The cluster ID, member ID and term are ignored. A mismatch prints the seed, the request and the responses.
+//! the model. The cluster ID, member ID and term are ignored. A mismatch prints the seed, the request and the
+//! responses.
 //!
 //! Some requests are skipped because etcd has a bug or its versions disagree: see [`excluded`].
 

@@ -144,8 +144,8 @@ async fn lost_entry_is_fetched_without_a_quorum() {
     assert_eq!(member_id(&cluster, 1).await, id);
 }
 
-/// Member 2 lacks a write that only the damaged member and a stopped one had. If the two formed a quorum, that
-/// write would be lost.
+/// Member 2 lacks a write that only the damaged member and a stopped one had. If the two formed a quorum,
+/// that write would be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn member_that_lost_the_end_of_its_log_waits_for_a_leader() {

@@ -138,8 +138,8 @@ pub(super) async fn fetch_entries(
     .await
 }
 
-/// The entries on which all replies agree, if there are several. No checksum can show that an entry is wrong, so
-/// a member whose data is disputed is not enough.
+/// The entries on which all replies agree, if there are several. No checksum can show that an entry is wrong,
+/// so a member whose data is disputed is not enough.
 pub(super) fn common_entries<'a>(mut replies: impl ExactSizeIterator<Item = &'a Vec<Bytes>>) -> Vec<Bytes> {
     let mut common = replies
         .next()

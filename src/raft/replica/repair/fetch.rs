@@ -69,8 +69,8 @@ impl<'a> Fetcher<'a> {
         }
     }
 
-    /// Fetches a snapshot from the first member that has one, and returns it with that member's name. The error
-    /// explains why none could provide it.
+    /// Fetches a snapshot from the first member that has one, and returns it with that member's name. The
+    /// error explains why none could provide it.
     pub(super) async fn fetch(
         &mut self,
         urls: &[&String],
@@ -113,8 +113,8 @@ impl<'a> Fetcher<'a> {
         with_timeout(REQUEST_TIMEOUT, client.identify(request)).await
     }
 
-    /// Returns a member's last index, if a quorum confirms that it is the leader. Members of 0.2.0 do not report
-    /// it.
+    /// Returns a member's last index, if a quorum confirms that it is the leader. Members of 0.2.0 do not
+    /// report it.
     async fn last_index_of_leader(&self, url: &str, before: &peer::IdentifyReply) -> Option<u64> {
         let request = peer::ReadIndexRequest {
             target: Some(self.peers.target(before.member_id)),

@@ -1,5 +1,5 @@
-//! The log, the snapshot and the state of a member that is being repaired at startup. Everything here may block
-//! on the disk.
+//! The log, the snapshot and the state of a member that is being repaired at startup. Everything here may
+//! block on the disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -221,8 +221,8 @@ impl Files {
         current.or_else(|| self.unusable.as_ref()?.file.clone())
     }
 
-    /// The first index that is needed between the snapshot and the intact end of the log, and that end's first
-    /// entry.
+    /// The first index that is needed between the snapshot and the intact end of the log, and that end's
+    /// first entry.
     pub fn wanted_entries(&self) -> Option<(u64, LogId)> {
         let Log::Damaged(log) = &self.log else { return None };
         let covered = self

@@ -1,8 +1,8 @@
 //! Repairs a damaged log, damaged versions, a damaged snapshot or a diverged state.
 //!
-//! A running member repairs versions and its snapshot while it serves ([`online`]). Everything else is repaired
-//! before Raft starts ([`startup`]). The member then needs a healthy snapshot, and an intact log from there on.
-//! It takes the first that it can get:
+//! A running member repairs versions and its snapshot while it serves ([`online`]). Everything else is
+//! repaired before Raft starts ([`startup`]). The member then needs a healthy snapshot, and an intact log
+//! from there on. It takes the first that it can get:
 //!
 //! 1. its current snapshot, a snapshot of its applied state, or its whole log ([`files`]);
 //! 2. its own files, with [`copies`] of the damaged versions and entries from other members, which may be
@@ -17,15 +17,16 @@
 //! *Protocol-Aware Recovery for Consensus-Based Storage*, FAST 2018). So Raft does not start, and the member
 //! neither votes nor acknowledges anything, until both assumptions hold again:
 //!
-//! * **The vote** is read from its copy, or from the log after the last damage. Without it there is no repair.
+//! * **The vote** is read from its copy, or from the log after the last damage. Without it there is no
+//!   repair.
 //! * **If the log is intact from index N to its end,** the snapshot must cover N − 1. Each lost entry is then
-//!   either in the snapshot, or conflicts with a committed entry and can never be committed. This needs neither
-//!   a leader nor a quorum. Any log that has the same entry N also has the same entries before it, so copying
-//!   them lowers N, and restores exactly what was lost.
-//! * **If the end of the log is lost,** or if N − 1 is never committed, the snapshot must cover the last entry
-//!   of a leader that a quorum of the *other* voters has confirmed since this member stopped. No later leader
-//!   had been elected then, so all of this member's acknowledgements went to that leader or to earlier ones.
-//!   The leader's log has all entries that it sent itself, and all that earlier leaders can commit.
+//!   either in the snapshot, or conflicts with a committed entry and can never be committed. This needs
+//!   neither a leader nor a quorum. Any log that has the same entry N also has the same entries before it, so
+//!   copying them lowers N, and restores exactly what was lost.
+//! * **If the end of the log is lost,** or if N − 1 is never committed, the snapshot must cover the last
+//!   entry of a leader that a quorum of the *other* voters has confirmed since this member stopped. No later
+//!   leader had been elected then, so all of this member's acknowledgements went to that leader or to earlier
+//!   ones. The leader's log has all entries that it sent itself, and all that earlier leaders can commit.
 //!
 //! The damaged files stay until their replacement is durable and verified. A crash before that repeats the
 //! repair.

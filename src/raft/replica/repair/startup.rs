@@ -41,9 +41,9 @@ pub struct StartupRepair {
 
 impl StartupRepair {
     /// Repairs a member after [`OpenError::Damaged`](crate::raft::replica::OpenError) or a `divergence`.
-    /// `peer_urls` are tried in addition to those of the members that the log and the snapshot name; `own_urls`
-    /// are not. `on_state_read` runs before the wait for other members. Returns `None` if the member can start,
-    /// but lacks some values.
+    /// `peer_urls` are tried in addition to those of the members that the log and the snapshot name;
+    /// `own_urls` are not. `on_state_read` runs before the wait for other members. Returns `None` if the
+    /// member can start, but lacks some values.
     pub async fn run(
         &self,
         options: &Options,

@@ -103,7 +103,8 @@ impl Checker {
         }
     }
 
-    /// Compares this member with the voters. Never returns if this member must stop serving, which ends its run.
+    /// Compares this member with the voters. Never returns if this member must stop serving, which ends its
+    /// run.
     pub async fn check_once(&mut self) {
         let replica = self.server.replica().clone();
         let membership = replica.membership_status();
