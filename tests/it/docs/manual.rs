@@ -5,9 +5,9 @@
 //! one of [`ELSEWHERE`]. Blocks that need a program run only in the ignored tests.
 //!
 //! The blocks in README.md run in sequence against the cluster that the first one starts. Those that need a
-//! program run separately, so they and the others must not depend on each other. Every other page starts its
-//! own members, and runs in one shell. A `text` block directly after a shell block is its expected output, in
-//! which `…` matches anything.
+//! program run separately, so they and the others must not depend on each other. Every other page runs in
+//! one shell, after the set-up that it links to ([`SETUPS`]). A `text` block directly after a shell block is
+//! its expected output, in which `…` matches anything. `MANUAL_PAGE=tls.md` selects one page.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -89,7 +89,7 @@ impl Block {
 
 /// Returns the selected blocks that can run here. Fails if a program that one of them needs is missing.
 fn runnable_blocks(document: &Path, is_selected: impl Fn(&Block) -> bool) -> Vec<Block> {
-    let mut blocks = parse_blocks(document);
+    let mut blocks = parse_blocks(&read(document));
     blocks.retain(|block| !ELSEWHERE.contains(&block.kind.as_str()) && is_selected(block));
     for program in blocks.iter().filter_map(Block::program) {
         require(program);
@@ -97,8 +97,7 @@ fn runnable_blocks(document: &Path, is_selected: impl Fn(&Block) -> bool) -> Vec
     blocks
 }
 
-fn parse_blocks(document: &Path) -> Vec<Block> {
-    let text = read(document);
+fn parse_blocks(text: &str) -> Vec<Block> {
     let mut blocks: Vec<Block> = Vec::new();
     let mut follows_shell_block = false;
     let mut lines = text.lines();
@@ -395,12 +394,32 @@ fn follow(page: &Path, steps: &[Block]) {
     );
 }
 
+/// The sections whose first shell block starts the members for other pages: the file and the heading.
+const SETUPS: [(&str, &str); 2] = [
+    ("deploy.md", "Three members on one machine"),
+    ("../tutorial.md", "Start a member"),
+];
+
+/// Returns the set-up block that the page links to, if any.
+fn setup(page: &Path) -> Option<Block> {
+    let text = read(page);
+    let is_linked = |(file, heading): &(&str, &str)| text.contains(&format!("]({file}#{})", anchor(heading)));
+    let (file, heading) = SETUPS.into_iter().find(is_linked)?;
+    let source = read(&page.with_file_name(file));
+    let (_, section) = source.split_once(&format!("## {heading}\n")).unwrap();
+    Some(parse_blocks(section).remove(0))
+}
+
 /// Returns the tutorial and the operating pages.
 fn pages() -> Vec<PathBuf> {
     let mut pages = documents();
     pages.retain(|page| page.starts_with(root().join("docs/operating")));
     assert!(pages.len() > 5, "only {pages:?}");
     pages.push(root().join("docs/tutorial.md"));
+    if let Ok(name) = std::env::var("MANUAL_PAGE") {
+        pages.retain(|page| page.ends_with(&name));
+        assert!(!pages.is_empty(), "there is no page {name}");
+    }
     pages
 }
 
@@ -410,7 +429,9 @@ async fn manual_pages_produce_the_documented_output() {
     let _ports = PORTS.lock().await;
     let _machine = machine().await;
     for page in pages() {
-        follow(&page, &runnable_blocks(&page, |_| true));
+        let mut blocks = Vec::from_iter(setup(&page));
+        blocks.extend(runnable_blocks(&page, |_| true));
+        follow(&page, &blocks);
     }
 }
 
@@ -455,6 +476,13 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
+/// Returns whether the document has a heading with this anchor.
+pub(super) fn has_section(document: &Path, section: &str) -> bool {
+    let text = std::fs::read_to_string(document).unwrap_or_default();
+    let mut headings = prose(&text).filter(|line| line.starts_with('#'));
+    headings.any(|line| anchor(line.trim_start_matches('#').trim()) == section)
+}
+
 /// Returns the document's broken links to files and headings.
 fn broken_links(document: &Path) -> Vec<String> {
     let text = read(document);
@@ -479,12 +507,7 @@ fn broken_links(document: &Path) -> Vec<String> {
             "" => document.to_path_buf(),
             file => document.with_file_name(file),
         };
-        let has_heading = || {
-            let text = std::fs::read_to_string(&linked).unwrap_or_default();
-            let mut headings = prose(&text).filter(|line| line.starts_with('#'));
-            headings.any(|line| anchor(line.trim_start_matches('#').trim()) == heading)
-        };
-        !linked.exists() || (!heading.is_empty() && !has_heading())
+        !linked.exists() || (!heading.is_empty() && !has_section(&linked, heading))
     };
     let own = own.filter(|target| !target.starts_with("http"));
     own.filter(is_broken).map(str::to_string).collect()
