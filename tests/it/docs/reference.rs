@@ -402,26 +402,13 @@ async fn pages_of_the_reference_match_the_generated_output() {
     }
 }
 
-/// Returns each method that the JSON gateway serves, with its paths.
-fn gateway() -> BTreeMap<String, Vec<String>> {
-    let mut paths: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for file in ["rpc", "v3lock", "v3election"] {
-        let mut service = String::new();
-        let mut method = String::new();
-        for line in read(&format!("proto/etcd/{file}.proto")).lines() {
-            let mut words = line.split([' ', '(', '{']).filter(|word| !word.is_empty());
-            match (words.next(), words.next()) {
-                (Some("service"), Some(name)) => service = name.to_string(),
-                (Some("rpc"), Some(name)) => method = format!("{service}/{name}"),
-                _ => {}
-            }
-            if let Some((_, path)) = line.split_once("post: \"") {
-                let path = path.split('"').next().unwrap_or_default();
-                paths.entry(method.clone()).or_default().push(path.to_string());
-            }
-        }
-    }
-    paths
+/// Returns the paths of etcd's JSON gateway.
+fn gateway() -> BTreeSet<String> {
+    let protos = ["rpc", "v3lock", "v3election"].map(|file| read(&format!("proto/etcd/{file}.proto")));
+    let quoted = protos.iter().flat_map(|proto| proto.split("post: \"").skip(1));
+    quoted
+        .map(|rest| rest.split('"').next().unwrap().to_string())
+        .collect()
 }
 
 /// Returns the paths in a table cell.
@@ -433,8 +420,11 @@ fn paths(cell: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_documented_http_path_responds() {
-    let listed = table(HTTP, "| gRPC method |").into_iter();
-    let listed: BTreeMap<String, Vec<String>> = listed.map(|row| (row[0].clone(), paths(&row[1]))).collect();
+    let mut listed = BTreeSet::new();
+    for row in table(HTTP, "| path prefix |") {
+        let prefix = row[0].trim_matches('`');
+        listed.extend(paths(&row[1]).iter().map(|name| format!("{prefix}{name}")));
+    }
     assert_eq!(listed, gateway(), "the table of {HTTP} (left) and the protos");
 
     let port = free_port();
