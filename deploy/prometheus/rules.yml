@@ -1,5 +1,6 @@
 # Alerting rules, both for paging and for less urgent problems. rules_test.yml tests them, and
-# scripts/check-deploy.sh checks each metric name against a member's /metrics.
+# scripts/check-deploy.sh checks each metric name against a member's /metrics. Each `runbook` is a path in
+# Pontoon's source.
 groups:
   - name: pontoon
     rules:
@@ -8,24 +9,33 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "The others carry on while they are a majority. See the process, its log, and the network."
+          summary: "{{ $labels.instance }} is down or unreachable"
+          description: >-
+            Prometheus cannot scrape this member. Check its process, its log and the network, and run `pontoon
+            doctor` to check the quorum.
+          runbook: docs/operating/troubleshooting.md#a-member-is-down
 
       - alert: PontoonMemberMissing
         expr: max by (job) (pontoon_members{job=~"pontoon.*"}) > on (job) count by (job) (up{job=~"pontoon.*"})
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster has {{ $value }} members, and fewer are watched"
-          description: "A member joined that Prometheus is not told of, or a lost one was not removed."
+          summary: "The cluster has {{ $value }} members, but Prometheus scrapes fewer"
+          description: >-
+            A member is not monitored. Compare `pontoon member list` with the scrape targets, then add the target or
+            remove the lost member.
+          runbook: docs/operating/troubleshooting.md#a-member-is-down
 
       - alert: PontoonNoLeader
         expr: etcd_server_has_leader{job=~"pontoon.*"} == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} knows no leader"
-          description: "It serves no writes and no linearizable reads. Is a majority there, and does it reach this member? `pontoon events` tells who asked for votes and who refused."
+          summary: "{{ $labels.instance }} has no leader"
+          description: >-
+            Writes and linearizable reads fail on this member. Start any voter that is down, and run `pontoon
+            doctor` to check for a network partition.
+          runbook: docs/operating/troubleshooting.md#no-leader
 
       - alert: PontoonNoMajority
         expr: >-
@@ -35,8 +45,11 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "No majority of the members answers"
-          description: "Nothing can be written. Start the members that are down; only if their disks are lost for good, see `pontoon recover --help`."
+          summary: "At least half of the voters are down or unreachable"
+          description: >-
+            Without a quorum, writes and linearizable reads fail. Start the voters that are down. Use `pontoon
+            recover` only if their disks are permanently lost.
+          runbook: docs/operating/troubleshooting.md#no-leader
 
       # A partitioned member, whether leader or follower, may keep reporting its last leader.
       - alert: PontoonMemberAlone
@@ -46,24 +59,33 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reaches no majority"
-          description: "With itself, {{ $value }} members answer it, and it serves no writes and no linearizable reads. Are the others up, and is the network between them whole?"
+          summary: "{{ $labels.instance }} cannot reach a quorum"
+          description: >-
+            Writes and linearizable reads fail on this member. Check that the other voters are running, and that
+            their peer ports are reachable from it.
+          runbook: docs/operating/troubleshooting.md#no-leader
 
       - alert: PontoonLeaderChanges
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job=~"pontoon.*"}[15m])) >= 4
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The leader changed {{ $value | printf \"%.0f\" }} times in a quarter of an hour"
-          description: "Slow disks, an overloaded machine, a bad network, or an election timeout that is too short for it. `pontoon events --explain` tells who missed the leader."
+          summary: "The leader changed {{ $value | printf \"%.0f\" }} times in 15 minutes"
+          description: >-
+            Each change delays requests. Run `pontoon events --explain` for the causes, and check for slow disks,
+            CPU starvation, packet loss or a short election-timeout.
+          runbook: docs/operating/troubleshooting.md#the-cluster-is-slow-or-unstable
 
       - alert: PontoonPeerUnreachable
         expr: etcd_network_active_peers{job=~"pontoon.*"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} gets no answer from member {{ $labels.Remote }}"
-          description: "If that member is up, the network between the two is broken, perhaps one way only."
+          summary: "{{ $labels.instance }} cannot reach member {{ $labels.Remote }}"
+          description: >-
+            That member is down or partitioned, possibly in one direction only. Run `pontoon doctor`, then start the
+            member or repair the network.
+          runbook: docs/operating/troubleshooting.md#a-member-is-down
 
       - alert: PontoonSlowPeer
         expr: >-
@@ -72,8 +94,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "From {{ $labels.instance }} to member {{ $labels.To }} and back takes {{ $value | humanizeDuration }}"
-          description: "Every write waits for the nearest majority. With members this far apart, set longer heartbeat-interval and election-timeout."
+          summary: "The p99 round-trip time from {{ $labels.instance }} to member {{ $labels.To }} is {{ $value | humanizeDuration }}"
+          description: >-
+            Every write waits for a round trip to a quorum. Check the network. If this latency is expected, raise
+            heartbeat-interval and election-timeout.
+          runbook: docs/operating/troubleshooting.md#the-cluster-is-slow-or-unstable
 
       - alert: PontoonSlowFsync
         expr: >-
@@ -82,16 +107,22 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A sync of the log takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
-          description: "Every write waits for it. Give the member a disk of its own, or a faster one; `pontoon doctor --data-dir` measures it."
+          summary: "The p99 WAL fsync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
+          description: >-
+            Every write waits for an fsync on a quorum. Measure the disk with `pontoon doctor --data-dir DIR`, and
+            give the member a dedicated or faster disk.
+          runbook: docs/operating/troubleshooting.md#the-cluster-is-slow-or-unstable
 
       - alert: PontoonSlowApply
         expr: increase(etcd_server_slow_apply_total{job=~"pontoon.*"}[5m]) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is slow to apply what is committed"
-          description: "Very large transactions, or a machine without processor time to spare."
+          summary: "{{ $labels.instance }} applies committed entries slowly"
+          description: >-
+            Requests to this member are delayed. Search its log for `apply request took too long`, and check for
+            large transactions and CPU starvation.
+          runbook: docs/operating/troubleshooting.md#slow-requests
 
       - alert: PontoonApplyBehind
         expr: >-
@@ -100,24 +131,33 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value }} committed entries still to apply"
-          description: "Its serializable reads are old, and its linearizable ones wait."
+          summary: "{{ $labels.instance }} has a backlog of {{ $value }} committed entries"
+          description: >-
+            Its serializable reads are stale, and its linearizable reads are delayed. Check its CPU and disk, or
+            reduce the write load.
+          runbook: docs/operating/troubleshooting.md#the-cluster-is-slow-or-unstable
 
       - alert: PontoonProposalsFailing
         expr: increase(etcd_server_proposals_failed_total{job=~"pontoon.*"}[5m]) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Writes through {{ $labels.instance }} fail"
-          description: "No leader, time-outs, or more at once than max-in-flight."
+          summary: "Writes through {{ $labels.instance }} are failing"
+          description: >-
+            The member has no leader, writes time out, or more than max-in-flight are pending. Run `pontoon doctor`,
+            and check the clients' errors.
+          runbook: docs/operating/troubleshooting.md#client-errors
 
       - alert: PontoonReadsFailing
         expr: increase(etcd_server_read_indexes_failed_total{job=~"pontoon.*"}[5m]) > 5
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Linearizable reads through {{ $labels.instance }} fail"
-          description: "It gets no answer from the leader in time."
+          summary: "Linearizable reads through {{ $labels.instance }} are failing"
+          description: >-
+            The leader does not confirm reads in time. Run `pontoon doctor` to check the leader and this member's
+            connection to it.
+          runbook: docs/operating/troubleshooting.md#no-leader
 
       - alert: PontoonQuotaNearlyUsed
         expr: >-
@@ -126,23 +166,49 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
-          description: "At 100 % NOSPACE is raised and writes are refused. Compact and defragment, or raise quota-backend-bytes."
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its storage quota"
+          description: >-
+            At 100%, the cluster raises the NOSPACE alarm and rejects writes. Delete unused keys and compact the
+            history, or raise quota-backend-bytes.
+          runbook: docs/operating/troubleshooting.md#disk-space
 
       - alert: PontoonAlarm
         expr: max by (job, type) (pontoon_alarm{job=~"pontoon.*"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Alarm {{ $labels.type }} is raised"
-          description: "NOSPACE: writes are refused until there is room (compact, defragment, raise quota-backend-bytes, free the disk) and `pontoon alarm disarm` was said. CORRUPT: reads are refused too. `pontoon alarm list` names the member."
+          summary: "The {{ $labels.type }} alarm is active"
+          description: >-
+            {{ if eq $labels.type "NOSPACE" }}Writes that add data are rejected. Compact the history, free disk
+            space or raise quota-backend-bytes. Unless an operator raised it, the alarm clears about ten seconds
+            after the member is below 90% of its quota and has its disk reserve.{{ else }}Reads and writes are
+            rejected because the members' data differs. Start all voters, and run `pontoon doctor`.{{ end }}
+            `pontoon alarm list` names the member.
+          runbook: docs/operating/troubleshooting.md#alarms
+
+      # More than 10% of the keys, and at least 100, are gone. The maximum ignores a member that is catching up.
+      - alert: PontoonMassDelete
+        expr: >-
+          max by (job) (max_over_time(etcd_debugging_mvcc_keys_total{job=~"pontoon.*"}[15m]))
+          - max by (job) (etcd_debugging_mvcc_keys_total{job=~"pontoon.*"}) >= 100
+          > 0.1 * max by (job) (max_over_time(etcd_debugging_mvcc_keys_total{job=~"pontoon.*"}[15m]))
+        labels: {severity: warning}
+        annotations:
+          summary: "The number of keys fell by {{ $value }} in the last 15 minutes"
+          description: >-
+            Open the Changes view of any member's web page to see who deleted the keys, and to undo it. Act before
+            the next compaction, which discards the old values.
+          runbook: docs/operating/troubleshooting.md#keys-were-deleted
 
       - alert: PontoonCertificateExpires
         expr: min by (job, instance, port) (pontoon_certificate_expiry_timestamp_seconds{job=~"pontoon.*"}) - time() < 14 * 86400
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "The certificate of the {{ $labels.port }} port of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
-          description: "Put a new one into the same files: it is read anew, without a restart."
+          summary: "The {{ $labels.port }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          description: >-
+            New connections will fail once it expires. Replace the certificate and key files; the member reloads
+            them without a restart.
+          runbook: docs/operating/troubleshooting.md#certificates
 
       - alert: PontoonWritesRefused
         expr: >-
@@ -151,15 +217,21 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes"
-          description: "NOSPACE is raised (see PontoonAlarm), or there are too many requests at once."
+          summary: "{{ $labels.instance }} is rejecting writes"
+          description: >-
+            The NOSPACE alarm is active, or too many requests are pending. If `pontoon alarm list` shows the alarm,
+            compact the history or free disk space. Otherwise reduce the clients' concurrency.
+          runbook: docs/operating/troubleshooting.md#client-errors
 
       - alert: PontoonCorrupt
         expr: sum by (job) (increase(grpc_server_handled_total{job=~"pontoon.*", grpc_code="DataLoss"}[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Calls are refused as data is corrupt"
-          description: "Members differ. `pontoon alarm list` names the one that was found to differ, `pontoon endpoint hashkv` compares them. Stop it, and look at its disk and memory before it may join again."
+          summary: "Requests are failing because data is corrupt"
+          description: >-
+            A required version is damaged, or the members' data differs. Start any member that is down. Run `pontoon
+            doctor` to find the affected member, and check its disk and memory.
+          runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
 
       - alert: PontoonDamagedVersions
         expr: max by (job, instance) (pontoon_damaged_versions{job=~"pontoon.*"}) > 0
@@ -167,14 +239,20 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} damaged versions without a copy"
-          description: "Reads of these versions and backups fail. `pontoon doctor` and the member's log name each key and revision. Start any member that is down. If none has a copy, overwrite or delete the keys, and compact."
+          description: >-
+            Reads of these versions and backups fail. `pontoon doctor` and the member's log name each key and
+            revision. Start any member that is down. If none has a copy, overwrite or delete the keys, and compact.
+          runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
 
       - alert: PontoonDiverged
         expr: max by (job, instance) (pontoon_diverged{job=~"pontoon.*"}) > 0
         labels: {severity: critical}
         annotations:
           summary: "The data of {{ $labels.instance }} differs from that of other members"
-          description: "Its clients may have read wrong data. Run `pontoon doctor` to see since when, and whether it has repaired itself. Start any voter that is down, and check this machine's memory."
+          description: >-
+            Its clients may have read wrong data. Run `pontoon doctor` to see since when, and whether it has
+            repaired itself. Start any voter that is down, and check this machine's memory.
+          runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
 
       - alert: PontoonDigestUnchecked
         expr: >-
@@ -184,7 +262,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No majority has confirmed the data of {{ $labels.instance }} for 15 minutes"
-          description: "A divergence would go unnoticed. Run `pontoon doctor`, and check whether this member lags or cannot reach the voters."
+          description: >-
+            A divergence would go unnoticed. Run `pontoon doctor`, and check whether this member lags or cannot
+            reach the voters.
+          runbook: docs/operating/troubleshooting.md#corrupt-or-diverged-data
 
       # The archiver reports to one member at a time, and a restarted member reports 0, so take the maximum. The
       # second condition keeps the alert quiet for a cluster that has had no archiver for a week.
@@ -197,7 +278,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive is more than a minute behind the cluster"
-          description: "Newer writes cannot be restored, and a compaction will leave a gap. Check the archiver's log and `pontoon archive status`."
+          description: >-
+            Newer writes cannot be restored, and a compaction will leave a gap. Check the archiver's log and
+            `pontoon archive status`.
+          runbook: docs/operating/troubleshooting.md#archive-problems
 
       # A restarted member forgets the location, so the maximum covers a week.
       - alert: PontoonArchiveIncomplete
@@ -207,7 +291,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive {{ $labels.location }} is not current"
-          description: "Its archiver has stopped, cannot upload, or has no intact base. Check the archiver's log and `pontoon archive status`."
+          description: >-
+            Its archiver has stopped, cannot upload, or has no intact base. Check the archiver's log and `pontoon
+            archive status`.
+          runbook: docs/operating/troubleshooting.md#archive-problems
 
       - alert: PontoonArchiveBaseOld
         expr: >-
@@ -217,7 +304,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The newest base of the archive {{ $labels.location }} is more than two days old"
-          description: "A restore gets slower, and no files expire. Check the archiver's log for failed bases."
+          description: >-
+            A restore gets slower, and no files expire. Check the archiver's log for failed bases.
+          runbook: docs/operating/troubleshooting.md#archive-problems
 
       - alert: PontoonArchiveFailing
         expr: max by (job, location) (increase(pontoon_archive_failures_total{job=~"pontoon.*"}[10m])) > 0
@@ -225,7 +314,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Operations on the archive {{ $labels.location }} keep failing"
-          description: "The archiver's log names the operation and the cause."
+          description: >-
+            The archive may fall behind. Check the archiver's log for the operation and the cause.
+          runbook: docs/operating/troubleshooting.md#archive-problems
 
       # A gap stays until it expires, so only a new one alerts.
       - alert: PontoonArchiveDamaged
@@ -237,27 +328,37 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The archive {{ $labels.location }} has a damaged file or a new gap"
-          description: "Some revisions may not be restorable. `pontoon archive verify` lists them."
+          description: >-
+            Some revisions may not be restorable. Run `pontoon archive verify` to list them.
+          runbook: docs/operating/troubleshooting.md#archive-problems
 
       - alert: PontoonWatchersBehind
         expr: etcd_debugging_mvcc_slow_watcher_total{job=~"pontoon.*"} > 0
         for: 15m
         labels: {severity: info}
         annotations:
-          summary: "{{ $value }} watchers of {{ $labels.instance }} don't keep up"
-          description: "Their clients read too slowly."
+          summary: "{{ $value }} watchers on {{ $labels.instance }} are lagging"
+          description: >-
+            They receive events late, and a compaction can cancel them. Check for clients that read too slowly, or
+            narrow their watches.
+          runbook: docs/operating/troubleshooting.md#the-cluster-is-slow-or-unstable
 
       - alert: PontoonFilesNearlyUsed
         expr: process_open_fds{job=~"pontoon.*"} / process_max_fds{job=~"pontoon.*"} > 0.8
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the files it may have open"
-          description: "Beyond that no connection is taken. Raise LimitNOFILE, or see who holds so many connections."
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors"
+          description: >-
+            At the limit, the member accepts no new client connections. Raise LimitNOFILE, or find the client that
+            leaks connections.
+          runbook: docs/operating/troubleshooting.md#the-cluster-is-slow-or-unstable
 
       - alert: PontoonRestarts
         expr: resets(process_cpu_seconds_total{job=~"pontoon.*"}[1h]) >= 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} was started {{ $value }} times within an hour"
-          description: "Its log says why it ended."
+          summary: "{{ $labels.instance }} restarted {{ $value }} times in the last hour"
+          description: >-
+            Check its log for the cause of each exit, and check for out-of-memory kills and failed liveness probes.
+          runbook: docs/operating/troubleshooting.md#a-member-is-down

@@ -69,8 +69,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: pontoon, instance: n3}
             exp_annotations:
-              summary: "n3 does not answer"
-              description: "The others carry on while they are a majority. See the process, its log, and the network."
+              summary: "n3 is down or unreachable"
+              description: >-
+                Prometheus cannot scrape this member. Check its process, its log and the network, and run `pontoon
+                doctor` to check the quorum.
+              runbook: docs/operating/troubleshooting.md#a-member-is-down
       - {alertname: PontoonNoMajority, eval_time: 5m, exp_alerts: []}
       - {alertname: PontoonMemberAlone, eval_time: 5m, exp_alerts: []}
 
@@ -121,7 +124,7 @@ tests:
           - {labels: '{alertname="PontoonMemberDown"}', value: 2}
           - {labels: '{alertname="PontoonNoMajority"}', value: 1}
 
-  - name: a member is not watched
+  - name: a member is not scraped
     interval: 15s
     input_series:
       - {series: 'up{job="pontoon", instance="n1"}', values: '1x120'}
@@ -192,7 +195,20 @@ tests:
           - {labels: '{alertname="PontoonArchiveFailing", location="bad"}', value: 1}
           - {labels: '{alertname="PontoonArchiveDamaged", location="bad"}', value: 1}
 
-  - name: everything that can go wrong inside a member does
+  - name: a mass delete alerts, but small deletes and a replaced member do not
+    interval: 15s
+    input_series:
+      - {series: 'etcd_debugging_mvcc_keys_total{job="pontoon", instance="n1"}', values: '1000x10 700x90'}
+      - {series: 'etcd_debugging_mvcc_keys_total{job="pontoon-small", instance="n1"}', values: '50x10 0x90'}
+      - {series: 'etcd_debugging_mvcc_keys_total{job="pontoon-large", instance="n1"}', values: '9000x10 8700x90'}
+      - {series: 'etcd_debugging_mvcc_keys_total{job="pontoon-large", instance="n2"}', values: '9000x10 0x90'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 3m
+        exp_samples: [{labels: '{alertname="PontoonMassDelete", job="pontoon"}', value: 1}]
+      - {expr: 'ALERTS', eval_time: 20m, exp_samples: []}
+
+  - name: every problem inside a member alerts
     interval: 15s
     input_series:
       - {series: 'etcd_server_leader_changes_seen_total{job="pontoon", instance="n1"}', values: '0x80 1+1x40'}

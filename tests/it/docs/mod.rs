@@ -1,5 +1,6 @@
 //! The documentation is checked against the code.
 
+mod alerts;
 mod architecture;
 mod examples;
 mod manual;
