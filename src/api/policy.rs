@@ -1,4 +1,7 @@
 //! The authorization policy of each method. Adding a method without a policy is a compile error.
+//!
+//! Checks that depend on the request are in `state/auth/permit.rs`. They run during apply for writes, and
+//! together with the read for reads.
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::METHODS;

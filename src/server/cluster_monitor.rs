@@ -3,7 +3,7 @@
 //!
 //! While there are subscribers, this member polls the others a few times a second for their status and new
 //! journal records. It keeps each member's last response, so the data remains available if that member dies.
-//! Without subscribers there is no polling.
+//! Without subscribers there is no polling. It uses the peer port, which a browser may be unable to reach.
 //!
 //! A member that can't be reached is shown with the age of its last response.
 //!

@@ -5,6 +5,9 @@
 //! memory. These types have the API that openraft compiles against, and discard every sample.
 //!
 //! openraft 0.10.2 keeps no histograms without that feature. Delete this crate when upgrading to it.
+//!
+//! That upgrade is on hold, because 0.10.2 reads all entries that wait to be applied into memory, without a
+//! bound. `[patch]` does not apply to programs that use Pontoon as a library.
 
 use std::fmt;
 use std::marker::PhantomData;

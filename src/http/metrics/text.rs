@@ -1,4 +1,7 @@
 //! Prometheus' text format: name, type and description of each metric, then its samples, one per line.
+//!
+//! `prometheus-client` is not used, because it appends `_total` to every counter, and some of etcd's counters
+//! lack that suffix.
 
 use std::fmt::{Display, Write};
 

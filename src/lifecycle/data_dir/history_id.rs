@@ -7,6 +7,9 @@
 //!
 //! The id is a file name rather than a file's content, so that a copy made on top of another history leaves
 //! two files. Releases before 0.3.0 ignore these files and write none, so their state is rebuilt once.
+//!
+//! A start counter would not do, as two copies can reach the same count. Snapshots have no such id, so they
+//! must be copied with their log.
 
 use std::ffi::OsString;
 use std::fs::File;

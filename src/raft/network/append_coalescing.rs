@@ -1,5 +1,5 @@
 //! Reduces the number of messages to followers. Each message wakes a task, and with few clients these wakeups
-//! are a noticeable part of the latency (docs/internals/decisions.md).
+//! are a noticeable part of the latency.
 //!
 //! The new commit index is piggybacked on the next entries if they arrive within [`COMMIT_UPDATE_DELAY`]:
 //!
@@ -10,6 +10,8 @@
 //!
 //! A follower that is waiting for the commit index gets it from the response to its own read index or
 //! forwarding request ([`advance_commit_index`]).
+//!
+//! Watchers on an otherwise idle follower receive events later, by up to that delay.
 
 use std::time::Duration;
 

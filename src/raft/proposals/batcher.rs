@@ -1,7 +1,7 @@
 //! Batches commands before they are appended to the log.
 //!
 //! An append has a fixed cost, however many commands it has: an fsync on each member, a message to each
-//! follower, and about twenty thread switches (docs/internals/decisions.md). openraft appends everything
+//! follower, and about twenty thread switches. openraft appends everything
 //! queued when it wakes, but it would wake at the first command, ahead of the tasks that are about to send
 //! others. Commands therefore go first to a task that [gathers](crate::tasks::batch) them, and then sends
 //! them to openraft together.

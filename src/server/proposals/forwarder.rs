@@ -10,6 +10,9 @@
 //! ([`crate::raft::proposals::forwarded`]); a rejection by the leader resolves the others. If the stream
 //! breaks, its reader requests a fence for the commands without a response, while new commands already use
 //! the next stream.
+//!
+//! A call per batch would have to encode and look up headers. The cost of one stream is that a slow batch
+//! delays later responses.
 
 use std::sync::Arc;
 

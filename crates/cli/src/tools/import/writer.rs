@@ -17,6 +17,9 @@
 //!
 //! After an unknown outcome, the rest of the window is replayed. That is idempotent, also for create
 //! revisions, because a window never creates a leased key that it has already written or deleted.
+//!
+//! Order matters because locks rank their participants by create revision. A sequence key would be simpler
+//! than witnesses, but would be visible in the target.
 
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
