@@ -155,7 +155,7 @@ pub struct MembershipStatus {
 impl MembershipStatus {
     /// Whether these members form a quorum.
     pub fn is_quorum(&self, members: &BTreeSet<u64>) -> bool {
-        !self.voter_sets.is_empty() && super::read_index::is_quorum(&self.voter_sets, members)
+        !self.voter_sets.is_empty() && super::quorum::is_quorum(&self.voter_sets, members)
     }
 
     /// Whether member `id` is a read replica.

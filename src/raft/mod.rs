@@ -43,6 +43,7 @@ pub mod membership;
 pub mod network;
 pub mod peer_service;
 pub mod proposals;
+pub mod quorum;
 pub mod read_index;
 pub mod replica;
 pub mod rollback;

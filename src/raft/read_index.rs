@@ -46,6 +46,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::entry::from_wire_vote;
 use super::network::{ChannelKind, Peers, with_timeout};
+use super::quorum::is_quorum;
 use super::{LogId, Node, Raft, Vote};
 use crate::tasks::batch::gather;
 use crate::testing::injected_bugs::{InjectedBug, is_injected};
@@ -259,13 +260,6 @@ fn split_first_quorum<'a>(
 /// the leader id is compared.
 fn is_vote_for(vote: Option<Vote>, leaders: Vote) -> bool {
     vote.is_some_and(|vote| vote.leader_id == leaders.leader_id)
-}
-
-/// Whether `quorum` contains a majority of every voter set.
-pub fn is_quorum(voters: &[BTreeSet<u64>], quorum: &BTreeSet<u64>) -> bool {
-    voters
-        .iter()
-        .all(|set| 2 * set.intersection(quorum).count() > set.len())
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ use pontoon_proto::pb::pontoon::peer::{self, DiskPosition, Target};
 
 use self::progress::{Progress, excludes, is_later_term_of};
 use super::log::log_store::LogStore;
-use super::read_index::is_quorum;
+use super::quorum::is_quorum;
 use super::{LogId, Vote};
 use crate::storage::wal::LogPosition;
 

@@ -13,7 +13,7 @@ use pontoon_proto::pb::pontoon::peer::{HealthReport, LinkReport};
 use crate::journal::Id;
 use crate::journal::event::{Problem, ProblemKind, TransferReason};
 use crate::raft::Timing;
-use crate::raft::read_index::is_quorum;
+use crate::raft::quorum::is_quorum;
 
 /// A slow member lags at least this many times as much as a majority does.
 const SLOW_FACTOR: u32 = 4;

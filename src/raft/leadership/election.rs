@@ -22,7 +22,7 @@ use super::support::Support;
 use super::{Action, Machine};
 use crate::journal::event::LeaderLossReason;
 use crate::raft::entry::LeaderId;
-use crate::raft::read_index::is_quorum;
+use crate::raft::quorum::is_quorum;
 use crate::raft::{Timing, Types};
 
 /// The first pause between two pre-vote requests to one voter, which may notice a crash a little later.

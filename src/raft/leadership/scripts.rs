@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::{Action, Event, Leader, LinkEvent, Local, Machine};
 use crate::raft::entry::{LeaderId, leader_id, new_log_id};
 use crate::raft::log::log_store::VoteWrite;
-use crate::raft::read_index::is_quorum;
+use crate::raft::quorum::is_quorum;
 use crate::raft::{Timing, Vote};
 use crate::testing::script::{Args, outline, run_all};
 

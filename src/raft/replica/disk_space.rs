@@ -13,7 +13,7 @@ use prost::Message;
 
 use super::Replica;
 use crate::raft::network::{ChannelKind, with_timeout};
-use crate::raft::read_index::is_quorum;
+use crate::raft::quorum::is_quorum;
 use crate::raft::{Entry, Node};
 use crate::state;
 use crate::storage::DiskBudget;

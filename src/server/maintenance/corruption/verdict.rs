@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::raft::read_index::is_quorum;
+use crate::raft::quorum::is_quorum;
 
 /// How long members may differ without a majority before the cluster stops. A restarting voter may settle it.
 const ALARM_DELAY: Duration = Duration::from_secs(60);
