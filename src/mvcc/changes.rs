@@ -16,8 +16,9 @@ use bytes::Bytes;
 use pontoon_proto::pb::mvccpb::event::EventType;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 
-use super::versions::block::{Block, Version};
+use super::versions::block::Block;
 use super::versions::entry::{Entry, Placeholder};
+use super::versions::version::Version;
 use super::view::KEYS_PER_LOCK;
 use super::{KeyRange, Revision, Versions, View};
 use crate::storage::{Result, keys};

@@ -86,12 +86,12 @@ pub use self::snapshot::{
     SnapshotRecord, SnapshotSource, StoredRecord, snapshot_records, unversioned_record, with_raft_meta,
     without_checksums,
 };
-pub use self::versions::block::Version;
 use self::versions::cache::ClockCache;
 use self::versions::checksums::Checksums;
 use self::versions::encoded_range_cache::EncodedSegment;
 use self::versions::recent_versions::RecentVersions;
 pub use self::versions::stamp::EncodedStamp;
+pub use self::versions::version::Version;
 pub use self::view::View;
 pub use self::write::Write;
 pub use self::write_budget::WriteBudget;

@@ -16,8 +16,9 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::persist::{decode_store_meta, encode_store_meta, put_meta};
-use super::versions::block::{Block, BlockBuilder, Version};
+use super::versions::block::{Block, BlockBuilder};
 use super::versions::entry::Entry;
+use super::versions::version::Version;
 use super::{Options, PublishedState, Revision, Store, View};
 use crate::storage::{
     Batch, DamagedBlock, Engine, Error, ExportedValue, LinkTargets, Pair, Result, ValuePointer, keys,

@@ -15,7 +15,8 @@ use std::ops::Deref;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use smallvec::SmallVec;
 
-use super::versions::block::{Block, Version};
+use super::versions::block::Block;
+use super::versions::version::Version;
 use super::{Inner, Revision, Store};
 use crate::storage::{Engine, Error, Result, keys};
 

@@ -11,10 +11,10 @@ use super::digest::Terms;
 use super::index::key_versions::VersionMeta;
 use super::index::split_key::Key;
 use super::version_reader::Caching;
-use super::versions::block::Version;
 use super::versions::cache::compact_copy;
 use super::versions::checksums::Checksums;
 use super::versions::pair::KeyValueRef;
+use super::versions::version::Version;
 use super::{EncodedStamp, Inner, KeyRange, KeyVisitor, Revision, Store, Versions, WriteBudget};
 use crate::storage::{Error, Result};
 

@@ -18,7 +18,6 @@
 use pontoon_proto::pb::mvccpb::KeyValue;
 
 use crate::mvcc::revision::Revision;
-use crate::mvcc::versions::block::Version;
 use crate::mvcc::versions::pair::KeyValueRef;
 
 /// A version without its value.
@@ -94,16 +93,6 @@ impl VersionMeta {
             value: bytes::Bytes::new(),
             lease: self.lease,
         }
-    }
-}
-
-impl From<&Version> for VersionMeta {
-    fn from(version: &Version) -> VersionMeta {
-        if version.tombstone {
-            return VersionMeta::tombstone(version.revision);
-        }
-        let pair = KeyValueRef::of(&version.kv, &[]);
-        VersionMeta::of(version.revision, &pair, version.checksums().fingerprint)
     }
 }
 

@@ -30,6 +30,7 @@ use super::checksums::{self, Checksums};
 use super::entry::{Entry, Placeholder};
 use super::pair::{self, KeyValueRef};
 use super::stamp::EncodedStamp;
+use super::version::{HEADER_LEN, Version};
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::mvcc::revision::Revision;
 use crate::storage::{Error, Result};
@@ -37,36 +38,19 @@ use crate::storage::{Error, Result};
 /// Target size of a block in bytes: a trade-off between the cost of a put and the cost of reading one
 /// version.
 const BLOCK_BYTES: usize = 6 << 10;
-const HEADER_LEN: usize = 13;
 const TOMBSTONE_FLAG: u8 = 1;
 /// Since feature level 4.
 const STAMP_FLAG: u8 = 2;
 const PLACEHOLDER_FLAG: u8 = 4;
 
-/// One state of one key.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Version {
-    pub revision: Revision,
-    /// If true, only the key and the mod revision of `kv` are set.
-    pub tombstone: bool,
-    pub kv: KeyValue,
-    /// Unset if the version was written by etcd or before feature level 4.
-    pub stamp: Option<EncodedStamp>,
-}
-
-impl Version {
-    /// The approximate encoded size in a block, in bytes.
-    pub fn size(&self) -> usize {
-        HEADER_LEN + 40 + self.stamp_len() + self.kv.key.len() + self.kv.value.len()
-    }
-
-    pub fn stamp_len(&self) -> usize {
-        self.stamp.as_ref().map_or(0, |stamp| stamp.as_bytes().len())
-    }
-
-    pub fn checksums(&self) -> Checksums {
-        let stamp = self.stamp.as_ref().map_or(&[][..], EncodedStamp::as_bytes);
-        Checksums::of(self.revision, &KeyValueRef::of(&self.kv, stamp))
+impl Placeholder {
+    pub fn of(entry: &EntryRef<'_>) -> Placeholder {
+        Placeholder {
+            key: Bytes::copy_from_slice(entry.pair.key),
+            meta: entry.meta,
+            outline: entry.original_outline(),
+            remains: Bytes::copy_from_slice(entry.pair.value),
+        }
     }
 }
 

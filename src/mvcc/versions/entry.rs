@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::block::{EntryRef, Version};
+use super::version::Version;
 use crate::mvcc::Revision;
 use crate::mvcc::index::key_versions::VersionMeta;
 use crate::storage::{Error, Result};
@@ -62,15 +62,6 @@ impl Entry {
 }
 
 impl Placeholder {
-    pub fn of(entry: &EntryRef<'_>) -> Placeholder {
-        Placeholder {
-            key: Bytes::copy_from_slice(entry.pair.key),
-            meta: entry.meta,
-            outline: entry.original_outline(),
-            remains: Bytes::copy_from_slice(entry.pair.value),
-        }
-    }
-
     /// Whether the lost value was `value`, if the checksums can show that.
     pub fn had_value(&self, value: &[u8]) -> Option<bool> {
         Some(crc32c::crc32c_append(self.outline?, value) == self.meta.fingerprint)

@@ -2,7 +2,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `block` | the version type and the on-disk block format |
+//! | `version`, `block` | the version type and the on-disk block format |
 //! | `entry`, `checksums` | placeholders for damaged versions; the checksums that identify the damage |
 //! | `pair` | fast protobuf encoding of a key-value pair |
 //! | `recent_versions` | the newest versions, in memory |
@@ -17,3 +17,4 @@ pub mod entry;
 pub mod pair;
 pub mod recent_versions;
 pub mod stamp;
+pub mod version;

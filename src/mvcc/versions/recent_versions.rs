@@ -12,7 +12,7 @@
 
 use pontoon_proto::pb::mvccpb::KeyValue;
 
-use super::block::Version;
+use super::version::Version;
 use crate::mvcc::revision::Revision;
 use crate::storage::ChunkedDeque;
 
