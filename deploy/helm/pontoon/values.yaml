@@ -21,12 +21,14 @@ settings:
 
 # Each member's volume. Kubernetes does not allow changes to these values after the installation.
 persistence:
+  # At least four times quota-backend-bytes, plus 512Mi.
   size: 10Gi
   # The default is the cluster's default class.
   storageClass: ""
 
 resources:
   requests: {cpu: 500m, memory: 512Mi}
+  # Enough for the default quota. See "Sizing" in docs/reference/limits.md.
   limits: {memory: 4Gi}
 
 # Whether voters run on different nodes: required, preferred or none. Use `required` in production.

@@ -139,7 +139,7 @@ containers:
       - {name: metrics, containerPort: 2381}
     {{- /*
     A first start waits for the slowest pod, or for a restore, so the startup probe allows an hour. After that, only
-    /livez triggers a restart, and it does not require a leader.
+    /livez triggers a restart, and it does not require a leader. It also passes while a long start makes progress.
     */}}
     startupProbe:
       httpGet: {path: /livez, port: metrics}
