@@ -354,6 +354,8 @@ enum Checker {
     Stamps,
     /// The server's assertion that a granted vote is on disk.
     DurableVote,
+    /// No member keeps relying on a file after a failed sync.
+    FailedSync,
     /// No member loses entries that it has acknowledged.
     Rollback,
     /// No member finds damage that was not injected.
@@ -395,6 +397,7 @@ impl Checker {
             ],
             Checker::Stamps => &["has stamp"],
             Checker::DurableVote => &["was granted, but"],
+            Checker::FailedSync => &["synced again after a failed sync"],
             Checker::Rollback => &["on disk, but now has only"],
             Checker::Damage => &["found damaged data", "is corrupt", "has lost pointers"],
             Checker::BitFlip => &["did not detect the flipped bit"],
@@ -430,7 +433,7 @@ const FOUND_BY: [(InjectedBug, Checker, u64); 28] = [
     (InjectedBug::DamageIsEnd, Checker::BitFlip, 20),
     (InjectedBug::DirNotSynced, Checker::Damage, 8),
     (InjectedBug::LogNotSynced, Checker::Damage, 8),
-    (InjectedBug::SyncErrorIgnored, Checker::Damage, 756),
+    (InjectedBug::SyncErrorIgnored, Checker::FailedSync, 756),
     (InjectedBug::SnapshotNotSynced, Checker::Damage, 8),
     (InjectedBug::IndexAfterData, Checker::Agreement, 1),
     (InjectedBug::StateTrusted, Checker::Agreement, 8),

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -480,6 +481,7 @@ struct SimFile {
     file: usize,
     /// Whether it was opened as a part of the applied state.
     is_state: bool,
+    has_sync_failed: AtomicBool,
 }
 
 impl SimFile {
@@ -488,6 +490,7 @@ impl SimFile {
             fs: fs.clone(),
             file,
             is_state: path.iter().any(|dir| dir == "state"),
+            has_sync_failed: AtomicBool::new(false),
         })
     }
 }
@@ -550,6 +553,12 @@ impl File for SimFile {
             }
             None => false,
         };
+        // On Linux, a second sync succeeds although the data is lost.
+        let is_retry = self.has_sync_failed.fetch_or(fails, Ordering::Relaxed);
+        assert!(
+            !(is_retry && simulated::is_enabled()),
+            "a file was synced again after a failed sync"
+        );
         if fails {
             self.fs.apply(Op::FailedSync { file: self.file })?;
             if is_injected(InjectedBug::SyncErrorIgnored) {
