@@ -171,3 +171,19 @@ fn damaged_files_do_not_panic() {
         let _ = read(Bytes::copy_from_slice(bytes));
     });
 }
+
+#[test]
+fn pages_are_well_filled_for_any_value_size() {
+    for size in [1500, 2100, 4096, 9000] {
+        let value = Bytes::from(vec![7; size]);
+        let pairs = (0..200u8).map(|key| (vec![key].into(), value.clone()));
+        let contents = Contents::from([(Bytes::from_static(b"key"), bucket(pairs))]);
+        let file = write(&contents);
+        assert!(
+            file.len() < 250 * size,
+            "{} bytes for values of {size}",
+            file.len()
+        );
+        assert_eq!(read(file).unwrap(), contents);
+    }
+}

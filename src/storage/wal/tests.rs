@@ -630,3 +630,22 @@ fn committed_log_id_is_written_after_its_entries() {
         "the committed log id is written once"
     );
 }
+
+#[test]
+fn newest_segments_fit_into_the_limit() {
+    let mut index = Index::default();
+    for entry in 1..=30 {
+        index.push(entry, Bytes::new());
+    }
+    for segment in 1..=3 {
+        index.extents.insert(
+            segment,
+            super::index::Extent {
+                end: 100,
+                last_index: 10 * segment,
+            },
+        );
+    }
+    let found = [99, 100, 299, 300].map(|limit| index.newest_segments(limit));
+    assert_eq!(found, [(31, 0), (21, 100), (11, 200), (1, 300)]);
+}

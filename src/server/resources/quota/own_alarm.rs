@@ -152,3 +152,22 @@ fn write_claim(fs: &dyn Fs, dir: &Path, claim: Option<Claim>) -> io::Result<()> 
     // After a power loss, an old claim could otherwise apply to an operator's alarm.
     fs.sync_dir(dir)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::storage::fs::RealFs;
+
+    #[test]
+    fn claims_survive_a_restart_and_keep_their_format() {
+        let dir = tempfile::tempdir().unwrap();
+        let applied = Some(Claim::Applied(258));
+        for claim in [Some(Claim::Proposed), applied, Some(Claim::Proposed), None] {
+            write_claim(&RealFs, dir.path(), claim).unwrap();
+            assert_eq!(read_claim(&RealFs, dir.path()), claim);
+        }
+        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/nospace");
+        std::fs::copy(fixture, dir.path().join(FILE)).unwrap();
+        assert_eq!(read_claim(&RealFs, dir.path()), applied);
+    }
+}
