@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result};
 use pontoon_cli::terminal::context::Context;
 use pontoon_cli::terminal::time::Time;
-use pontoon_client::Client;
+use pontoon_client::{Client, KeyPager};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 
@@ -18,11 +18,6 @@ use crate::archive::read::{Digests, Request, Target, digest_of, live_keys};
 use crate::archive::run::cluster::{Cluster, Endpoints};
 use crate::archive::run::is_error;
 use crate::backup::Backup;
-
-/// A range request limits keys, not bytes. So pages start small, and grow while their values are small.
-const FIRST_PAGE_KEYS: i64 = 16;
-const MAX_PAGE_KEYS: i64 = 10_000;
-const PAGE_BYTES: usize = 4 << 20;
 
 /// Returns a note or a problem for each endpoint.
 pub async fn run(
@@ -93,33 +88,24 @@ fn newest_keys(archive: &Archive, location: &Location, selector: Selector) -> Re
 
 /// Returns the number of keys that differ or that only one side has, and one of them.
 async fn differing_keys(member: &Client, revision: i64, archived: &Digests) -> Result<(usize, String)> {
-    let mut request = RangeRequest {
+    let request = RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
         revision,
-        limit: FIRST_PAGE_KEYS,
         ..RangeRequest::default()
     };
     let mut unseen = archived.clone();
     let mut count = 0;
     let mut example = None;
-    loop {
-        let page = member.range(request.clone()).await?;
+    let mut pager = KeyPager::open(member, request).await?;
+    while let Some(page) = pager.next_page().await? {
         for kv in page
-            .kvs
             .iter()
             .filter(|kv| unseen.remove(&kv.key[..]) != Some(digest_of(kv)))
         {
             count += 1;
             example.get_or_insert_with(|| kv.key.to_vec());
         }
-        let Some(last) = page.kvs.last().filter(|_| page.more) else {
-            break;
-        };
-        let largest = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).max();
-        let fitting = (PAGE_BYTES / largest.unwrap_or(0).max(1)) as i64;
-        request.limit = fitting.min(4 * request.limit).clamp(1, MAX_PAGE_KEYS);
-        request.key = [&last.key[..], b"\0"].concat().into();
     }
     let example = example.or(unseen.keys().min().map(|key| key.to_vec()));
     Ok((

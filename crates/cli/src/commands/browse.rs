@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use bytes::Bytes;
+use pontoon_client::KeyPager;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
-use pontoon_proto::prefix_end;
 
 use crate::terminal::args::{bytes_parser, prefix_range};
 use crate::terminal::context::Context;
@@ -13,7 +13,7 @@ use crate::terminal::error::{CommandError, exit};
 use crate::terminal::output;
 use crate::terminal::shown::for_terminal;
 
-/// The number of keys per request.
+/// The maximum number of keys per request.
 const PAGE: i64 = 1000;
 
 const HELP_LS: &str = "\
@@ -76,53 +76,16 @@ pub async fn exists(context: &Context, args: ExistsArgs) -> Result<ExitCode, Com
     Ok(ExitCode::from(if response.count == 0 { exit::ERROR } else { 0 }))
 }
 
-/// Reads the keys of a range in order, page by page, all at the revision of the first page.
-struct KeyPages<'a> {
-    context: &'a Context,
-    next: Bytes,
-    end: Bytes,
-    revision: i64,
-}
-
-impl<'a> KeyPages<'a> {
-    fn new(context: &'a Context, prefix: Bytes) -> KeyPages<'a> {
-        let (next, end) = prefix_range(prefix);
-        KeyPages {
-            context,
-            next,
-            end,
-            revision: 0,
-        }
-    }
-
-    /// The next keys, and whether there are more.
-    async fn next(&mut self) -> Result<(Vec<Bytes>, bool), CommandError> {
-        let request = RangeRequest {
-            key: self.next.clone(),
-            range_end: self.end.clone(),
-            limit: PAGE,
-            revision: self.revision,
-            keys_only: true,
-            ..RangeRequest::default()
-        };
-        let response = self.context.client.range(request).await?;
-        if self.revision == 0 {
-            self.revision = response.header.as_ref().map_or(0, |header| header.revision);
-        }
-        let keys: Vec<Bytes> = response.kvs.into_iter().map(|kv| kv.key).collect();
-        if let Some(last) = keys.last() {
-            self.next = [last, &b"\0"[..]].concat().into();
-        }
-        Ok((keys, response.more))
-    }
-
-    /// Skips the remaining keys that begin with `prefix`. False if the range ends there.
-    fn skip(&mut self, prefix: &[u8]) -> bool {
-        let after = prefix_end(prefix);
-        let is_end = after == b"\0"[..] || (self.end != b"\0"[..] && after >= self.end);
-        self.next = after;
-        !is_end
-    }
+async fn read_keys(context: &Context, prefix: Bytes) -> Result<KeyPager<'_>, CommandError> {
+    let (key, range_end) = prefix_range(prefix);
+    let request = RangeRequest {
+        key,
+        range_end,
+        limit: PAGE,
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    Ok(KeyPager::open(&context.client, request).await?)
 }
 
 /// The key up to its first slash after `prefix`, or all of it.
@@ -136,13 +99,12 @@ fn up_to_next_slash<'a>(key: &'a [u8], prefix: &[u8]) -> &'a [u8] {
 
 pub async fn ls(context: &Context, args: LsArgs) -> Result<ExitCode, CommandError> {
     let prefix = args.prefix.unwrap_or_default();
-    let mut pages = KeyPages::new(context, prefix.clone());
-    loop {
-        let (keys, more) = pages.next().await?;
+    let mut pages = read_keys(context, prefix.clone()).await?;
+    while let Some(page) = pages.next_page().await? {
         let mut lines = Vec::new();
         let mut last: &[u8] = b"";
-        for key in &keys {
-            let name = up_to_next_slash(key, &prefix);
+        for pair in &page {
+            let name = up_to_next_slash(&pair.key, &prefix);
             if name != last {
                 lines.extend([&for_terminal(name)[..], b"\n"].concat());
                 last = name;
@@ -150,11 +112,11 @@ pub async fn ls(context: &Context, args: LsArgs) -> Result<ExitCode, CommandErro
         }
         output::write(&lines)?;
         // Skips the rest of the last directory instead of reading it.
-        let continues = !last.ends_with(b"/") || pages.skip(last);
-        if !more || !continues {
-            return Ok(ExitCode::SUCCESS);
+        if last.ends_with(b"/") {
+            pages.skip_past(last);
         }
     }
+    Ok(ExitCode::SUCCESS)
 }
 
 /// A path segment and its children.
@@ -195,21 +157,15 @@ pub async fn tree(context: &Context, args: TreeArgs) -> Result<ExitCode, Command
         .ok()
         .filter(|depth| *depth > 0)
         .unwrap_or(usize::MAX);
-    let mut pages = KeyPages::new(context, prefix.clone());
+    let mut pages = read_keys(context, prefix.clone()).await?;
+    if pages.count() > limit {
+        let reason = format!("more than {limit} keys: use a longer PREFIX or a higher --limit");
+        return Err(CommandError::other(reason));
+    }
     let mut root = TreeNode::default();
-    let mut count = 0;
-    loop {
-        let (keys, more) = pages.next().await?;
-        count += keys.len();
-        if i64::try_from(count).is_ok_and(|count| count > limit) {
-            let reason = format!("more than {limit} keys: use a longer PREFIX or a higher --limit");
-            return Err(CommandError::other(reason));
-        }
-        for key in &keys {
-            root.add(&key[prefix.len()..], depth);
-        }
-        if !more {
-            break;
+    while let Some(page) = pages.next_page().await? {
+        for pair in &page {
+            root.add(&pair.key[prefix.len()..], depth);
         }
     }
     let mut out = [&for_terminal(&prefix)[..], b"\n"].concat();

@@ -21,9 +21,8 @@ use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_transport::tls::Files;
 
 use super::replication::batch::{Batches, Change, Overwrites};
-use super::replication::pages::KeyPages;
 use super::replication::read_ahead::read_ahead;
-use super::replication::{TxnLimit, changes_by_revision, report_retry, split_endpoints};
+use super::replication::{TxnLimit, changes_by_revision, read_prefix, report_retry, split_endpoints};
 use crate::terminal::args::prefix_range;
 use crate::terminal::context::{Context, login, tls};
 use crate::terminal::error::CommandError;
@@ -156,16 +155,12 @@ impl Destination {
 
     /// Copies the current keys, and returns their revision.
     async fn copy(&self, context: &Context) -> Result<i64, CommandError> {
-        let mut source = KeyPages::new(&context.client, self.prefix.clone());
-        while !source.at_end {
-            source.fill().await?;
-            let puts = source
-                .pairs
-                .drain(..)
-                .map(|kv| vec![Change::Put(self.convert(kv))]);
+        let mut source = read_prefix(&context.client, self.prefix.clone()).await?;
+        while let Some(page) = source.next_page().await? {
+            let puts = page.into_iter().map(|kv| vec![Change::Put(self.convert(kv))]);
             self.write(puts).await?;
         }
-        Ok(source.revision)
+        Ok(source.revision())
     }
 
     async fn follow(&self, context: &Context, from: i64) -> Result<ExitCode, CommandError> {

@@ -2,19 +2,14 @@
 
 use std::collections::VecDeque;
 
-use pontoon_client::{Client, ClientError};
+use pontoon_client::{Client, ClientError, KeyPager};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::KeyValue;
 
-use super::{USE_THE_ARCHIVE, key_after};
+use super::USE_THE_ARCHIVE;
 use crate::commands::{BackupPairs, KeyRange};
 use crate::terminal::error::CommandError;
-
-/// A range request limits keys, not bytes. So pages start small, and grow while their pairs are small.
-const FIRST_PAGE_KEYS: i64 = 16;
-const MAX_PAGE_KEYS: i64 = 1000;
-const PAGE_BYTES: usize = 8 << 20;
 
 /// A cursor over the pairs of a range at one revision.
 pub struct Pairs<'a> {
@@ -26,8 +21,7 @@ pub struct Pairs<'a> {
 }
 
 enum Source<'a> {
-    /// The request is that for the next page.
-    Cluster(&'a Client, RangeRequest),
+    Cluster(Box<KeyPager<'a>>),
     Backup(BackupPairs),
     Exhausted,
 }
@@ -39,17 +33,16 @@ impl<'a> Pairs<'a> {
             key: range.key.clone(),
             range_end: range.range_end.clone(),
             revision,
-            limit: FIRST_PAGE_KEYS,
             ..RangeRequest::default()
         };
-        let mut pairs = Pairs {
-            revision,
-            cluster_id: None,
+        let pager = KeyPager::open(client, request).await;
+        let pager = pager.map_err(|error| read_error(error, revision))?;
+        Ok(Pairs {
+            revision: pager.revision(),
+            cluster_id: Some(pager.cluster_id()),
             page: VecDeque::new(),
-            source: Source::Cluster(client, request),
-        };
-        pairs.read_page().await?;
-        Ok(pairs)
+            source: Source::Cluster(Box::new(pager)),
+        })
     }
 
     pub fn of_backup(backup: BackupPairs) -> Pairs<'a> {
@@ -94,32 +87,16 @@ impl<'a> Pairs<'a> {
                 Some(pair) => self.page.push_back(pair?),
                 None => self.source = Source::Exhausted,
             },
-            Source::Cluster(client, request) => {
-                let response = client.range(request.clone()).await;
-                let response = response.map_err(|error| read_error(error, request.revision))?;
-                self.cluster_id = response.header.map(|header| header.cluster_id);
-                if self.revision == 0 {
-                    self.revision = response.header.map_or(0, |header| header.revision);
-                }
-                match response.kvs.last() {
-                    Some(last) if response.more => {
-                        request.key = key_after(&last.key);
-                        request.revision = self.revision;
-                        request.limit = next_limit(&response.kvs);
-                    }
-                    _ => self.source = Source::Exhausted,
-                }
-                self.page = response.kvs.into();
+            Source::Cluster(pager) => {
+                let page = pager
+                    .next_page()
+                    .await
+                    .map_err(|error| read_error(error, self.revision))?;
+                self.page = page.unwrap_or_default().into();
             }
         }
         Ok(())
     }
-}
-
-fn next_limit(page: &[KeyValue]) -> i64 {
-    let largest = page.iter().map(|pair| pair.key.len() + pair.value.len()).max();
-    let fitting = PAGE_BYTES / largest.unwrap_or(0).max(1);
-    (fitting.min(4 * page.len()) as i64).clamp(1, MAX_PAGE_KEYS)
 }
 
 fn read_error(error: ClientError, revision: i64) -> CommandError {

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use pontoon_client::ClientError;
+use pontoon_client::{ClientError, KeyPager};
 use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::KeyValue;
 use tokio::time::Instant;
@@ -18,7 +18,7 @@ use super::writer::Writer;
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
 use crate::tools::replication::batch::Change;
-use crate::tools::replication::pages::KeyPages;
+use crate::tools::replication::read_prefix;
 
 const MAX_CONCURRENT_READS: usize = 32;
 
@@ -53,9 +53,11 @@ impl Migration {
     }
 
     async fn copy_once(&self, extra: ExtraKeys) -> Result<i64, CopyError> {
-        let mut source = KeyPages::new(&self.source, Bytes::new());
-        let mut target = KeyPages::new(&self.target, Bytes::new());
-        target.at_end = extra == ExtraKeys::None;
+        let mut source = read_prefix(&self.source, Bytes::new()).await?;
+        let mut target = match extra {
+            ExtraKeys::None => None,
+            _ => Some(read_prefix(&self.target, Bytes::new()).await?),
+        };
         let mut writer = Writer::new(self);
         let mut leased = Vec::new();
         let mut progress = Progress {
@@ -63,19 +65,25 @@ impl Migration {
             reported: Instant::now(),
         };
         loop {
-            source.fill().await?;
-            target.fill().await?;
-            let next_keys = source.pairs.front().into_iter().chain(target.pairs.front());
+            let next_in_target = match &mut target {
+                Some(target) => target.peek().await?,
+                None => None,
+            };
+            let next_keys = source.peek().await?.into_iter().chain(next_in_target);
             let Some(key) = next_keys.map(|kv| &kv.key).min().cloned() else {
                 break;
             };
-            match (source.take(&key), target.take(&key)) {
+            let existing = match &mut target {
+                Some(target) => target.take(&key).await?,
+                None => None,
+            };
+            match (source.take(&key).await?, existing) {
                 (Some(kv), existing) if kv.lease != 0 => leased.push(LeasedKey::new(&kv, existing.as_ref())),
                 (Some(kv), existing) => {
                     if !existing.is_some_and(|existing| is_same(&kv, &existing)) {
                         writer.push(vec![Change::Put(kv)]).await?;
                     }
-                    progress.advance(source.count);
+                    progress.advance(source.count());
                 }
                 (None, _) if extra == ExtraKeys::Delete => writer.push(vec![Change::Delete(key)]).await?,
                 (None, _) => {}
@@ -86,18 +94,18 @@ impl Migration {
         writer.flush().await?;
         output::error_line(format!(
             "copied the source as of revision {}: {} keys, {} writes",
-            source.revision,
-            source.count,
+            source.revision(),
+            source.count(),
             self.written.load(Ordering::Relaxed)
         ));
-        Ok(source.revision)
+        Ok(source.revision())
     }
 
     /// Keeps the oldest keys that the target already has in the right order, and recreates all later ones.
     async fn copy_leased(
         &self,
         mut keys: Vec<LeasedKey>,
-        source: &KeyPages<'_>,
+        source: &KeyPager<'_>,
         writer: &mut Writer<'_>,
         progress: &mut Progress,
     ) -> Result<(), CopyError> {
@@ -111,7 +119,7 @@ impl Migration {
         let read = async |(key, is_new): (&LeasedKey, bool)| {
             let request = RangeRequest {
                 key: key.key.clone(),
-                revision: source.revision,
+                revision: source.revision(),
                 ..RangeRequest::default()
             };
             let pairs = self.source.range(request).await?.kvs.into_iter();
@@ -123,7 +131,7 @@ impl Migration {
         for keys in all.chunks(MAX_CONCURRENT_READS) {
             for changes in try_join_all(keys.iter().map(|key| read(*key))).await? {
                 writer.push(changes).await?;
-                progress.advance(source.count);
+                progress.advance(source.count());
             }
         }
         Ok(())

@@ -1,20 +1,33 @@
 //! The copy machinery that `import` and `make-mirror` share.
 //!
-//! Both read a key range at one revision ([`pages`]), then watch it ([`read_ahead`]), and pack the changes
-//! into transactions ([`batch`]). They differ in how they write: `import` owns its target and pipelines
-//! conditional transactions. `make-mirror` needs only write access to one prefix, so it sends unconditional
-//! transactions, one at a time.
+//! Both read a key range at one revision ([`read_prefix`]), then watch it ([`read_ahead`]), and pack the
+//! changes into transactions ([`batch`]). They differ in how they write: `import` owns its target and
+//! pipelines conditional transactions. `make-mirror` needs only write access to one prefix, so it sends
+//! unconditional transactions, one at a time.
 
 pub mod batch;
-pub mod pages;
 pub mod read_ahead;
 
-use pontoon_client::ClientError;
+use bytes::Bytes;
+use pontoon_client::{Client, ClientError, KeyPager};
+use pontoon_proto::pb::etcdserverpb::RangeRequest;
 use pontoon_proto::pb::mvccpb::{Event, KeyValue};
 
 use self::batch::Change;
 use self::read_ahead::revision_of;
+use crate::terminal::args::prefix_range;
 use crate::terminal::output;
+
+/// Starts to read the keys with this prefix, or all keys if it is empty.
+pub async fn read_prefix(client: &Client, prefix: Bytes) -> Result<KeyPager<'_>, ClientError> {
+    let (key, range_end) = prefix_range(prefix);
+    let request = RangeRequest {
+        key,
+        range_end,
+        ..RangeRequest::default()
+    };
+    KeyPager::open(client, request).await
+}
 
 #[derive(clap::Args)]
 #[group(skip)]
