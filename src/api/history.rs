@@ -2,8 +2,10 @@
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::history_server::History as Service;
+use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 use pontoon_proto::pb::pontoon::client::{
-    Change, FollowRequest, ListHistoryRequest, ListHistoryResponse, RevisionAtRequest, RevisionAtResponse,
+    FollowRequest, ListHistoryRequest, ListHistoryResponse, RevisionAtRequest, RevisionAtResponse, Stamp,
+    SummarizeRequest, SummarizeResponse,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -18,9 +20,11 @@ impl Api {
         &self,
         credentials: Credentials,
         permit: impl Fn(&Auth, &Principal<'_>) -> Result<(), Error> + Send + Sync + 'static,
-        read: impl FnOnce(&Reader) -> Result<T, ReadError> + Send + 'static,
+        read: impl FnOnce(&Reader, &VisibleAuthors) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, Status> {
         self.server.barrier().wait_linearizable().await.map_err(status)?;
+        let visible = self.visible_authors(&credentials).await?;
+        let read = move |reader: &Reader| read(reader, &visible);
         let server = self.server.clone();
         let read = async move { server.read_as(&credentials, permit, read).await };
         let result = self.server.long_work().read(ReadSize::Long, read).await;
@@ -29,28 +33,41 @@ impl Api {
             .map_err(|error| read_error(&self.server, error))
     }
 
-    /// Removes the names and addresses of other users, unless the caller is root. Permission to read a key
-    /// does not include permission to learn who else uses the cluster.
-    async fn hide_other_authors(
-        &self,
-        credentials: &Credentials,
-        changes: &mut [Change],
-    ) -> Result<(), Error> {
-        let caller = self.server.authenticator().identify(credentials).await?;
+    async fn visible_authors(&self, credentials: &Credentials) -> Result<VisibleAuthors, Status> {
+        let caller = self
+            .server
+            .authenticator()
+            .identify(credentials)
+            .await
+            .map_err(status)?;
         let principal = caller.principal();
-        if self.server.reader().auth().permit_root(&principal).is_ok() {
-            return Ok(());
+        Ok(match self.server.reader().auth().permit_root(&principal) {
+            Ok(()) => VisibleAuthors::All,
+            Err(_) => VisibleAuthors::Only(principal.user.to_string()),
+        })
+    }
+}
+
+/// Only root sees other users' names and addresses. Permission to read a key does not include permission to
+/// learn who else uses the cluster.
+enum VisibleAuthors {
+    All,
+    Only(String),
+}
+
+impl VisibleAuthors {
+    /// Removes the author unless it is visible, and returns whether anything was removed.
+    fn hide_other(&self, stamp: &mut Stamp) -> bool {
+        let VisibleAuthors::Only(user) = self else {
+            return false;
+        };
+        if !user.is_empty() && stamp.user == *user {
+            return false;
         }
-        for change in changes {
-            if let Some(stamp) = &mut change.stamp
-                && (stamp.user.is_empty() || stamp.user != principal.user)
-            {
-                change.author_hidden = !(stamp.user.is_empty() && stamp.client.is_empty());
-                stamp.user.clear();
-                stamp.client.clear();
-            }
-        }
-        Ok(())
+        let had_author = !(stamp.user.is_empty() && stamp.client.is_empty());
+        stamp.user.clear();
+        stamp.client.clear();
+        had_author
     }
 }
 
@@ -80,13 +97,45 @@ impl Service for Api {
         let range_end = request.range_end.clone();
         let mut response = self
             .read_history(
-                credentials.clone(),
+                credentials,
                 move |auth, principal| auth.permit_keys(principal, Access::Read, &key, &range_end),
-                move |reader| reader.history(&request),
+                move |reader, visible| {
+                    let mut page = reader.history(&request)?;
+                    for change in &mut page.changes {
+                        change.author_hidden = change
+                            .stamp
+                            .as_mut()
+                            .is_some_and(|stamp| visible.hide_other(stamp));
+                    }
+                    Ok(page)
+                },
             )
             .await?;
-        let hidden = self.hide_other_authors(&credentials, &mut response.changes);
-        hidden.await.map_err(status)?;
+        response.header = self.complete(response.header);
+        Ok(Response::new(response))
+    }
+
+    async fn summarize(
+        &self,
+        request: Request<SummarizeRequest>,
+    ) -> Result<Response<SummarizeResponse>, Status> {
+        let credentials = credentials(&request);
+        let request = request.into_inner();
+        if request.key.is_empty() {
+            return Err(status(Error::EmptyKey));
+        }
+        if Kind::try_from(request.kind).is_err() {
+            return Err(Status::invalid_argument("kind must be ALL, PUTS or DELETES"));
+        }
+        let key = request.key.clone();
+        let range_end = request.range_end.clone();
+        let mut response = self
+            .read_history(
+                credentials,
+                move |auth, principal| auth.permit_keys(principal, Access::Read, &key, &range_end),
+                move |reader, visible| reader.summarize(&request, |stamp| visible.hide_other(stamp)),
+            )
+            .await?;
         response.header = self.complete(response.header);
         Ok(Response::new(response))
     }
@@ -96,7 +145,7 @@ impl Service for Api {
         request: Request<RevisionAtRequest>,
     ) -> Result<Response<RevisionAtResponse>, Status> {
         let time_ms = request.get_ref().time_ms;
-        let read = move |reader: &Reader| reader.revision_at(time_ms);
+        let read = move |reader: &Reader, _: &VisibleAuthors| reader.revision_at(time_ms);
         let mut response = self
             .read_history(credentials(&request), Auth::permit_user, read)
             .await?;

@@ -73,7 +73,8 @@ const fn policy(method: Method) -> Policy {
         | AuthRoleGrantPermission
         | AuthRoleRevokePermission
         | HistoryList
- | HistoryRevisionAt
+        | HistorySummarize
+        | HistoryRevisionAt
         | UserKeysAdd
         | UserKeysRevoke
         | UserKeysList

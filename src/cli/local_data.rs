@@ -35,6 +35,7 @@ impl LocalData for Files {
             range: mvcc::KeyRange::new(&query.range.key, &query.range.range_end),
             limit: query.limit,
             min_time_ms: query.min_time_ms,
+            is_selected: query.is_selected,
         };
         let scratch = std::env::temp_dir();
         let changes = archive::read(&source, &location, &scratch, |reader| {

@@ -8,9 +8,10 @@
 //! the revisions at which that happened, and the search returns the first match.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-use std::ops::Range;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::ops::{ControlFlow, Range};
 
+use super::index::key_versions::VersionMeta;
 use super::revision::INITIAL_REVISION;
 use super::versions::entry::Entry;
 use super::view::KEYS_PER_LOCK;
@@ -31,17 +32,86 @@ pub struct RevisionAt {
     pub clock_set_back: Option<i64>,
 }
 
+/// The changes of one main revision, as far as the index describes them.
+pub struct Tally {
+    pub puts: i64,
+    pub deletes: i64,
+    /// The changes of the smallest and of the largest key.
+    pub first: Revision,
+    pub last: Revision,
+}
+
 impl View {
     /// Returns the positions of the newest `count` readable versions of `range` within `revisions`, newest
-    /// first. Scans the index in slices, so that the writer is never blocked for long.
+    /// first.
     pub fn newest_revisions(
         &self,
         range: &KeyRange,
         revisions: Range<Revision>,
         count: usize,
     ) -> Vec<Revision> {
-        let end = revisions.end.min(Revision::end_of(self.revision));
         let mut newest = BinaryHeap::with_capacity(count + 1);
+        self.scan_versions(range, revisions, |meta| {
+            let oldest_kept = newest.peek().filter(|_| newest.len() == count);
+            if oldest_kept.is_some_and(|Reverse(kept)| meta.revision < *kept) {
+                return ControlFlow::Break(());
+            }
+            newest.push(Reverse(meta.revision));
+            if newest.len() > count {
+                newest.pop();
+            }
+            ControlFlow::Continue(())
+        });
+        let sorted = newest.into_sorted_vec().into_iter();
+        sorted.map(|Reverse(revision)| revision).collect()
+    }
+
+    /// Counts the selected changes of `range` in the last `count` revisions that have any, newest first.
+    pub fn newest_tallies(
+        &self,
+        range: &KeyRange,
+        revisions: Range<Revision>,
+        count: usize,
+        is_selected: impl Fn(&VersionMeta) -> bool,
+    ) -> Vec<Tally> {
+        let mut newest = BTreeMap::new();
+        self.scan_versions(range, revisions, |meta| {
+            // This bound only rises, so an evicted revision never returns with a partial count.
+            let oldest_kept = newest.keys().next().filter(|_| newest.len() == count);
+            if oldest_kept.is_some_and(|kept| meta.revision.main < *kept) {
+                return ControlFlow::Break(());
+            }
+            if is_selected(meta) {
+                let tally = newest.entry(meta.revision.main).or_insert(Tally {
+                    puts: 0,
+                    deletes: 0,
+                    first: meta.revision,
+                    last: meta.revision,
+                });
+                tally.last = meta.revision;
+                if meta.is_tombstone() {
+                    tally.deletes += 1;
+                } else {
+                    tally.puts += 1;
+                }
+                if newest.len() > count {
+                    newest.pop_first();
+                }
+            }
+            ControlFlow::Continue(())
+        });
+        newest.into_values().rev().collect()
+    }
+
+    /// Visits the readable versions within `revisions`, in key order and then newest first. A break skips to
+    /// the next key. Scans the index in slices, so that the writer is never blocked for long.
+    fn scan_versions(
+        &self,
+        range: &KeyRange,
+        revisions: Range<Revision>,
+        mut visit: impl FnMut(&VersionMeta) -> ControlFlow<()>,
+    ) {
+        let end = revisions.end.min(Revision::end_of(self.revision));
         let mut rest = Some(range.clone());
         while let Some(range) = rest.take() {
             let inner = self.store.read();
@@ -51,13 +121,8 @@ impl View {
                 versions.readable_since(self.compacted, |readable| {
                     let before_end = &readable[..readable.partition_point(|meta| meta.revision < end)];
                     for meta in before_end.iter().rev() {
-                        let oldest_kept = newest.peek().filter(|_| newest.len() == count);
-                        if meta.revision < oldest_kept.map_or(revisions.start, |Reverse(kept)| *kept) {
+                        if meta.revision < revisions.start || visit(meta).is_break() {
                             break;
-                        }
-                        newest.push(Reverse(meta.revision));
-                        if newest.len() > count {
-                            newest.pop();
                         }
                         work += 1;
                     }
@@ -71,18 +136,11 @@ impl View {
             drop(inner);
             self.end_slice(0);
         }
-        let sorted = newest.into_sorted_vec().into_iter();
-        sorted.map(|Reverse(revision)| revision).collect()
     }
 
-    /// Loads the versions at positions that [`View::newest_revisions`] returned, with their stamps.
-    pub fn load_versions<'a>(
-        &'a self,
-        revisions: &'a [Revision],
-    ) -> impl Iterator<Item = Result<Version>> + 'a {
-        revisions
-            .iter()
-            .map(|revision| self.store.load_version(*revision))
+    /// Loads a version that a scan of this view found, with its stamp.
+    pub fn load_version(&self, revision: Revision) -> Result<Version> {
+        self.store.load_version(revision)
     }
 
     /// Finds the revision that was current at a time, in milliseconds since the Unix epoch. A revision without

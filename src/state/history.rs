@@ -76,8 +76,8 @@ impl Reader {
         let revisions = view.newest_revisions(&range, start..end, limit + 1);
         let mut changes = Vec::new();
         let mut bytes = 0;
-        for version in view.load_versions(&revisions).take(limit) {
-            let mut version = version?;
+        for revision in revisions.iter().take(limit) {
+            let mut version = view.load_version(*revision)?;
             bytes += version.size();
             if request.keys_only {
                 version.kv.value.clear();

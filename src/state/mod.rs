@@ -41,6 +41,7 @@ mod damage;
 pub mod feature_level;
 mod follow;
 mod history;
+mod history_summary;
 mod intervals;
 mod lease;
 mod outcome;

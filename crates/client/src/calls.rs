@@ -13,6 +13,7 @@ use pontoon_proto::pb::pontoon::client::user_keys_client::UserKeysClient;
 use pontoon_proto::pb::pontoon::client::{
     AddKeyRequest, AddKeyResponse, ListHistoryRequest, ListHistoryResponse, ListKeysRequest,
     ListKeysResponse, RevisionAtRequest, RevisionAtResponse, RevokeKeyRequest, RevokeKeyResponse,
+    SummarizeRequest, SummarizeResponse,
 };
 use pontoon_proto::pb::v3electionpb::election_client::ElectionClient;
 use pontoon_proto::pb::v3electionpb::{
@@ -67,6 +68,8 @@ calls! {
 
     /// Lists one page of the versions of a range, newest first. etcd responds with `UNIMPLEMENTED`.
     history(history, list, ListHistoryRequest) -> ListHistoryResponse, Idempotent;
+    /// Summarizes one page of the revisions of a range. etcd and Pontoon 0.2.0 respond with `UNIMPLEMENTED`.
+    summarize_history(history, summarize, SummarizeRequest) -> SummarizeResponse, Idempotent;
     /// Finds the revision that was current at a time. etcd responds with `UNIMPLEMENTED`.
     revision_at(history, revision_at, RevisionAtRequest) -> RevisionAtResponse, Idempotent;
 

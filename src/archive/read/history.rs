@@ -13,16 +13,18 @@ use crate::archive::names::SegmentName;
 use crate::archive::timeline::Timeline;
 use crate::mvcc::{KeyRange, Revision};
 
-pub struct Query {
+pub struct Query<'a> {
     pub range: KeyRange,
     pub limit: usize,
     /// If set, selects only changes from the first revision on whose stamp is not earlier.
     pub min_time_ms: Option<i64>,
+    /// Other changes do not count towards the limit.
+    pub is_selected: &'a (dyn Fn(&Change) -> bool + Sync),
 }
 
 /// The newest matching changes so far.
 struct Found<'a> {
-    query: &'a Query,
+    query: &'a Query<'a>,
     changes: BTreeMap<Revision, Change>,
     /// The last revision of the current timeline that belongs to the history.
     until: i64,
@@ -37,7 +39,8 @@ impl Found<'_> {
         if time_ms >= self.query.min_time_ms {
             self.recent_from = self.recent_from.min(revision);
         }
-        if let Some(kv) = &mut change.kv
+        if (self.query.is_selected)(&change)
+            && let Some(kv) = &mut change.kv
             && self.query.range.contains(&kv.key)
             && (self.recent_from..=self.until).contains(&revision)
         {
@@ -65,7 +68,7 @@ impl Found<'_> {
 
 impl<'a> Reader<'a> {
     /// Returns the newest changes of a timeline and its ancestors that match, newest first.
-    pub fn history(self, head: &'a Timeline, query: &Query) -> Result<Vec<Change>> {
+    pub fn history(self, head: &'a Timeline, query: &Query<'_>) -> Result<Vec<Change>> {
         let mut found = Found {
             query,
             changes: BTreeMap::new(),

@@ -118,6 +118,61 @@ fn rows(text: &str) -> Vec<String> {
 }
 
 #[tokio::test]
+async fn history_is_filtered_and_summarized_by_revision() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    let keys: Vec<_> = (0..150).map(|number| format!("app/web/{number:03}")).collect();
+    put_all(&mut client, &keys, b"v").await;
+    let written = cli.time_of("app/web/149").await;
+    cli.ok("del app/web/ --prefix");
+    cli.ok("put app/name shop");
+    let history = |options: &str| rows(&cli.ok(&format!("history app/ --prefix {options}")).out);
+
+    let all = [
+        "5 - 127.0.0.1 app/name written",
+        "4 - 127.0.0.1 150 keys deleted under app/web/",
+        "3 - 127.0.0.1 50 keys written under app/web/",
+        "2 - 127.0.0.1 100 keys written under app/web/",
+    ];
+    assert_eq!(history("--summary"), all);
+    assert_eq!(history("--summary --limit 2 --author 127.0.0.1"), all[..2]);
+    assert_eq!(history("--summary --deletes"), all[1..2]);
+    assert_eq!(history(&format!("--summary --until {written}")), all[2..]);
+    assert!(history("--author nobody").is_empty());
+    assert_eq!(history("--deletes --limit 999").len(), 150);
+    assert_eq!(
+        history("--deletes --limit 1"),
+        ["4 - 127.0.0.1 app/web/149 delete"]
+    );
+    assert_eq!(
+        history(&format!("--until {written} --limit 1")),
+        ["3 - 127.0.0.1 app/web/149 put v"]
+    );
+    let part = cli.json("history app/web/01 --prefix --summary --limit 1");
+    assert_eq!(part["summaries"][0]["deletes"], 10);
+    assert_eq!(part["next_before_revision"], 3);
+    assert_has(&cli.fails("history k --since 1m --until 2m"), "is after --until");
+}
+
+#[tokio::test]
+async fn summaries_continue_after_a_page_of_large_values() {
+    let cluster = Cluster::start(1).await;
+    let mut client = cluster.client(0);
+    for _ in 0..10 {
+        client.put("large", &"x".repeat(1 << 20)).await.unwrap();
+    }
+    let expected: Vec<_> = (2..=11)
+        .rev()
+        .map(|revision| format!("{revision} - 127.0.0.1 large written"))
+        .collect();
+    assert_eq!(
+        rows(&Cli::of(&cluster).ok("history large --summary").out),
+        expected
+    );
+}
+
+#[tokio::test]
 async fn history_shows_every_change_in_every_format() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -399,8 +454,24 @@ async fn user_sees_only_readable_keys_and_own_authorship() {
         ["5 alice 127.0.0.1 put 2", "4 (hidden) (hidden) put 1"]
     );
     assert_has(&as_alice.err, "some authors are hidden");
+    let history = |options: &str| rows(&cli.ok(&format!("history app/a {options}")).out);
+    assert_eq!(
+        history("--author root --user root:pw"),
+        ["4 root 127.0.0.1 put 1"]
+    );
+    assert_eq!(
+        history("--summary --user alice:pw")[1],
+        "4 (hidden) (hidden) app/a written"
+    );
+    // A filter must not confirm a guess of a hidden author.
+    assert!(history("--author root --user alice:pw").is_empty());
+    assert_eq!(
+        history("--author 127.0.0.1 --user alice:pw"),
+        ["5 alice 127.0.0.1 put 2"]
+    );
     for line in [
         "history secret",
+        "history s --prefix --summary",
         "history missing",
         "history s --prefix",
         "get secret --at now",
@@ -439,6 +510,7 @@ async fn etcd_supports_revisions_but_not_times() {
     ] {
         assert_has(&cli.fails(line), "does not record history");
     }
+    assert_has(&cli.fails("history k --deletes"), "require Pontoon 0.3.0");
     assert_has(&cli.ok(&format!("diff k000 --rev {revision}")).out, "\n-v\n");
     let revert = format!(
         "revert k --prefix --rev {revision} --keep-after {} --yes",

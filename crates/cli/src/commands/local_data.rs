@@ -62,6 +62,8 @@ pub struct ArchiveQuery<'a> {
     pub limit: usize,
     /// If set, selects only changes whose stamp is not earlier. In milliseconds since the Unix epoch.
     pub min_time_ms: Option<i64>,
+    /// Other changes do not count towards the limit.
+    pub is_selected: &'a (dyn Fn(&Change) -> bool + Sync),
 }
 
 // The options of every command that reads an archive. A doc comment would replace those commands' help.

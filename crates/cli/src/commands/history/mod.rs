@@ -6,10 +6,12 @@
 
 pub mod diff;
 mod differences;
+mod filter;
 pub mod list;
 mod pairs;
 pub mod resolve;
 pub mod revert;
+mod search;
 
 use bytes::Bytes;
 use pontoon_client::ClientError;

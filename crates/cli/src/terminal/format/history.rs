@@ -56,33 +56,40 @@ pub fn value_preview(value: &[u8], style: Style) -> String {
 
 /// The `simple` format: aligned columns under a heading, or nothing if there are no changes.
 pub fn history_lines(changes: &[Change], with_keys: bool, style: Style) -> String {
-    if changes.is_empty() {
-        return String::new();
-    }
-    let mut rows = vec![HEAD.map(str::to_string)];
-    rows.extend(changes.iter().map(|change| row(change, style)));
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
-    let widths: [usize; HEAD.len()] = std::array::from_fn(|column| width(column).unwrap_or(0));
-    let mut out = String::new();
-    for row in &rows {
-        let [padded @ .., last] = row;
-        for (column, cell) in padded.iter().enumerate() {
-            if with_keys || column != KEY_COLUMN {
-                out += cell;
-                out += &" ".repeat(widths[column] - cell.chars().count() + 2);
-            }
+    let mut rows = vec![HEAD.map(str::to_string).to_vec()];
+    rows.extend(changes.iter().map(|change| row(change, style).to_vec()));
+    if !with_keys {
+        for row in &mut rows {
+            row.remove(KEY_COLUMN);
         }
-        out += last;
+    }
+    aligned(&rows)
+}
+
+/// Aligns the columns of a heading and its rows. A heading without rows is omitted.
+pub(super) fn aligned(rows: &[Vec<String>]) -> String {
+    let [heading, _, ..] = rows else {
+        return String::new();
+    };
+    let last = heading.len() - 1;
+    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
+    let widths: Vec<usize> = (0..last).filter_map(width).collect();
+    let mut out = String::new();
+    for row in rows {
+        for (cell, width) in row.iter().zip(&widths) {
+            out += cell;
+            out += &" ".repeat(width - cell.chars().count() + 2);
+        }
+        out += &row[last];
         out.push('\n');
     }
     out
 }
 
-fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
-    let kv = change.kv.clone().unwrap_or_default();
-    let stamp = change.stamp.clone().unwrap_or_default();
+/// The cells for the time, the user and the client.
+pub(super) fn stamp_cells(stamp: &Stamp, author_hidden: bool) -> [String; 3] {
     let author = |name: &str| match name {
-        _ if change.author_hidden => "(hidden)".to_string(),
+        _ if author_hidden => "(hidden)".to_string(),
         "" => "-".to_string(),
         name => shown(name),
     };
@@ -90,6 +97,13 @@ fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
         0 => "-".to_string(),
         time_ms => format_time(time_ms),
     };
+    [time, author(&stamp.user), author(&stamp.client)]
+}
+
+fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
+    let kv = change.kv.clone().unwrap_or_default();
+    let stamp = change.stamp.clone().unwrap_or_default();
+    let [time, user, client] = stamp_cells(&stamp, change.author_hidden);
     let what = match (change.deleted, stamp.cause()) {
         (true, Cause::Request) => "delete".to_string(),
         (true, Cause::LeaseRevoked) => "delete (lease revoked)".to_string(),
@@ -104,14 +118,14 @@ fn row(change: &Change, style: Style) -> [String; HEAD.len()] {
     [
         kv.mod_revision.to_string(),
         time,
-        author(&stamp.user),
-        author(&stamp.client),
+        user,
+        client,
         key_label(&kv.key, style),
         what,
     ]
 }
 
-fn json_stamp(stamp: &Stamp) -> Value {
+pub(super) fn json_stamp(stamp: &Stamp) -> Value {
     json_object_omitempty(vec![
         ("time", json!(format_time(stamp.time_ms))),
         ("time_ms", json!(stamp.time_ms)),

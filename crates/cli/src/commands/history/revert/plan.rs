@@ -11,8 +11,8 @@ use pontoon_client::Client;
 use pontoon_proto::pb::pontoon::client::ListHistoryRequest;
 
 use crate::commands::history::differences::{Difference, Differences};
-use crate::commands::history::list::continue_after;
 use crate::commands::history::pairs::Pairs;
+use crate::commands::history::search::continue_after;
 use crate::commands::history::{is_unimplemented, key_after};
 use crate::commands::{KeyRange, LocalData};
 use crate::terminal::error::CommandError;

@@ -1,0 +1,173 @@
+//! Finds the changes or revisions that match a filter in the cluster's history.
+//!
+//! Times are resolved to revisions first. The member applies the other filters when it summarizes, so a
+//! filtered list reads the summaries, and then the changes of those revisions. A member that cannot filter
+//! rejects the call, and so never returns unfiltered results.
+
+use bytes::Bytes;
+use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
+use pontoon_proto::pb::pontoon::client::{
+    Change, ListHistoryRequest, ListHistoryResponse, Stamp, SummarizeRequest, SummarizeResponse,
+};
+
+use super::filter::Filter;
+use super::{is_unimplemented, key_after, resolve, service_error};
+use crate::commands::KeyRange;
+use crate::terminal::context::Context;
+use crate::terminal::error::CommandError;
+
+const CANNOT_SUMMARIZE: &str = "--summary, --author and --deletes require Pontoon 0.3.0 or later on the \
+                                server; upgrade it, or omit them";
+
+pub struct Search<'a> {
+    context: &'a Context,
+    range: KeyRange,
+    filter: &'a Filter,
+    /// The bounds of the revisions, or 0 for none.
+    pub min_revision: i64,
+    before_revision: i64,
+}
+
+impl<'a> Search<'a> {
+    pub async fn new(
+        context: &'a Context,
+        range: KeyRange,
+        filter: &'a Filter,
+    ) -> Result<Search<'a>, CommandError> {
+        let min_revision = match filter.since {
+            Some(since) => resolve::first_revision_since(context, since).await?.unwrap_or(0),
+            None => 0,
+        };
+        let before_revision = match filter.until {
+            Some(until) => resolve::revision_at(context, until).await? + 1,
+            None => 0,
+        };
+        Ok(Search {
+            context,
+            range,
+            filter,
+            min_revision,
+            before_revision,
+        })
+    }
+
+    /// Returns the summaries of the newest `limit` matching revisions.
+    pub async fn summaries(&self, limit: usize) -> Result<SummarizeResponse, CommandError> {
+        let kind = if self.filter.deletes {
+            Kind::Deletes
+        } else {
+            Kind::All
+        };
+        let mut request = SummarizeRequest {
+            key: self.range.key.clone(),
+            range_end: self.range.range_end.clone(),
+            limit: limit as i64,
+            min_revision: self.min_revision,
+            before_revision: self.before_revision,
+            author: self.filter.author.clone().unwrap_or_default(),
+            kind: kind.into(),
+        };
+        let mut found = SummarizeResponse::default();
+        loop {
+            let page = match self.context.client.summarize_history(request.clone()).await {
+                Err(error) if is_unimplemented(&error) => return Err(CommandError::other(CANNOT_SUMMARIZE)),
+                page => page?,
+            };
+            found.header = found.header.or(page.header);
+            found.compact_revision = page.compact_revision;
+            for summary in page.summaries {
+                if self.is_too_old(summary.revision, summary.stamp.as_ref(), page.compact_revision) {
+                    return Ok(found);
+                }
+                found.summaries.push(summary);
+                request.limit -= 1;
+            }
+            if request.limit <= 0 || page.next_before_revision == 0 {
+                return Ok(found);
+            }
+            request.before_revision = page.next_before_revision;
+        }
+    }
+
+    /// Returns the newest `limit` matching changes.
+    pub async fn changes(&self, limit: usize) -> Result<ListHistoryResponse, CommandError> {
+        let mut found = ListHistoryResponse::default();
+        if self.filter.author.is_none() && !self.filter.deletes {
+            let request = list_request(self.range.clone(), self.min_revision, self.before_revision);
+            self.add_changes(request, limit, &mut found).await?;
+            return Ok(found);
+        }
+        let revisions = self.summaries(limit).await?;
+        found.header = revisions.header;
+        found.compact_revision = revisions.compact_revision;
+        for summary in revisions.summaries {
+            let range_end = if summary.first_key == summary.last_key {
+                Bytes::new()
+            } else {
+                key_after(&summary.last_key)
+            };
+            let range = KeyRange {
+                key: summary.first_key,
+                range_end,
+            };
+            let request = list_request(range, summary.revision, summary.revision + 1);
+            self.add_changes(request, limit, &mut found).await?;
+        }
+        Ok(found)
+    }
+
+    /// Appends the changes that `request` selects, until `found` has `limit` changes.
+    async fn add_changes(
+        &self,
+        mut request: ListHistoryRequest,
+        limit: usize,
+        found: &mut ListHistoryResponse,
+    ) -> Result<(), CommandError> {
+        while found.changes.len() < limit {
+            request.limit = (limit - found.changes.len()) as i64;
+            let page = self.context.client.history(request.clone()).await;
+            let page = page.map_err(service_error)?;
+            found.header = found.header.or(page.header);
+            found.compact_revision = page.compact_revision;
+            for change in page.changes {
+                continue_after(&mut request, &change);
+                if self.is_too_old(
+                    request.before_revision,
+                    change.stamp.as_ref(),
+                    page.compact_revision,
+                ) {
+                    return Ok(());
+                }
+                if change.deleted || !self.filter.deletes {
+                    found.changes.push(change);
+                }
+            }
+            if !page.more {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// If `--since` precedes the compacted revision, only the stamps show which retained versions are older.
+    fn is_too_old(&self, revision: i64, stamp: Option<&Stamp>, compacted: i64) -> bool {
+        let min_time_ms = self.filter.since.map(|since| since.millis);
+        self.min_revision == 0 && revision <= compacted && stamp.map(|stamp| stamp.time_ms) < min_time_ms
+    }
+}
+
+fn list_request(range: KeyRange, min_revision: i64, before_revision: i64) -> ListHistoryRequest {
+    ListHistoryRequest {
+        key: range.key,
+        range_end: range.range_end,
+        min_revision,
+        before_revision,
+        ..ListHistoryRequest::default()
+    }
+}
+
+/// Makes `request` select the page that follows the change `last`.
+pub fn continue_after(request: &mut ListHistoryRequest, last: &Change) {
+    request.before_revision = last.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+    request.before_sub_revision = last.sub_revision;
+}
