@@ -70,6 +70,14 @@ impl PausedRevert {
         PausedRevert { child, stdout }
     }
 
+    /// Lets the revert continue, and returns the rest of its stdout.
+    fn succeeds(self) -> String {
+        let out = std::io::read_to_string(self.stdout).unwrap();
+        let output = self.child.wait_with_output().unwrap();
+        assert!(output.status.success(), "{}", Printed::of(&output).err);
+        out
+    }
+
     /// Lets the revert continue, and returns the stderr of its failure.
     fn fails(mut self) -> String {
         std::io::copy(&mut self.stdout, &mut std::io::sink()).unwrap();
@@ -162,6 +170,49 @@ Reverted 1 key at revision 6
 }
 
 #[tokio::test]
+async fn keys_with_a_live_lease_are_restored_on_request() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let mut client = cluster.client(0);
+    let mut leases = Leases::new(&cli.endpoint);
+    for (key, lease) in [("k/alive", 1), ("k/ended", 2), ("k/taken", 3)] {
+        leases.grant(lease, 600).await.unwrap();
+        client.call(Request::Put(attach(key, lease))).await.unwrap();
+    }
+    cli.ok("del k/ --prefix");
+    leases.revoke(2).await.unwrap();
+    client.call(Request::Put(attach("k/taken", 1))).await.unwrap();
+
+    assert_has(
+        &cli.ok("revert k/ --prefix --rev 4 --yes").err,
+        "add --with-leases",
+    );
+    let plan = cli.ok("revert k/ --prefix --rev 4 --with-leases");
+    assert_has(
+        &plan.out,
+        "k/ended  its lease has ended\nskip    k/taken  has a lease\n",
+    );
+    assert_has(&cli.ok(suggested(&plan.err)).out, "Reverted 1 key");
+    assert_eq!(read(&mut client, 0).await[&b"k/alive"[..]].lease, 1);
+}
+
+#[tokio::test]
+async fn large_plan_is_summarized_except_as_json() {
+    let cluster = Cluster::start(1).await;
+    let cli = Cli::of(&cluster);
+    let keys: Vec<_> = (0..300).map(|number| format!("k/{number}")).collect();
+    let target = put_all(&mut cluster.client(0), &keys, b"old").await;
+    cli.ok("del k/ --prefix");
+    cli.ok("put k/new 1");
+
+    let line = format!("revert k/ --prefix --rev {target}");
+    let plan = cli.ok(&line).out;
+    assert_eq!(plan.lines().count(), 53);
+    assert_has(&plan, "delete  k/new  1\ncreate  ... and 250 more");
+    assert_eq!(cli.ok(&format!("{line} -w json")).out.lines().count(), 302);
+}
+
+#[tokio::test]
 async fn concurrent_change_fails_the_whole_revert() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
@@ -197,7 +248,7 @@ async fn concurrent_change_fails_the_whole_revert() {
 }
 
 #[tokio::test]
-async fn resumed_batches_keep_what_others_wrote_since_the_first_plan() {
+async fn batches_keep_what_others_wrote_since_the_first_plan() {
     let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
     let mut client = cluster.client(0);
@@ -210,20 +261,29 @@ async fn resumed_batches_keep_what_others_wrote_since_the_first_plan() {
     assert_has(&error, "too large for one transaction, so nothing was written");
 
     let revert = PausedRevert::start(&cli, suggested(&error));
-    client.put(&keys[150], "theirs").await.unwrap();
-    let error = revert.fails();
-    assert_has(&error, "not atomic");
-    assert_has(&error, "stopped after 128 of 200 keys");
-    // Two of these keys have been restored already.
+    for key in [&keys[2], &keys[150]] {
+        client.put(key, "theirs").await.unwrap();
+    }
+    let out = revert.succeeds();
+    for key in [&keys[2], &keys[150]] {
+        assert_has(&out, &format!("skip    {key}  changed concurrently\n"));
+    }
+    assert_has(&out, "Reverted 198 keys in 2 transactions");
+    assert_has(&out, "skipped 2 that changed concurrently");
+    // Repeating the command, as after an interruption, keeps later changes of restored keys too.
     client.put(&keys[0], "theirs").await.unwrap();
     client.call(delete(&keys[1])).await.unwrap();
     client.put("k/new", "theirs").await.unwrap();
 
     let resumed = cli.ok(suggested(&error));
-    assert_has(&resumed.out, "71 to create, 0 to update, 0 to delete, 4 skipped");
+    assert_has(&resumed.out, " 0 to create, 0 to update, 0 to delete, 5 skipped");
+    assert_eq!(
+        resumed.err,
+        "Nothing was written: skipped 5 keys, and no other key differs.\n"
+    );
     let mut expected = values(&mut client, target).await;
     expected.remove(keys[1].as_bytes());
-    for key in [&keys[0], &keys[150], "k/new"] {
+    for key in [&keys[0], &keys[2], &keys[150], "k/new"] {
         expected.insert(key.to_string().into(), "theirs".into());
     }
     assert!(values(&mut client, 0).await == expected);
@@ -352,7 +412,7 @@ async fn revert_randomly(rounds: u64) {
     }
 }
 
-/// Runs a revert concurrently with puts, resumes it if it fails, and returns what was put.
+/// Runs a revert concurrently with puts, and returns what was put.
 async fn revert_during_writes(
     cli: &Cli,
     client: &mut Client,
@@ -375,11 +435,7 @@ async fn revert_during_writes(
         written.insert(key.into(), "theirs".into());
     }
     let output = child.wait_with_output().unwrap();
-    if !output.status.success() {
-        let error = Printed::of(&output).err;
-        assert_has(&error, "changed concurrently");
-        cli.ok(suggested(&error));
-    }
+    assert!(output.status.success(), "{}", Printed::of(&output).err);
     written
 }
 

@@ -13,7 +13,10 @@ use pontoon_client::{Client, ClientError};
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use pontoon_proto::pb::etcdserverpb::request_op::Request;
-use pontoon_proto::pb::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
+use pontoon_proto::pb::etcdserverpb::response_op::Response;
+use pontoon_proto::pb::etcdserverpb::{
+    Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
 
 use super::plan::{Action, Plan, Step};
 use crate::commands::history::count_keys;
@@ -25,7 +28,7 @@ use crate::terminal::output;
 const DEFAULT_OPERATIONS: usize = 128;
 pub const DEFAULT_REQUEST_BYTES: usize = 3 << 19;
 /// An upper bound for the encoding of one guard and one write, apart from the key and the value.
-const WRITE_OVERHEAD_BYTES: usize = 48;
+const WRITE_OVERHEAD_BYTES: usize = 64;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What has been written.
@@ -33,6 +36,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Applied {
     pub keys: usize,
     pub transactions: usize,
+    /// Keys of the plan that other clients changed before their batch was written.
+    pub skipped: usize,
     /// The revision of the last transaction.
     pub revision: i64,
 }
@@ -54,6 +59,7 @@ struct Write {
     key: Bytes,
     /// `None` deletes the key.
     value: Option<Bytes>,
+    lease: i64,
     expected_revision: i64,
 }
 
@@ -78,6 +84,7 @@ impl Batch {
                 .then
                 .as_ref()
                 .map(|pair| Bytes::copy_from_slice(&pair.value)),
+            lease: difference.then.as_ref().map_or(0, |pair| pair.lease),
             expected_revision: difference.now.as_ref().map_or(0, |pair| pair.mod_revision),
         };
         self.bytes += write.bytes();
@@ -106,6 +113,12 @@ impl Batch {
         commit(client, &self.writes).await
     }
 
+    fn remove(&mut self, key: &[u8]) {
+        if let Some(index) = self.writes.iter().position(|write| write.key == key) {
+            self.bytes -= self.writes.remove(index).bytes();
+        }
+    }
+
     fn remove_first(&mut self, count: usize) {
         self.bytes -= self
             .writes
@@ -115,12 +128,14 @@ impl Batch {
     }
 }
 
-/// Applies a plan of `total` writes in key order, and stops at the first failure. Keeps `applied` up to date.
+/// Applies a plan of `total` writes in key order, and keeps `applied` up to date. Skips each key that has
+/// changed since the plan, and passes it to `on_skip`.
 pub async fn in_batches(
     client: &Client,
     mut plan: Plan<'_>,
     total: usize,
     applied: &mut Applied,
+    mut on_skip: impl FnMut(&[u8]) -> Result<(), CommandError>,
 ) -> Result<(), CommandError> {
     let mut pending = Batch::default();
     let mut max_writes = DEFAULT_OPERATIONS;
@@ -156,9 +171,11 @@ pub async fn in_batches(
                 )));
             }
             Err(Failure::Conflict) => {
-                return Err(CommandError::other(
-                    "a key in the plan was changed concurrently; a resumed revert skips that key",
-                ));
+                for key in changed_keys(client, writes).await? {
+                    pending.remove(&key);
+                    applied.skipped += 1;
+                    on_skip(&key)?;
+                }
             }
             Err(Failure::Request(error)) => return Err(error.into()),
         }
@@ -167,6 +184,23 @@ pub async fn in_batches(
             last_report = Instant::now();
         }
     }
+}
+
+/// Returns the keys whose guards no longer hold.
+async fn changed_keys(client: &Client, writes: &[Write]) -> Result<Vec<Bytes>, ClientError> {
+    let request = TxnRequest {
+        success: writes.iter().map(Write::read).collect(),
+        ..TxnRequest::default()
+    };
+    let mut changed = Vec::new();
+    for (write, read) in writes.iter().zip(client.txn(request).await?.responses) {
+        if let Some(Response::ResponseRange(range)) = read.response
+            && range.kvs.first().map_or(0, |pair| pair.mod_revision) != write.expected_revision
+        {
+            changed.push(write.key.clone());
+        }
+    }
+    Ok(changed)
 }
 
 /// Returns at least one write.
@@ -189,6 +223,7 @@ async fn commit(client: &Client, writes: &[Write]) -> Result<Applied, Failure> {
         Ok(response) if response.succeeded => Ok(Applied {
             keys: writes.len(),
             transactions: 1,
+            skipped: 0,
             revision: response.header.map_or(0, |header| header.revision),
         }),
         Ok(_) => Err(Failure::Conflict),
@@ -224,12 +259,24 @@ impl Write {
         }
     }
 
+    fn read(&self) -> RequestOp {
+        let range = RangeRequest {
+            key: self.key.clone(),
+            keys_only: true,
+            ..RangeRequest::default()
+        };
+        RequestOp {
+            request: Some(Request::RequestRange(range)),
+        }
+    }
+
     fn operation(&self) -> RequestOp {
         let key = self.key.clone();
         let request = match self.value.clone() {
             Some(value) => Request::RequestPut(PutRequest {
                 key,
                 value,
+                lease: self.lease,
                 ..PutRequest::default()
             }),
             None => Request::RequestDeleteRange(DeleteRangeRequest {

@@ -19,7 +19,13 @@ pub struct CommandLines {
 }
 
 impl CommandLines {
-    pub fn new(global: &GlobalOptions, keys: &Keys, target: &Target, keep_after: i64) -> CommandLines {
+    pub fn new(
+        global: &GlobalOptions,
+        keys: &Keys,
+        target: &Target,
+        keep_after: i64,
+        with_leases: bool,
+    ) -> CommandLines {
         let mut start = "pontoon revert".to_string();
         let options = global.connection_arguments().iter();
         let mut end: String = options
@@ -33,6 +39,9 @@ impl CommandLines {
         }
         if keys.prefix {
             start += " --prefix";
+        }
+        if with_leases {
+            start += " --with-leases";
         }
         let target = match target {
             Target::Revision(revision) => format!("--rev {revision}"),

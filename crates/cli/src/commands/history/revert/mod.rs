@@ -5,7 +5,7 @@
 //! work as for any write, and a revert can itself be reverted.
 //!
 //! A plan can be larger than memory. It depends only on fixed revisions, so a revert in batches computes it
-//! twice with the same result: once to print it, and once to apply it.
+//! twice with the same result: once to print it, and once to apply it. Only leases can end in between.
 
 mod apply;
 mod command_line;
@@ -31,7 +31,8 @@ const MAX_TRANSACTION_BYTES: usize = 32 << 20;
 
 const HELP: &str = "\
 Prints a plan, and applies it with --yes. The plan is one transaction, which fails if one of its keys \
-changes in the meantime. Keys that had a lease then, or have one now, are skipped.
+changes in the meantime. Keys that had a lease then, or have one now, are skipped by default. Of a \
+large plan, only the first keys of each kind are listed; -w json lists all.
 
 Examples:
   pontoon revert app/ --prefix --at 15m              print the plan
@@ -60,6 +61,9 @@ pub struct Args {
     /// Use as many transactions as the plan needs; the revert is then not atomic
     #[arg(long)]
     in_batches: bool,
+    /// Also restore keys whose former lease is still alive, and attach them to it; do not use this for locks
+    #[arg(long)]
+    with_leases: bool,
     /// Apply the plan
     #[arg(long)]
     yes: bool,
@@ -78,7 +82,17 @@ pub async fn run(
         _ => Target::Revision(args.rev.expect("clap requires --at, --rev or --from")),
     };
     let range = args.keys.range();
-    let plan_at = |now| Plan::new(&context.client, local_data, &range, &target, now, args.keep_after);
+    let plan_at = |now| {
+        Plan::new(
+            &context.client,
+            local_data,
+            &range,
+            &target,
+            now,
+            args.keep_after,
+            args.with_leases,
+        )
+    };
     let mut plan = plan_at(0).await?;
     if let Some((then, now)) = plan.differing_clusters() {
         output::error_line(format!(
@@ -86,14 +100,34 @@ pub async fn run(
         ));
     }
     let revisions = plan.revisions();
-    let commands = CommandLines::new(global, &args.keys, &target, revisions.keep_after);
+    let commands = CommandLines::new(
+        global,
+        &args.keys,
+        &target,
+        revisions.keep_after,
+        args.with_leases,
+    );
 
     let printed = print_plan(context, &mut plan).await;
-    // A closed pipe normally counts as success, but here it would hide that the plan was not applied.
-    let (totals, whole_plan) = printed.map_err(|error| match error.code {
-        0 if args.yes => CommandError::new(exit::IO, "cannot print the plan, so nothing was written"),
-        _ => error,
-    })?;
+    let (totals, whole_plan) = match printed {
+        Err(error) if args.yes => {
+            return Err(print_error(
+                error,
+                "cannot print the plan, so nothing was written",
+            ));
+        }
+        printed => printed?,
+    };
+    if totals.has_former_leases {
+        output::error_line("To restore skipped keys whose lease is still alive, add --with-leases.");
+    }
+    if totals.writes() == 0 && totals.skip > 0 {
+        let skipped = count_keys(totals.skip);
+        output::error_line(format!(
+            "Nothing was written: skipped {skipped}, and no other key differs."
+        ));
+        return Ok(ExitCode::SUCCESS);
+    }
     if totals.writes() == 0 {
         output::error_line("Nothing to revert.");
         args.keys.suggest_prefix();
@@ -118,8 +152,18 @@ pub async fn run(
         (applied, applied.revision - 1)
     };
     report::print_applied(context, applied, undo_revision)?;
-    output::error_line(format!("To undo this revert: {}", commands.undo(undo_revision)));
+    if applied.keys > 0 {
+        output::error_line(format!("To undo this revert: {}", commands.undo(undo_revision)));
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// A closed pipe normally counts as success, but here it would hide that the plan was not applied.
+fn print_error(error: CommandError, message: &str) -> CommandError {
+    match error.code {
+        0 => CommandError::new(exit::IO, message),
+        _ => error,
+    }
 }
 
 /// Returns the plan's totals, and its writes unless they exceed [`MAX_TRANSACTION_BYTES`].
@@ -127,8 +171,7 @@ async fn print_plan(context: &Context, plan: &mut Plan<'_>) -> Result<(Totals, O
     let mut totals = Totals::default();
     let mut whole_plan = Some(Batch::default());
     while let Some(step) = plan.next().await? {
-        report::print_step(context, &step, plan.revisions())?;
-        totals.add(step.action);
+        report::add_step(context, &mut totals, &step, plan.revisions())?;
         if let Some(batch) = &mut whole_plan {
             batch.add(&step);
         }
@@ -206,7 +249,10 @@ async fn apply_in_batches(
          To resume after an interruption: {resume}"
     ));
     let mut applied = Applied::default();
-    let result = apply::in_batches(&context.client, plan, writes, &mut applied).await;
+    let on_skip = |key: &[u8]| {
+        report::print_conflict(context, key).map_err(|error| print_error(error, "cannot print a skipped key"))
+    };
+    let result = apply::in_batches(&context.client, plan, writes, &mut applied, on_skip).await;
     result.map(|()| applied).map_err(|mut error| {
         error.message += &format!(
             "\nThe revert stopped after {} of {}. To resume: {resume}",

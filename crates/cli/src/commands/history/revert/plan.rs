@@ -3,11 +3,16 @@
 //! Two kinds of keys are skipped. Writing a key that had or has a lease could resurrect a released lock, or
 //! remove a held one. And a key that changed after `--keep-after` was not in the plan that the user reviewed,
 //! so a later or resumed run leaves it alone.
+//!
+//! With `--with-leases`, a key is restored with its former lease if that lease is still alive, so it still
+//! expires with its owner. A key that now has another lease is always skipped.
 
-use std::collections::VecDeque;
+use std::collections::hash_map::Entry;
+use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 
 use pontoon_client::Client;
+use pontoon_proto::pb::etcdserverpb::LeaseTimeToLiveRequest;
 use pontoon_proto::pb::pontoon::client::ListHistoryRequest;
 
 use crate::commands::history::differences::{Difference, Differences};
@@ -49,6 +54,7 @@ pub enum Action {
 pub enum Reason {
     HasLease,
     HadLease,
+    LeaseEnded,
     Changed,
 }
 
@@ -64,6 +70,9 @@ pub struct Plan<'a> {
     /// The state at `--keep-after`, if there have been writes since.
     reviewed: Option<Pairs<'a>>,
     group: VecDeque<Step>,
+    with_leases: bool,
+    /// Whether the leases of the current group are alive.
+    leases: HashMap<i64, bool>,
 }
 
 impl<'a> Plan<'a> {
@@ -75,6 +84,7 @@ impl<'a> Plan<'a> {
         target: &Target,
         now: i64,
         keep_after: Option<i64>,
+        with_leases: bool,
     ) -> Result<Plan<'a>, CommandError> {
         let then = match target {
             Target::Revision(revision) => Pairs::at(client, range, *revision).await?,
@@ -97,6 +107,8 @@ impl<'a> Plan<'a> {
             differences: Differences { then, now },
             reviewed,
             group: VecDeque::new(),
+            with_leases,
+            leases: HashMap::new(),
         })
     }
 
@@ -125,6 +137,7 @@ impl<'a> Plan<'a> {
     }
 
     async fn plan_group(&mut self) -> Result<(), CommandError> {
+        self.leases.clear();
         let mut bytes = 0;
         while self.group.len() < GROUP_STEPS
             && bytes < GROUP_BYTES
@@ -150,14 +163,41 @@ impl<'a> Plan<'a> {
                 .map(|pair| pair.mod_revision);
             has_changed = before != difference.now.as_ref().map(|pair| pair.mod_revision);
         }
+        let lease_then = difference.then.as_ref().map_or(0, |pair| pair.lease);
+        let lease_now = difference.now.as_ref().map_or(0, |pair| pair.lease);
+        if let Some(reason) = self.check_leases(lease_then, lease_now).await? {
+            return Ok(Action::Skip(reason));
+        }
         Ok(match (&difference.then, &difference.now) {
-            (_, Some(now)) if now.lease != 0 => Action::Skip(Reason::HasLease),
-            (Some(then), _) if then.lease != 0 => Action::Skip(Reason::HadLease),
             _ if has_changed => Action::Skip(Reason::Changed),
             (None, _) => Action::Delete,
             (_, None) => Action::Create,
             _ => Action::Update,
         })
+    }
+
+    /// Returns the reason to skip a key with these leases, if there is one.
+    async fn check_leases(&mut self, then: i64, now: i64) -> Result<Option<Reason>, CommandError> {
+        if now != 0 && !(self.with_leases && now == then) {
+            return Ok(Some(Reason::HasLease));
+        }
+        if then == 0 {
+            return Ok(None);
+        }
+        if !self.with_leases {
+            return Ok(Some(Reason::HadLease));
+        }
+        let is_alive = match self.leases.entry(then) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => {
+                let request = LeaseTimeToLiveRequest {
+                    id: then,
+                    keys: false,
+                };
+                *unknown.insert(self.client.lease_time_to_live(request).await?.ttl >= 0)
+            }
+        };
+        Ok((!is_alive).then_some(Reason::LeaseEnded))
     }
 
     /// A key that an interrupted run restored, and that a client then deleted, is absent at both revisions.

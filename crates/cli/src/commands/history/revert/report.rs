@@ -11,7 +11,11 @@ use crate::commands::history::differences::Difference;
 use crate::commands::history::{Record, count_keys};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
-use crate::terminal::format::{json_kv, key_label, value_preview};
+use crate::terminal::format::{OutputFormat, json_kv, key_label, value_preview};
+use crate::terminal::output;
+
+/// The `simple` format lists this many steps of each kind, so that many creates cannot hide a few deletes.
+const MAX_LISTED_STEPS: usize = 50;
 
 /// The number of steps of each kind.
 #[derive(Default)]
@@ -19,17 +23,23 @@ pub struct Totals {
     create: usize,
     update: usize,
     delete: usize,
-    skip: usize,
+    pub skip: usize,
+    /// Whether `--with-leases` might restore a skipped key.
+    pub has_former_leases: bool,
 }
 
 impl Totals {
-    pub fn add(&mut self, action: Action) {
-        match action {
-            Action::Create => self.create += 1,
-            Action::Update => self.update += 1,
-            Action::Delete => self.delete += 1,
-            Action::Skip(_) => self.skip += 1,
-        }
+    /// Counts a step, and returns the number of steps of its kind.
+    fn add(&mut self, action: Action) -> usize {
+        self.has_former_leases |= action == Action::Skip(Reason::HadLease);
+        let count = match action {
+            Action::Create => &mut self.create,
+            Action::Update => &mut self.update,
+            Action::Delete => &mut self.delete,
+            Action::Skip(_) => &mut self.skip,
+        };
+        *count += 1;
+        *count
     }
 
     pub fn writes(&self) -> usize {
@@ -37,7 +47,23 @@ impl Totals {
     }
 }
 
-pub fn print_step(context: &Context, step: &Step, revisions: Revisions) -> Result<(), CommandError> {
+fn max_listed_steps(context: &Context) -> usize {
+    match context.format {
+        OutputFormat::Simple => MAX_LISTED_STEPS,
+        _ => usize::MAX,
+    }
+}
+
+/// Counts a step, and prints it unless enough of its kind have been listed.
+pub fn add_step(
+    context: &Context,
+    totals: &mut Totals,
+    step: &Step,
+    revisions: Revisions,
+) -> Result<(), CommandError> {
+    if totals.add(step.action) > max_listed_steps(context) {
+        return Ok(());
+    }
     let Difference { key, then, now } = &step.difference;
     let preview = |pair: &Option<KeyValue>| {
         let preview = pair
@@ -51,6 +77,7 @@ pub fn print_step(context: &Context, step: &Step, revisions: Revisions) -> Resul
         Action::Delete => ("delete", preview(now)),
         Action::Skip(Reason::HasLease) => ("skip", "has a lease".to_string()),
         Action::Skip(Reason::HadLease) => ("skip", "had a lease".to_string()),
+        Action::Skip(Reason::LeaseEnded) => ("skip", "its lease has ended".to_string()),
         Action::Skip(Reason::Changed) => ("skip", format!("changed after revision {}", revisions.keep_after)),
     };
     let line = format!("{action:<6}  {}  {detail}", key_label(key, context.style));
@@ -70,7 +97,18 @@ pub fn print_totals(context: &Context, totals: &Totals, revisions: Revisions) ->
         update,
         delete,
         skip,
+        ..
     } = totals;
+    for (action, count) in [
+        ("create", create),
+        ("update", update),
+        ("delete", delete),
+        ("skip", skip),
+    ] {
+        if let unlisted @ 1.. = count.saturating_sub(max_listed_steps(context)) {
+            output::write(format!("{action:<6}  ... and {unlisted} more; -w json lists all\n").as_bytes())?;
+        }
+    }
     let line = format!(
         "Plan to restore revision {}: {create} to create, {update} to update, {delete} to delete, {skip} \
          skipped",
@@ -87,15 +125,28 @@ pub fn print_totals(context: &Context, totals: &Totals, revisions: Revisions) ->
     context.print_line(line, &Record(record))
 }
 
+/// Names a key of the plan that another client changed before its batch was written.
+pub fn print_conflict(context: &Context, key: &[u8]) -> Result<(), CommandError> {
+    let reason = "changed concurrently";
+    let line = format!("skip    {}  {reason}", key_label(key, context.style));
+    let record = json!({"action": "skip", "key": STANDARD.encode(key), "reason": reason});
+    context.print_line(line, &Record(record))
+}
+
 pub fn print_applied(context: &Context, applied: Applied, undo_revision: i64) -> Result<(), CommandError> {
     let keys = count_keys(applied.keys);
     let revision = applied.revision;
-    let line = match applied.transactions {
+    let mut line = match applied.transactions {
+        0 => "Reverted no keys".to_string(),
         1 => format!("Reverted {keys} at revision {revision}"),
         count => format!("Reverted {keys} in {count} transactions, up to revision {revision}"),
     };
+    if applied.skipped > 0 {
+        line += &format!("; skipped {} that changed concurrently", applied.skipped);
+    }
     let record = json!({"applied": {
         "keys": applied.keys,
+        "skipped": applied.skipped,
         "transactions": applied.transactions,
         "revision": revision,
         "undo_revision": undo_revision,
